@@ -18,7 +18,7 @@ from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
 from services.pages.shop import account, cart, checkout, orders, product, products, second_factor, sign_in, terms
-from services.pages.staff import audit, categories, customers, overview, packing, prices, setup
+from services.pages.staff import audit, categories, customers, imports, overview, packing, prices, setup
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
@@ -51,6 +51,7 @@ _PARTS = (
     staff_products,
     staff_product,
     categories,
+    imports,
     prices,
     documents,
     customers,

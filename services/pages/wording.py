@@ -214,7 +214,12 @@ REFUSALS: Final = {
     "malformed_request": N_("The request is not valid. Open the page again."),
     **dict.fromkeys(_OF_FIELDS, _MARKED),
     "invalid_parameter": N_("The search is not valid. Check what you have typed."),
-    "body_too_large": N_("This is too large. A picture may have at most 8 MiB."),
+    "body_too_large": N_("This is too large. A picture may have at most 8 MiB, and a file of products 64 MiB."),
+    "invalid_file": N_(
+        "This is not a product file of Shopify, of WooCommerce, or of this shop. Choose a CSV file whose first row "
+        "names the columns."
+    ),
+    "import_running": N_("Another import is running. Wait until it has ended, or stop it."),
     "invalid_picture": N_("This file cannot be used. Choose a JPEG, PNG or WebP picture of at most 25 megapixels."),
     "order_changed": N_(
         "The order has changed since you opened it, so nothing was done. Check it as it is now, and send the form"

@@ -49,7 +49,9 @@ async def run_import(
         with path.open("rb") as content:
             file = await open_file(content, currency, began_ms, encoding)
         kind = "Shopify" if file.header.is_shopify else "WooCommerce"
-        print(f"{path}: {file.rows} rows in the columns of {kind}, {file.encoding}, prices in {currency}", file=sys.stderr)
+        print(
+            f"{path}: {file.rows} rows in the columns of {kind}, {file.encoding}, prices in {currency}", file=sys.stderr
+        )
         importer = Importer(store, sources, None, began_ms, is_dry_run=is_dry_run)
         bar = Progress(*columns, console=console, transient=True, redirect_stdout=sys.stdout.isatty())
         try:
@@ -98,8 +100,9 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
     warned = {one.code for one in report.remarks if not one.is_refusal}
     for code in sorted(warned.intersection(report.more_remarks)):
         print(f"… and {report.more_remarks[code]} more warnings [{code}]. --json prints all of them")
+    good = counts.rows_done - counts.rows_refused
     print(
-        f"{counts.rows_done - counts.rows_refused} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
+        f"{good} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
         f"Refused: {counts.rows_refused}. Warnings: {counts.warnings}.\n"
         f"Products: {counts.created} new, {counts.updated} changed, {counts.unchanged} unchanged."
     )
@@ -119,7 +122,7 @@ async def run_export(endpoints: str, path: Path, pictures: Path | None) -> None:
         return file_name(picture_hash, "large")
 
     if pictures is not None:
-        pictures.mkdir(parents=True, exist_ok=True)
+        pictures.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240  # this process does nothing else
     async with kvstore.connect(endpoints) as store:
         with unfinished.open("wb") as file:
             async for part in export(store, name_picture):

@@ -1,4 +1,4 @@
-"""The back office's import and export of products. While a worker imports, the browser loads the page again by itself."""
+"""The back office's import and export of products. While a worker imports, the browser keeps loading the page."""
 
 from __future__ import annotations
 

@@ -56,10 +56,14 @@ def _path(product_id: int | str) -> str:
     return f"/v1/catalogue/products/{product_id}"
 
 
-async def show_new_product(visit: Visit) -> View:
-    """Show the empty editor. It proposes the currency of the other products, because a cart can have only one."""
+async def usual_currency(visit: Visit) -> str:
+    """Return the currency to propose for new products: that of the others, because a cart can have only one."""
     others = (await visit.orders.get("/v1/products", paging.Page[_Priced], limit=1)).data
-    return await _editor(visit, _empty_product(others[0].currency if others else "EUR"), "")
+    return others[0].currency if others else "EUR"
+
+
+async def show_new_product(visit: Visit) -> View:
+    return await _editor(visit, _empty_product(await usual_currency(visit)), "")
 
 
 async def show_product(visit: Visit) -> View:

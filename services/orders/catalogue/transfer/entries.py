@@ -129,7 +129,7 @@ def paths(cell: str) -> list[tuple[str, ...]]:
 
 
 def number(cell: str) -> Decimal:
-    """Return the number in a cell: `1234.5`, `1.234,50`, `€ 3,-`. A single mark is the decimal one. Raises `Refused`."""
+    """Return the number in a cell: `1234.5`, `1.234,50`, `€ 3,-`. A single mark is for decimals. Raises `Refused`."""
     found = _NUMBER.fullmatch(unicodedata.normalize("NFKC", cell).replace(",-", ""))
     if found is None or not (found[2] or found[4]):
         raise Refused("invalid_number", cell)

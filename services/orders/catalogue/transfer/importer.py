@@ -30,9 +30,23 @@ from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.descriptions import clean_html
 from services.orders.catalogue.inputs import Handle, Label, handle_from, input_of
 from services.orders.catalogue.pictures import Pictures
-from services.orders.catalogue.records import adjustments_of, decode_adjustment, decode_item, handle_key, item_key, on_hand_key
+from services.orders.catalogue.records import (
+    adjustments_of,
+    decode_adjustment,
+    decode_item,
+    handle_key,
+    item_key,
+    on_hand_key,
+)
 from services.orders.catalogue.transfer.entries import Entry, Refused
-from services.orders.catalogue.transfer.merging import Merged, known_pictures, merged, sources_of, stored_source, with_pictures
+from services.orders.catalogue.transfer.merging import (
+    Merged,
+    known_pictures,
+    merged,
+    sources_of,
+    stored_source,
+    with_pictures,
+)
 from services.orders.catalogue.transfer.picture_sources import PictureSources
 from services.orders.catalogue.transfer.product_file import ProductFile, made_up_sku
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
@@ -248,10 +262,13 @@ class Importer:
         records = dict(zip(wanted, await read_keys(self._store, map(on_hand_key, wanted)), strict=True))
         other = {sku: record for sku, record in records.items() if record and int(record.value) != wanted[sku]}
         prefixes = map(adjustments_of, other)
-        newest = await read_ranges(self._store, [kvstore.Range(one, kvstore.prefix_end(one), limit=1) for one in prefixes])
+        newest = await read_ranges(
+            self._store, [kvstore.Range(one, kvstore.prefix_end(one), limit=1) for one in prefixes]
+        )
         for (sku, record), found in zip(other.items(), newest, strict=True):
             is_imported = any(
-                one.mod_revision == record.mod_revision and decode_adjustment(one.value).reason == REASON for one in found
+                one.mod_revision == record.mod_revision and decode_adjustment(one.value).reason == REASON
+                for one in found
             )
             if not is_imported and record.mod_revision != product.variants[sku].stock_revision:
                 entry.warn(product.variants[sku].row, "stock_kept", record.value.decode())

@@ -12,8 +12,8 @@ If the worker dies, another one continues after the last batch that `Import.plac
 that doubles nothing.
 
 **Rights.** Each write of a product compares that the session that started the import has not ended. The mark of an
-ended session lasts for `TOKEN_TTL_S`. So an import that has not looked for the mark for half of that time stops as well.
-Staff can continue a stopped import, under their own name.
+ended session lasts for `TOKEN_TTL_S`. So an import that has not looked for the mark for half of that time stops as
+well. Staff can continue a stopped import, under their own name.
 """
 
 from __future__ import annotations

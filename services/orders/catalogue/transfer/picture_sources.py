@@ -1,7 +1,7 @@
 """Gets the pictures that a file names: from a folder, or from their addresses.
 
-Whoever writes the file chooses the addresses. So the client is that of webhooks, which checks each connection after DNS:
-also one that follows a redirect. Nothing of an answer is kept or shown, unless it is a picture.
+Whoever writes the file chooses the addresses. So the client is that of webhooks, which checks each connection after
+DNS, also after a redirect. Nothing of an answer is kept or shown, unless it is a picture.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A CSV file of products: finds its format, and brings the rows of each product together.
 
-These rows may lie far apart. So all rows first go into a temporary SQLite database, which needs a few MB of memory for a
-file of any size. The whole file is read before anything is imported.
+These rows may lie far apart. So all rows first go into a temporary SQLite database, which needs a few MB of memory for
+a file of any size. The whole file is read before anything is imported.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def _known(cells: list[str], columns: Mapping[str, str]) -> dict[int, str]:
     found: dict[str, tuple[int, int]] = {}
     for at, cell in enumerate(cells):
         text = "GTIN" if cell.startswith("GTIN") else cell[:200]
-        text = _plain(text) if _plain(re.sub(r"\d{1,3}", "#", text)) in names else _plain(re.split(r"[(（]", text)[0])  # noqa: RUF001
+        text = _plain(text) if _plain(re.sub(r"\d{1,3}", "#", text)) in names else _plain(re.split(r"[(（]", text)[0])
         name, rank = names.get(re.sub(r"\d{1,3}", "#", text), ("", 0))
         if name and ("#" not in name or re.search(r"\d", text)):
             name = name.replace("#", str(int(re.sub(r"\D", "", text) or 0)))
@@ -82,7 +82,7 @@ def _by_position(cells: list[str], known: dict[int, str]) -> dict[int, str]:
     order = list(woocommerce.ORDER)
     if known.get(3) == "barcode":
         order.insert(3, "barcode")
-    if len(cells) < len(order) or not re.search(r"[(（]", cells[order.index("weight")]):  # noqa: RUF001
+    if len(cells) < len(order) or not re.search(r"[(（]", cells[order.index("weight")]):
         return known
     if any(order[at] != name for at, name in known.items() if at < len(order)):
         return known
@@ -143,7 +143,7 @@ class ProductFile:
         for place, group in groupby(found, key=lambda one: one[0]):
             rows = [Row(number, _decode(cells)) for _, number, cells in islice(group, _ROWS_MAX)]
             entry = self._entry(rows)
-            for _, number, _ in group:  # noqa: B031  # the rest
+            for _, number, _ in group:  # the rest
                 entry.rows.append(number)
                 entry.refuse(number, Refused("too_large"))
             yield place, entry

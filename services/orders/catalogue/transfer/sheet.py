@@ -27,7 +27,7 @@ _USUAL: Final = {
     "gb18030": re.compile(rb"[\xa1-\xa3\xb0-\xd7][\xa1-\xfe]"),
     "cp950": re.compile(rb"[\xa1-\xc6][\x40-\x7e\xa1-\xfe]"),
 }
-_FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|['\t\r]")  # noqa: RUF001  # Chinese spreadsheets take the wide signs too
+_FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|['\t\r]")  # Chinese spreadsheets take the wide signs too
 _END: Final = "\ufdd0"  # no text has this character
 
 

@@ -72,9 +72,15 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
             entry.alt_texts = {row["picture"]: line(row["alt"])[:_ALT_CHARS_MAX] for row in rows}
     places = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
     if "currency" in first.cells:  # our own products may have an option for which no variant has a value
-        places = sorted({*places, *(int(name[7:]) for name in first.cells if name.startswith("option ") and first[name])})
+        named = (name for name, cell in first.cells.items() if cell and name.startswith("option "))
+        places = sorted({*places, *(int(name[7:]) for name in named)})
     sold = [row for row in rows if row["sku"] or row["price"] or any(row[f"value {at}"] for at in places)] or [first]
-    if places[:1] == [1] and len(sold) == 1 and first["option 1"].lower() in ("title", "") and sold[0]["value 1"].lower() in _DEFAULT_VALUES:
+    if (
+        places[:1] == [1]
+        and len(sold) == 1
+        and first["option 1"].lower() in ("title", "")
+        and sold[0]["value 1"].lower() in _DEFAULT_VALUES
+    ):
         places = places[1:]
     entry.options = tuple(line(first[f"option {at}"]) or f"Option {at}" for at in places)
     for row in sold:
@@ -119,4 +125,6 @@ def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) ->
     if fields.get("is_counted") and row["backorders"].lower() in ("continue", "true"):
         entry.warn(row.number, "no_backorders")
     revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0
-    return VariantEntry(row.number, line(row["sku"]), options, fields, row.cells.get("variant_picture"), stock, revision)
+    return VariantEntry(
+        row.number, line(row["sku"]), options, fields, row.cells.get("variant_picture"), stock, revision
+    )

@@ -31,7 +31,8 @@ COLUMNS: Final = {
     "published": "Published|已发布|发布|已發佈|已發布|Veröffentlicht|Publié|Publicado",
     "visibility": "Visibility in catalog|Visibility in catalogue|在列表页可见|目錄的可見度|Sichtbarkeit im Katalog"
     "|Visibilité dans le catalogue|Visibilidad en el catálogo",
-    "summary": "Short description|简短描述|簡短內容說明|簡短描述|簡短說明|Kurzbeschreibung|Description courte|Descripción corta",
+    "summary": "Short description|简短描述|簡短內容說明|簡短描述|簡短說明"
+    "|Kurzbeschreibung|Description courte|Descripción corta",
     "description": "Description|描述|內容說明|Beschreibung|Descripción",
     "sale_starts": "Date sale price starts|促销开始日期|折扣價開始日期|Datum, an dem Angebotspreis beginnt"
     "|Date de début de promo|Día en que empieza el precio rebajado",
@@ -39,7 +40,7 @@ COLUMNS: Final = {
     "|Date de fin de promo|Día en que termina el precio rebajado",
     "tax_status": "Tax status|税状态|纳税状态|稅金狀態|Steuerstatus|État de la TVA|Estado del impuesto",
     "tax_class": "Tax class|税类|稅率類別|Steuerklasse|Classe de TVA|Clase de impuesto",
-    "in_stock": "In stock?|有货？|有庫存？|Vorrätig?|En stock ?|¿En inventario?|¿Existencias?",  # noqa: RUF001
+    "in_stock": "In stock?|有货？|有庫存？|Vorrätig?|En stock ?|¿En inventario?|¿Existencias?",
     "stock": "Stock|库存|庫存|Bestand|Lager|Lagerbestand|Inventario",
     "backorders": "Backorders allowed?|允许缺货下单|允許無庫存下單嗎|Lieferrückstande erlaubt?"
     "|Autoriser les commandes de produits en rupture ?|¿Permitir reservas de productos agotados?",
@@ -47,7 +48,8 @@ COLUMNS: Final = {
     "|¿Vendido individualmente?",
     "weight": "Weight|重量|Gewicht|Poids|Peso",
     "sale_price": "Sale price|促销价格|促销价|特價|Angebotspreis|Tarif promo|Precio rebajado",
-    "price": "Regular price|常规售价|常规价格|原价|原價|定價|Regulärer Preis|Tarif régulier|Precio normal|Price|价格|價格",
+    "price": "Regular price|常规售价|常规价格|原价|原價|定價|Regulärer Preis"
+    "|Tarif régulier|Precio normal|Price|价格|價格",
     "categories": "Categories|分类|分類|Kategorien|Catégories|Categorías",
     "tags": "Tags|标签|標籤|Schlagwörter|Étiquettes|Etiquetas",
     "pictures": "Images|图片|圖片|Bilder|Imágenes",
@@ -65,7 +67,7 @@ ORDER: Final = (  # noqa: SIM905
     "stock - backorders sold_alone weight - - - - - sale_price price categories tags - pictures - - parent - - - - - "
     "position"
 ).split()
-_UNITS: Final = {"kg": "kg|公斤|千克|кг", "lb": "lbs?|磅", "oz": "oz|盎司", "g": "g|克|公克|г"}  # noqa: RUF001
+_UNITS: Final = {"kg": "kg|公斤|千克|кг", "lb": "lbs?|磅", "oz": "oz|盎司", "g": "g|克|公克|г"}
 _TAX_CLASSES: Final = {"": STANDARD_CLASS, "reduced-rate": "reduced", "zero-rate": UNTAXED_CLASS}
 _NOT_SOLD: Final[dict[str, RemarkCode]] = {
     "grouped": "grouped_product",

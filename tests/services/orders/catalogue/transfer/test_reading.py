@@ -1,0 +1,83 @@
+"""The reading of product files, without a store."""
+
+from __future__ import annotations
+
+import io
+from contextlib import closing
+from typing import get_args
+
+import pytest
+
+from services.contracts.imports import REASONS, RemarkCode
+from services.orders.catalogue.transfer import entries, woocommerce
+from services.orders.catalogue.transfer.entries import Entry, Refused, Row
+from services.orders.catalogue.transfer.product_file import ProductFile
+from services.orders.catalogue.transfer.sheet import defused, restored
+from services.shared.problems import Problem
+from tests.services.orders.catalogue.transfer.files import SIMPLIFIED, TRADITIONAL
+
+
+def read(content: bytes) -> list[Entry]:
+    with closing(ProductFile(io.BytesIO(content), "EUR", "2026-06-01")) as file:
+        return [entry for _, entry in file.entries()]
+
+
+@pytest.mark.parametrize(
+    ("text", "encodings"),
+    [(SIMPLIFIED, "utf-8 utf-8-sig utf-16 utf-16-be gbk gb18030"), (TRADITIONAL, "utf-8 big5")],
+)
+def test_chinese_headers_in_each_encoding(text: str, encodings: str) -> None:
+    for encoding in encodings.split():
+        [entry] = read(text.encode(encoding))
+        [one] = entry.variants
+        assert entry.fields["name"].startswith("紫砂茶") and not entry.remarks, encoding
+        assert (one.sku, one.stock, one.fields["price"], one.fields["weight_g"]) == ("茶 大", 5, 8800, 400)
+
+
+@pytest.mark.parametrize(
+    ("name", "encoding"),
+    [("Äpfel, Größe Ü", "cp1252"), ("Café crème 5 €", "cp1252"), ("绿茶礼盒", "gbk"), ("綠茶禮盒", "big5")],
+)
+def test_an_english_header_does_not_tell_the_encoding(name: str, encoding: str) -> None:
+    [entry] = read(f'sep=\t\r\nTitle\tURL handle\tPrice\r\n"{name}"\tx\t1\r\n'.encode(encoding))
+    assert entry.fields["name"] == name
+
+
+def test_a_complete_export_in_an_unknown_language_is_read_by_the_order_of_its_columns() -> None:
+    header = [f"{'x' * at} (kg)" for at in range(len(woocommerce.ORDER))] + ["a 1", "b 1", "c 1", "d 1"]
+    rows = [{"type": "variable", "sku": "a", "name": "Hat"}, {"type": "variation", "parent": "a", "price": "3"}]
+    lines = [header, *([row.get(name, "") for name in woocommerce.ORDER] + ["Size", "S", "", ""] for row in rows)]
+    [entry] = read("\n".join(map(",".join, lines)).encode())
+    assert (entry.fields["name"], entry.options, entry.variants[0].fields["price"]) == ("Hat", ("Size",), 300)
+
+
+@pytest.mark.parametrize(
+    ("cell", "cents"),
+    [
+        ("12", 1200), (".5", 50), ("12,5", 1250), ("1,299", 129_900), ("1,299.50", 129_950), ("1.299,50 €", 129_950),
+        ("1 299,5", 129_950), ("$3", 300), ("3,-", 300), ("8.403361", 840), ("0,125", 13),
+        ("-1", None), ("1e9", None), ("NaN", None), ("1.2.3", None), ("10-20", None), ("9" * 99, None),
+    ],
+)  # fmt: skip
+def test_prices(cell: str, cents: int | None) -> None:
+    try:
+        assert entries.amount(Entry([2]), Row(2, {"price": cell}), "price", "EUR") == cents
+    except Refused:
+        assert cents is None
+
+
+@pytest.mark.parametrize("cell", ["=1+1", " @x", "-5", "+", "'", "'=1", "'12", "'Tis", "\tx"])
+def test_a_defused_cell_comes_back(cell: str) -> None:
+    assert defused(cell)[0] == "'"
+    assert restored(defused(cell)) == cell
+
+
+def test_what_is_no_product_file() -> None:
+    for content in (b"", b"PK\3\4\0\0", b"First Name,Email\nAda,a@b.c", b'Handle\n"' + b"x" * 2**23):
+        with pytest.raises(Problem) as raised:
+            read(content)
+        assert raised.value.code == "invalid_file"
+
+
+def test_each_remark_has_a_reason() -> None:
+    assert set(get_args(RemarkCode)) == set(REASONS)
