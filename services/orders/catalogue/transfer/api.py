@@ -33,7 +33,7 @@ class ImportQuery(Query, frozen=True):
     dry_run: bool = False
 
 
-class ExportQuery(Query, frozen=True):
+class CatalogueExportQuery(Query, frozen=True):
     """With `shop_url`, the file names each picture by its address at these pages. Otherwise it has file names."""
 
     shop_url: Annotated[str, Meta(max_length=200, pattern=r"\A(https?://[!-~]+)?\Z")] = ""
@@ -90,7 +90,7 @@ class TransferApi:
         return await self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
 
     @get("/v1/catalogue/export", {200: Media(_CSV)}, access=Access.STAFF)
-    async def export_catalogue(self, call: Call, query: ExportQuery) -> web.Response:
+    async def export_catalogue(self, call: Call, query: CatalogueExportQuery) -> web.Response:
         """Export all products as a CSV file, which an import can read."""
 
         def name_picture(picture_hash: str) -> str:

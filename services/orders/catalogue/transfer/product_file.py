@@ -11,7 +11,7 @@ import re
 import sqlite3
 import unicodedata
 from collections.abc import Iterator, Mapping
-from itertools import groupby, islice
+from itertools import chain, groupby, islice, pairwise
 from typing import BinaryIO, Final
 
 import msgspec
@@ -23,6 +23,7 @@ from services.shared.problems import Problem
 
 _ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 pictures
 _CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps their zeros in a spreadsheet
+_NO_ROW: Final[list[str]] = []
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 # `product` is the row that describes a row's product. A broken row has no cells. `seen` has the rows in which a handle,
 # a SKU or the name of a parent stands.
@@ -150,12 +151,13 @@ class ProductFile:
 
     def _load(self, rows: Iterator[list[str] | None]) -> None:
         width, product, is_regular = len(self.header.cells), 0, False
-        for number, cells in enumerate(rows, 2):
+        for number, (cells, following) in enumerate(pairwise(chain(rows, [_NO_ROW])), 2):
             if cells is not None and not any(map(str.strip, cells)):
                 continue
             self.rows += 1
-            # Some programs leave out the empty cells at the end of a row. Otherwise a short row was cut off.
-            if cells is None or any(cells[width:]) or (is_regular and len(cells) <= max(self.header.columns) // 2):
+            # Some programs leave out the empty cells at the end of rows. If only the last row is short, it was cut off.
+            is_cut = is_regular and following is _NO_ROW and len(cells or ()) <= max(self.header.columns)
+            if cells is None or any(cells[width:]) or is_cut:
                 self._insert(Row(number, {}), number)
                 continue
             is_regular = len(cells) >= width and (is_regular or self.rows == 1)

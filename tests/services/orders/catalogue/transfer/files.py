@@ -28,7 +28,7 @@ card,Gift card,,,,,true,Value,10,card-10,,,,10,,,,true,
 WOOCOMMERCE = """\
 ID;Type;SKU;Name;Published;Short description;Description;Date sale price ends;In stock?;Stock;Weight (lbs);Sale price;Regular price;Categories;Parent;Attribute 1 name;Attribute 1 value(s);Attribute 2 name;Attribute 2 value(s)
 11;variation;;Cap - Red;1;;;;1;;;;1.299,50;;id:10;Colour;Red\\, dark;Size;
-10;variable;;Cap &amp; Co;1;Warm;"One\\nTwo";;1;;0,5;;;"Hats > Wool\\, fine, Sale";;Colour;"Red\\, dark";Size;S, M
+10;variable;;"Cap &amp; Co";1;Warm;"One\\nTwo";;1;;0,5;;;"Hats > Wool\\, fine, Sale";;Colour;"Red\\, dark";Size;S, M
 12;simple, downloadable, virtual;'=song;Song;-1;;;2001-01-01 0:00:00;0;;;1;2;;;;;;
 13;grouped;set;Set;1;;;;1;;;;;;;;;;
 14;variation;orphan;Lost;1;;;;1;;;;5;;id:99;;;;

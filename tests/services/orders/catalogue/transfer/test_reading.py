@@ -30,7 +30,7 @@ def test_chinese_headers_in_each_encoding(text: str, encodings: str) -> None:
     for encoding in encodings.split():
         [entry] = read(text.encode(encoding))
         [one] = entry.variants
-        assert entry.fields["name"].startswith("紫砂茶") and not entry.remarks, encoding
+        assert (entry.fields["name"][:3], entry.remarks) == ("紫砂茶", []), encoding
         assert (one.sku, one.stock, one.fields["price"], one.fields["weight_g"]) == ("茶 大", 5, 8800, 400)
 
 
