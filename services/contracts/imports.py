@@ -92,7 +92,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "unread_columns": "The shop has no place for these columns.",
     "picture_unreachable": "The picture cannot be fetched. A new import tries it again.",
     "picture_internal": "The picture has an internal address, so it is not fetched.",
-    "picture_missing": "This is no address of a picture, and no file in a folder of pictures.",
+    "picture_missing": "This is neither the address of a picture, nor a file in a folder of pictures.",
     "picture_invalid": "The picture is too large, or is not a JPEG, PNG or WebP image.",
 }
 

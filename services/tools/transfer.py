@@ -24,7 +24,7 @@ from services.orders.prices.records import TABLES_KEY, decode_tables
 from services.shared.events.sending import Networks
 from services.shared.store.ids import now_ms
 
-_ROWS_PER_LINE: Final = 5000  # of progress, if the output is no terminal
+_ROWS_PER_LINE: Final = 5000  # of progress, if the output is not a terminal
 
 
 async def run_import(

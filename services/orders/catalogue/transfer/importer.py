@@ -60,7 +60,7 @@ REASON: Final = "Import"  # of an adjustment of the stock
 # A batch ends at either number. Its products are written at the same time, and orders wait behind no more than these.
 _BATCH_PRODUCTS: Final = 32
 _BATCH_ROWS: Final = 500
-_SKUS_READ_MAX: Final = 1000  # of one product, which cannot have so many. They fit into one request
+_SKUS_READ_MAX: Final = 1000  # of one product. They fit into one request
 _SHOWN_MAX: Final = 10  # remarks of each code in a `Report`
 _NOT_KEPT: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
 _CHANGED_MEANWHILE: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
@@ -76,7 +76,7 @@ class Batch(Struct, frozen=True):
 
 
 class Report(Struct, frozen=True):
-    """What an import has done so far. It keeps the first remarks of each code, and counts the others."""
+    """The result of an import so far. It keeps the first remarks of each code, and counts the others."""
 
     counts: Counts = field(default_factory=Counts)
     remarks: list[Remark] = []

@@ -1,6 +1,6 @@
 """Gets the pictures that a file names: from a folder, or from their addresses.
 
-Whoever writes the file chooses the addresses. So the client is that of webhooks, which checks each connection after
+The author of a file chooses the addresses. So the client is that of webhooks, which checks each connection after
 DNS, also after a redirect. Nothing of an answer is kept or shown, unless it is a picture.
 """
 
@@ -84,7 +84,7 @@ class PictureSources:
             raise Refused("picture_missing", source) from None
 
     def check(self, source: str) -> None:
-        """Raise `Refused` if this is no address, and no file in the folder. This is for a dry run."""
+        """Raise `Refused` if this is neither an address nor a file in the folder. This is for a dry run."""
         if not _is_address(source) and self._path_of(source) is None:
             raise Refused("picture_missing", source)
 

@@ -74,7 +74,7 @@ _NOT_SOLD: Final[dict[str, RemarkCode]] = {
     "external": "external_product",
     "subscription": "subscription",
 }
-_COMBINATIONS_MAX: Final = 100  # of a product whose variations take any value. More are no help to anybody
+_COMBINATIONS_MAX: Final = 100  # of a product whose variations take any value. Nobody chooses among more
 
 
 def weight_unit(header: str) -> str:
