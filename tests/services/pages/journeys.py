@@ -193,8 +193,8 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     """Give the shop some life, and return each page by name: who may see it, and its address."""
     register(customer)
     sign_in(staff, shop)
-    _add(customer, "teapot", 2)
-    _add(customer, "lamp", 1)
+    _add(customer, "saucepan", 2)
+    _add(customer, "jumper", 1)
     fill_in_checkout(customer, "Pays at once")
     order(customer)
     open_order(staff, customer)
@@ -215,13 +215,13 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     _add(guest, "towel", 1)
     addresses = {}
     for name, card in (("paid", "Pays at once"), ("unpaid", "declines"), ("bank", "3-D Secure")):
-        _add(customer, "kettle", 1)
+        _add(customer, "toaster", 1)
         fill_in_checkout(customer, card)
         order(customer)
         customer.page.wait_for_url(lambda url: "/to-bank" not in url)
         addresses[name] = customer.page.url.removeprefix(shop.url)
     _add(customer, "towel", 2)
-    _add(customer, "lamp", 1)
+    _add(customer, "jumper", 1)
     product = str(customer.page.locator(".item a").last.get_attribute("href"))
     customer.page.goto("/account/addresses")
     address = str(customer.page.get_by_role("link", name="Edit", exact=True).get_attribute("href"))
