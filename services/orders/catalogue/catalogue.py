@@ -336,7 +336,7 @@ def refusal_of(write: ProductWrite, refusal: kvstore.Refused) -> Exception:
 
 
 def _contended() -> Problem:
-    return Problem("contended", "Somebody else changed the product at the same time: try again")
+    return Problem("contended", "Somebody else kept changing the product: try again")
 
 
 def no_product(sku: str) -> Problem:

@@ -41,7 +41,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import Change, difference
 from services.shared.store.records import encode
 
-# With its items, its entry in the audit log and the stored answer, such a record fits into one transaction (1.5 MiB).
+# The longest description in Chinese fits. With its items and its entry in the audit log, it fills a transaction.
 PRODUCT_BYTES_MAX: Final = 400 * 1024
 NOTHING: Final[Mapping[str, int]] = MappingProxyType({})
 

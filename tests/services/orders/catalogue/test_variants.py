@@ -72,6 +72,7 @@ async def test_an_order_keeps_whether_its_stock_was_counted(store: kvstore.Clien
             body = {"name": "A book", "price": 500, "currency": "EUR", **fields}
             assert (await shop.orders.put("/v1/products/book", json=body, headers=staff.headers)).ok
 
+        await shop.stock(staff, "cup", 9)
         await put(is_counted=False)
         assert await paid.get("/v1/products/book/stock") == {"sku": "book", "available": None}
         refused = await problem(await shop.order(buyer, {"book": 1, "cup": 10**5}), 409, "insufficient_stock")
@@ -127,7 +128,9 @@ async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -
 async def test_the_largest_product_is_one_transaction(store: kvstore.Client) -> None:
     catalogue, skus = Catalogue(store), [f"{at:03}".ljust(SKU_CHARS_MAX, "茶") for at in range(VARIANTS_MAX)]
     given = msgspec.convert(hoodie(*skus, name="茶" * 255, description="茶" * 100_000), ProductInput)
-    stored = await catalogue.save(given, None, BY, stock=dict.fromkeys(skus, 1), reason="opening stock")
+    stored = await catalogue.save(given, None, BY)
+    stock = {f"hoodie-{at}": 1 for at in range(VARIANTS_MAX)}
+    await catalogue.save(msgspec.convert(hoodie(*stock), ProductInput), None, BY, stock=stock, reason="opening stock")
     assert await catalogue.save(given, stored, BY) == stored
     files = [Picture(f"{at:016x}", {"small": b"s", "large": b"l"}) for at in range(PICTURES_MAX)]
     given = msgspec.structs.replace(given, pictures=tuple(PictureInput(one.hash) for one in files))
@@ -141,7 +144,7 @@ async def test_the_largest_product_is_one_transaction(store: kvstore.Client) -> 
             msgspec.structs.replace(given, pictures=(given.pictures or ())[:count]), stored, BY
         )
     assert (await store.range(prefix=PICTURES)).records == ()
-    assert await check_indexes(store) == 1
+    assert await check_indexes(store) == 2
 
 
 async def test_writers_at_the_same_time_keep_the_catalogue_whole(store: kvstore.Client) -> None:

@@ -33,8 +33,8 @@ def _all(quantity: int) -> tuple[LineItem, ...]:
 
 
 def _parcels(draft: Draft) -> None:
-    """Ship five more parcels, but not the last one. Each loses pieces. The first arrives, and the others come back."""
-    for number in range(draft.order.shipments + 1, SHIPMENTS_MAX)[:5]:
+    """Ship one more parcel, but not the last one. It loses pieces. The first arrives, and the others come back."""
+    for number in range(draft.order.shipments + 1, SHIPMENTS_MAX)[:1]:
         rules.ship(draft, _all(40_000), LONGEST_NAME, LONGEST_NAME)
         rules.lose(draft, number, _all(10_000), WHY)
         if number == 1:
@@ -44,8 +44,8 @@ def _parcels(draft: Draft) -> None:
 
 
 def _returns(draft: Draft) -> None:
-    """Receive five more returns, but not the last one."""
-    for number in range(draft.order.returns + 1, RETURNS_MAX)[:5]:
+    """Receive one more return, but not the last one."""
+    for number in range(draft.order.returns + 1, RETURNS_MAX)[:1]:
         rules.request_return(draft, _all(1000), WHY)
         rules.approve_return(draft, number, WHY)
         rules.receive_return(draft, number, None, _all(1000), 0, WHY)
@@ -93,8 +93,8 @@ async def test_the_largest_order_with_the_most_parts(
         await paid.becomes(other, state="cancelled")
 
         # All parts but the last are made by the rules alone, because that is quicker.
-        for rule in (_parcels, _returns):
-            for _ in range(4):
+        for rule, count in ((_parcels, SHIPMENTS_MAX), (_returns, RETURNS_MAX)):
+            for _ in range(count - 1):
                 await OrderStore(store).apply(order["id"], rule)
         path = f"/v1/orders/{order['id']}"
         parcel = {"lines": each(40_000), "carrier": LONGEST_NAME, "tracking": LONGEST_NAME}
