@@ -22,7 +22,7 @@ from services.shared.store.ids import ID_MAX, Timestamp
 # The products in an order, a cart or a command. 99 % of a wholesaler's orders have fewer. One transaction changes all
 # lines of an order. A line needs three of its 1,024 operations, and the rest of a change needs fewer than 50.
 LINES_MAX: Final = 250
-LINES_BYTES_MAX: Final = LINES_MAX * 512  # of a list of lines in a request, with the longest SKUs in UTF-8
+LINES_BYTES_MAX: Final = LINES_MAX * 1280  # of a list of lines in a request. JSON may write a character in 12 bytes
 SLIPS_MAX: Final = 50  # packing slips in one request: a morning's work at one table
 # The `user_id` of a guest's order. Accounts get such ids only in the year 2094.
 GUEST_IDS: Final = range(ID_MAX + 1 - 2**24, ID_MAX + 1)

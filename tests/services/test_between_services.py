@@ -185,7 +185,7 @@ async def test_the_end_of_all_sessions_stops_staff_in_processes_that_have_not_he
         received = {"delta": 1, "reason": "received"}
         for answer in (
             await other.orders.put("/v1/products/cup", json=CUP, headers=sam.headers),
-            await other.orders.delete("/v1/products/cup/picture", headers=sam.headers),
+            await other.orders.put("/v1/products/pot", json=CUP, headers=sam.headers),
             await other.orders.post("/v1/products/cup/stock", json=received, headers=sam.once()),
             await other.orders.get("/v1/audit", headers=sam.headers),
         ):

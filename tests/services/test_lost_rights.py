@@ -9,6 +9,7 @@ import pytest
 
 import kvstore
 from services.orders import app as orders
+from services.orders.catalogue.categories import Categories
 from services.shared.web.endpoints import Access, Api, Endpoint, EventStream
 from services.shared.web.tokens import Role
 from services.shared.web.uploads import Media
@@ -31,8 +32,10 @@ GUARDED_ALONE = {
     "put_text",
     "delete_text",
     "send_test_mail",
-    "put_picture",
-    "delete_picture",
+    "replace_product",
+    "add_picture",
+    "replace_category",
+    "delete_category",
     "change_role",
     "reset_second_factor",
     "erase_account",
@@ -60,6 +63,9 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
     await shop.trust(ada.id)
     await shop.stock(admin, "cup", 5)
     order = await (await shop.order(ada, {"cup": 1})).json()
+    of_cup = f"/v1/catalogue/products/{await shop.product_id('cup')}"
+    of_category = f"/v1/categories/{await Categories(shop.store).ensure(['Tea'], None)}"
+    whole = {"name": "A cup", "currency": "EUR", "variants": [{"sku": "cup", "price": 0}]}
     await has_heard(other, mallory)
     assert (await give(shop, admin, mallory.id, "customer")).status == 200
     before = (await shop.store.range(b"users/user/", limit=1)).revision
@@ -81,7 +87,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await users.get(f"/user/{ada.id}", headers=mallory.at_users),
         await users.get("/v1/audit", headers=mallory.at_users),
         await orders.put("/v1/products/cup", json=CUP, headers=mine),
-        await orders.put("/v1/products/cup/picture", data=saved(plain(RED)), headers=mine),
+        await orders.post(f"{of_cup}/pictures", data=saved(plain(RED)), headers=mine),
         await orders.put("/v1/price-tables", json={}, headers=mine),
         await orders.put("/v1/coupons/FREE", json={"percent": 100}, headers=mine),
         await orders.put("/v1/invoicing", json=INVOICING, headers=mine),
@@ -91,7 +97,11 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.put("/v1/shop/texts/terms/en", json={"text": "Mine"}, headers=mine),
         await orders.delete("/v1/shop/texts/terms/en", headers=mine),
         await orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=mine),
-        await orders.delete("/v1/products/cup/picture", headers=mine),
+        await orders.put("/v1/products/cup", json={**CUP, "price": 1250}, headers=mine),  # it would change nothing
+        await orders.put("/v1/products/cup", json={**CUP, "category": "Mine"}, headers=mine),
+        await orders.put(of_cup, json=whole, headers=mine),
+        await orders.put(of_category, json={"name": "Mine"}, headers=mine),
+        await orders.delete(of_category, headers=mine),
         await orders.post("/v1/products/cup/stock", json={"delta": 1, "reason": "x"}, headers=mallory.once()),
         await orders.post(f"{of_order}/cancel", json={"reason": "x"}, headers=mallory.once()),
         await orders.post(f"{of_order}/attended", headers=mallory.once()),

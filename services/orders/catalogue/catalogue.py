@@ -178,13 +178,12 @@ class Catalogue:
     async def commit(self, write: ProductWrite, by: StaffRequest | None) -> StoredProduct:
         """Carry out a write, and return the product. Raises `Problem`: `contended` if something has changed
         meanwhile, `product_too_large`, `insufficient_stock`, `stock_too_large`, `invalid_token`."""
-        if not write.operations:
-            return StoredProduct(write.product, write.revision)
         compare, operations = write.compare, write.operations
         if by is not None:
             compare = [*compare, *by.signed_in]
+        if by is not None and operations:
             operations = [*operations, *await self._audit.puts_by(by, write.change)]
-        read = kvstore.Range(product_key(write.product.id), keys_only=True)  # for its revision, if only stock changes
+        read = kvstore.Range(product_key(write.product.id), keys_only=True)  # for its revision, if it is not written
         try:
             result = await self._store.txn(compare, [*operations, read], by.marks if by is not None else ())
         except kvstore.Refused as refusal:

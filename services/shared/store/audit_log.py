@@ -30,8 +30,8 @@ network address and the user agent lie apart, where erasure can delete them. The
 user who acted on the own account, otherwise with the service's key (`personal_data.py`). The entry has a hash of that
 record, so nobody can put another address in its place.
 
-An entry is kept for `KEPT_S`, and at most two days longer. It has at most some kilobytes, because texts are cut at
-`TEXT_CHARS_MAX`.
+An entry is kept for `KEPT_S`, and at most two days longer. Texts are cut at `TEXT_CHARS_MAX`. So it has at most some
+kilobytes, and some hundred bytes more for each variant of a product that it changes.
 """
 
 from __future__ import annotations

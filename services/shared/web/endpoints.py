@@ -496,8 +496,8 @@ def _route(path: str, paths: frozenset[str]) -> str:
             spelt.setdefault(differ[0], set()).add(re.escape(others[differ[0]]))
     for at, words in spelt.items():
         parts[at] = f"{{{parts[at][1:-1]}:(?!(?:{'|'.join(sorted(words))})(?:/|$))[^/]+}}"
-    # Without a pattern of its own, a parameter would match no braces. A SKU may have some.
-    return "/".join("{sku:[^/]+}" if part == "{sku}" else part for part in parts)
+    # Without a pattern of its own, a parameter would match no braces. Names that a shop chooses may have some.
+    return "/".join(f"{part[:-1]}:[^/]+}}" if part in ("{sku}", "{handle}") else part for part in parts)
 
 
 def _rule_of(kind: Any) -> str:

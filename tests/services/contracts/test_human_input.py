@@ -4,13 +4,13 @@ do not expect."""
 from __future__ import annotations
 
 import pytest
-from services.orders.catalogue.indexes import product_operations
 
 import kvstore
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.currencies import amount_text
 from services.contracts.emails import checked_email, index_name, normalise_email
-from services.orders.catalogue.records import Product
+from services.orders.catalogue.records import Product, Variant
+from services.orders.catalogue.writes import product_write
 from services.shared.problems import Problem
 from services.shared.web.tokens import Role
 from services.users.email_index import email_key
@@ -199,8 +199,8 @@ async def test_a_currency_that_nobody_can_pay_with_is_refused(shop: Shop, curren
 
 
 async def test_a_product_keeps_a_currency_that_has_ended(shop: Shop) -> None:
-    old = Product("cup", "A cup", 100, "DEM", 1, created_ms=1)
-    await shop.store.txn(success=product_operations(old, None))
+    old = Product(1, "cup", "A cup", "DEM", (Variant("cup", 100),), 1, 1)
+    await shop.store.txn(success=product_write(old, None).operations)
     body = {"name": "A cup", "price": 100, "currency": "DEM", "is_active": False}
     answer = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)
     assert answer.status == 200
@@ -240,7 +240,7 @@ async def test_capitals_in_a_sku_make_no_difference(shop: Shop) -> None:
     assert (await emptied.json())["lines"] == []
 
 
-@pytest.mark.parametrize("sku", ["blue%20mug", "blue%2Fmug", "m%C3%BCg", "-mug", "x" * 65])
+@pytest.mark.parametrize("sku", ["mug%20", "%20mug", "blue%0Amug", "mug%E2%80%AE", "x" * 101])
 async def test_an_invalid_sku_is_refused_with_the_rule(shop: Shop, sku: str) -> None:
     staff = await shop.staff()
     body = {"name": "A cup", "price": 100, "currency": "EUR"}
@@ -249,4 +249,4 @@ async def test_an_invalid_sku_is_refused_with_the_rule(shop: Shop, sku: str) -> 
     assert refused["errors"][0]["pointer"] == "/sku"
     missing = await problem(await shop.orders.get(f"/v1/products/{sku}"), 404, "not_found")
     for detail in (refused["detail"], missing["detail"]):
-        assert "letters (A to Z), digits, dots, hyphens and underscores" in detail
+        assert "printable characters, without a blank at either end" in detail

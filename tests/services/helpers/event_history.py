@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
+from urllib.parse import unquote
 
 import kvstore
+from services.contracts.catalogue import escaped
 from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.orders.order.public_events import EVENT_LOG
 from services.users.records import EVENTS
@@ -14,7 +16,8 @@ from services.users.records import EVENTS
 _TOLD = (
     (re.compile(r"orders/(?:order-event|order-note)/(\d+)/"), "orders"),
     (re.compile(r"orders/user-orders/\d+/\d+/(\d+)"), "orders"),
-    (re.compile(r"orders/(?:product|stock|picture/product)/([^/]+)"), "products"),
+    (re.compile(r"orders/product/0*(\d+)"), "products"),
+    (re.compile(r"orders/stock/([^/]+)"), "stock"),
     (re.compile(r"users/(?:user|address)/(\d+)"), "users"),
 )
 
@@ -32,9 +35,10 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> None:
                 told[event.revision].add(event.subject)
                 if event.type == "stock.changed":
                     names = ("on_hand", "reserved", "allocated")
-                    stock.update({f"orders/stock/{event.data['sku']}/{name}": event.data[name] for name in names})
+                    stock.update({f"{event.subject}/{name}": event.data[name] for name in names})
     numbers = [one async for one in store.scan(prefix=b"orders/stock/") if b"/adjustment/" not in one.key]
-    assert stock == Counter({one.key.decode(): int(one.value) for one in numbers})
+    held = {tuple(one.key.decode().split("/")[2:]): int(one.value) for one in numbers}
+    assert stock == Counter({f"stock/{escaped(unquote(sku))}/{name}": value for (sku, name), value in held.items()})
     last = max(told)
     seen = set()
     async with store.watch(b"", b"", from_revision=1) as changes:
@@ -42,7 +46,9 @@ async def check_every_change_has_its_event(store: kvstore.Client) -> None:
             for pattern, kind in _TOLD:
                 if found := pattern.match(change.key.decode(errors="replace")):
                     seen.add(pattern)
-                    assert f"{kind}/{found[1]}" in told[change.revision], f"{change.key!r} has no event"
+                    assert f"{kind}/{escaped(unquote(found[1]))}" in told[change.revision], (
+                        f"{change.key!r} has no event"
+                    )
             if change.revision >= last:
                 break
     assert len(seen) == len(_TOLD)

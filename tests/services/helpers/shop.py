@@ -24,6 +24,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 import kvstore
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
+from services.orders.catalogue.records import decode_item, item_key
 from services.shared.events.delivery import Delivery
 from services.shared.events.signatures import new_secret
 from services.shared.mail.mailers import Mail
@@ -274,6 +275,11 @@ class Shop:
         if ship_to is not None:
             body["ship_to"] = ship_to
         return await self.orders.post("/v1/orders", json=body, headers=buyer.once(key))
+
+    async def product_id(self, sku: str) -> int:
+        record = await self.store.get(item_key(sku))
+        assert record is not None, sku
+        return decode_item(record.value).product_id
 
     async def on_hand(self, sku: str) -> int:
         return await self._number(f"orders/stock/{sku}/on_hand")

@@ -61,5 +61,5 @@ async def test_anybody_gets_a_quote_and_learns_nothing_of_archived_products(shop
     assert bad["lines"][0] == bad["lines"][3] | {"sku": "new", "name": "new"}
     longest = [f"{number:064}:1000000" for number in range(LINES_MAX + 1)]
     assert len((await quote(",".join(longest[:-1])))["lines"]) == LINES_MAX
-    for lines in ("", "cup:0", "cup:-1", "cup:1000001", "../order:1", ",".join(longest)):
+    for lines in ("", "cup:0", "cup:-1", "cup:1000001", "..:1", ",".join(longest)):
         await problem(await ask(lines), 422, "invalid_body")

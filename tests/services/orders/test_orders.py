@@ -53,6 +53,7 @@ async def test_put_and_read_a_product(shop: Shop) -> None:
     assert product == {
         "sku": "cup-1", **body, "description": "", "category": "", "is_active": True, "tax_class": "standard",
         "created_at": product["created_at"], "updated_at": product["created_at"],
+        "product_id": await shop.product_id("cup-1"), "handle": "a-cup", "is_counted": True,
     }  # fmt: skip
     tag = answer.headers["ETag"]
     read = await shop.orders.get("/v1/products/cup-1")
@@ -81,6 +82,8 @@ async def test_preconditions_on_a_product(shop: Shop) -> None:
     first = await put(If_None_Match="*")
     assert first.status == 201
     await problem(await put(If_None_Match="*"), 412, "precondition_failed")
+    assert (await put(If_Match=first.headers["ETag"])).headers["ETag"] == first.headers["ETag"]  # nothing has changed
+    body["price"] = 1300
     second = await put(If_Match=first.headers["ETag"])
     assert second.status == 200
     await problem(await put(If_Match=first.headers["ETag"]), 412, "precondition_failed")
@@ -370,7 +373,7 @@ async def test_an_order_gets_another_id_if_the_first_one_is_taken(shop: Shop, mo
         ({"lines": [{"sku": "cup", "quantity": "1"}]}, "/lines/0/quantity"),
         ({"lines": [{"sku": "cup"}]}, "/lines/0/quantity"),
         ({"lines": [{"sku": "cup", "quantity": 1, "unit_price": 0}]}, "/lines/0/unit_price"),
-        ({"lines": [{"sku": "../order/1", "quantity": 1}]}, "/lines/0/sku"),
+        ({"lines": [{"sku": "..", "quantity": 1}]}, "/lines/0/sku"),
         ({"lines": [{"sku": "cup", "quantity": 1}], "user_id": 1}, "/user_id"),
         ({"lines": [{"sku": "cup", "quantity": 1}], "total": 0}, "/total"),
     ],

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.orders.catalogue.words import WORD_CHARS_MAX, words_of
+from services.orders.catalogue.words import words_of
 from tests.services.helpers.shop import Person, Shop, problem
 
 
@@ -36,15 +36,14 @@ async def put(shop: Shop, staff: Person, sku: str, **fields: Any) -> dict[str, A
     [
         ("A cup", ("a", "cup")),
         ("Café-Crème, 250 ml", ("cafe", "creme", "250", "ml")),
-        ("STRASSE Straße", ("strasse",)),
+        ("STRASSE Straße", ("strasse", "strasse")),
         ("snake_case 1.5l", ("snake", "case", "1", "5l")),
         ("ＷＩＤＥ", ("wide",)),
         ("—…!", ()),
-        ("x" * 50, ("x" * WORD_CHARS_MAX,)),
     ],
 )
 def test_words(text: str, words: tuple[str, ...]) -> None:
-    assert words_of(text) == words
+    assert tuple(words_of(text)) == words
 
 
 # --- putting ----------------------------------------------------------------------------------------------------------

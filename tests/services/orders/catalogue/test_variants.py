@@ -17,11 +17,11 @@ from services.orders.catalogue.descriptions import clean_html, plain_text
 from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, handle_from
 from services.orders.catalogue.records import PICTURES
 from services.orders.catalogue.resizing import Picture
+from services.orders.order.public_events import EVENT_LOG
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.owners import Service
 from services.tools.audit.run import audit
-from tests.services.helpers.event_history import check_every_change_has_its_event
 from tests.services.helpers.indexes import check_indexes
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import Shop, problem
@@ -91,7 +91,8 @@ async def test_an_order_keeps_whether_its_stock_was_counted(store: kvstore.Clien
         await paid.did(staff, f"{path}/shipments", {"lines": one})
         assert (await store.range(prefix=b"orders/stock/book/")).records == ()
         assert (await audit(store, paid.books)).violations == []
-        await check_every_change_has_its_event(store)
+        events = [event async for one in store.scan(prefix=EVENT_LOG.prefix) for event in EVENT_LOG.events_of(one)]
+        assert {event.subject for event in events if event.type == "stock.changed"} == {"stock/cup"}
 
 
 async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -> None:

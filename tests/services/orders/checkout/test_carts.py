@@ -117,7 +117,7 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
     assert cart["lines"] == [
         {
             "sku": "cup", "quantity": 3, "name": "A cup", "unit_price": 1250, "currency": "EUR", "total": 3750,
-            "available": 5, "problem": None,
+            "available": 5, "problem": None, "product_id": await shop.product_id("cup"),
         }
     ]  # fmt: skip
     assert (cart["total"], cart["currency"], cart["can_be_ordered"]) == (3750, "EUR", True)

@@ -13,7 +13,7 @@ from aiohttp import ClientResponse
 import kvstore
 from services.contracts.price_tables import PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PriceMode
-from services.orders.catalogue.records import Product
+from services.orders.catalogue.records import Item
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
@@ -190,7 +190,7 @@ def test_the_latest_tax_rate_that_has_begun_and_the_cheapest_shipping_that_fits_
     shipping = (row(900), row(400, 200), row(0, None, 5000), ShippingRate(("DE",), "USD", 1))
     tables, cup = (
         Tables(PriceTables(PriceMode.NET, "DE", taxes, (), shipping), 1),
-        Product("c", "", 1000, "EUR", 0, weight_g=100),
+        Item("c", 1, "", 1000, "EUR", weight_g=100),
     )
     assert [tables.price([(cup, 1)], "", NO_DISCOUNT, at).lines[0].rate for at in (1999, 2000, 3000)] == [
         19000,

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 import kvstore
-from services.orders.catalogue.records import Product
+from services.orders.catalogue.records import Item
 from services.shared.store.audit_log import (
     TEXT_CHARS_MAX,
     about,
@@ -49,6 +49,12 @@ async def put_cup(shop: Shop, staff: Person, **fields: Any) -> None:
     assert answer.status in (200, 201), await answer.text()
 
 
+def price_in(fields: dict[str, Any]) -> int | None:
+    """Return the price of the cup in the fields of an entry."""
+    price: int | None = fields.get("variants", {}).get("cup", {}).get("price")
+    return price
+
+
 async def test_a_price_that_was_0_for_a_moment_leaves_a_trace(shop: Shop) -> None:
     admin, sam = await shop.admin(), await shop.staff()
     await put_cup(shop, sam)
@@ -56,11 +62,12 @@ async def test_a_price_that_was_0_for_a_moment_leaves_a_trace(shop: Shop) -> Non
     await put_cup(shop, sam, price=0)
     order = await (await shop.order(sam, {"cup": 1})).json()
     await put_cup(shop, sam)
-    of_cup = await log(shop, admin, about="products/cup")
-    assert [(one["action"], one["before"].get("price"), one["after"].get("price")) for one in of_cup] == [
+    cup = f"products/{await shop.product_id('cup')}"
+    of_cup = await log(shop, admin, about=cup)
+    assert [(one["action"], price_in(one["before"]), price_in(one["after"])) for one in of_cup] == [
         ("put_product", None, 1250), ("adjust_stock", None, None), ("put_product", 1250, 0), ("put_product", 0, 1250),
     ]  # fmt: skip
-    assert {(one["actor"], one["target"]) for one in of_cup} == {(sam.id, "products/cup")}
+    assert {(one["actor"], one["target"]) for one in of_cup} == {(sam.id, cup)}
     assert of_cup[1]["after"]["delta"] == 5
     ordered = (await log(shop, admin, about=f"staff/{sam.id}"))[-2]
     assert (ordered["action"], ordered["target"]) == ("place_order", f"orders/{order['id']}")
@@ -94,7 +101,7 @@ async def test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer
 
 async def test_a_look_at_the_log_is_a_look_at_those_whom_it_names(shop: Shop) -> None:
     admin, ada, bob = await shop.admin(), await shop.register(), await shop.register()
-    looks = [{"about": f"users/{ada.id}"}, {"user": ada.id}, {"action": "registered"}, {"about": "products/cup"}]
+    looks = [{"about": f"users/{ada.id}"}, {"user": ada.id}, {"action": "registered"}, {"about": "products/5"}]
     for query in looks:
         await log(shop, admin, **query)
     for person, count in ((ada, 3), (bob, 1)):
@@ -107,23 +114,24 @@ async def test_the_log_is_searched_by_several_conditions(shop: Shop) -> None:
     for price, staff in ((1, sam), (2, eve), (3, sam), (4, eve), (5, eve)):
         await put_cup(shop, staff, price=price)
 
-    def prices(entries: list[Any]) -> list[int]:
-        return [one["after"]["price"] for one in entries]
+    def prices(entries: list[Any]) -> list[int | None]:
+        return [price_in(one["after"]) for one in entries]
 
-    all_of_cup = await log(shop, admin, about="products/cup")
+    cup = f"products/{await shop.product_id('cup')}"
+    all_of_cup = await log(shop, admin, about=cup)
     assert prices(all_of_cup) == [1, 2, 3, 4, 5]
-    assert prices(await log(shop, admin, about="products/cup", user=eve.id)) == [2, 4, 5]
+    assert prices(await log(shop, admin, about=cup, user=eve.id)) == [2, 4, 5]
     assert prices(await log(shop, admin, action="put_product")) == [1, 2, 3, 4, 5]
     assert await log(shop, admin, about=f"staff/{sam.id}", action="adjust_stock") == []
     third = all_of_cup[2]["at"]
-    assert 3 in prices(await log(shop, admin, about="products/cup", since=third))
-    assert 1 not in prices(await log(shop, admin, about="products/cup", since=third))
+    assert 3 in prices(await log(shop, admin, about=cup, since=third))
+    assert 1 not in prices(await log(shop, admin, about=cup, since=third))
     assert prices(await log(shop, admin, action="put_product", until=third))[:2] == [1, 2]
     assert await log(shop, admin, since="2050-01-01T00:00:00Z") == []
     # In pages of one, also where only some entries match.
     seen, cursor = [], {}
     while True:
-        query = {"about": "products/cup", "user": sam.id, "limit": 1, **cursor}
+        query = {"about": cup, "user": sam.id, "limit": 1, **cursor}
         page = await (await shop.orders.get("/v1/audit", params=query, headers=admin.headers)).json()
         seen += prices(page["data"])
         if not page["has_more"]:
@@ -170,7 +178,8 @@ async def test_nothing_that_a_stolen_key_writes_hides_an_entry(shop: Shop) -> No
     name, other = newest.key.removeprefix(entries), middle.key.removeprefix(entries)
     forged = {**json.loads(newest.value), "after": {}, "origin_hash": hash_of(b"{")}
     values = [b"", b"\xff", b"[" * 9999, b" " * 100_000, json.dumps({**forged, "at_ms": 10**17}).encode(), newest.value]
-    for index in (entries, about(Service.ORDERS, "products/cup")):
+    cup = f"products/{await shop.product_id('cup')}"
+    for index in (entries, about(Service.ORDERS, cup)):
         for odd in (b"", b"0", b"\xff" * 40, b"0" * 16 + name[16:], name + b"x" * 3000, other[:-1] + b"\xff" * 40):
             await thief.put(index + odd, newest.value)
     for number, value in enumerate(values):
@@ -178,14 +187,14 @@ async def test_nothing_that_a_stolen_key_writes_hides_an_entry(shop: Shop) -> No
     await thief.put(entries + name[:17] + b"f" * 16, json.dumps({**forged, "id": "f" * 16}).encode())
     await thief.put(origins + name[:17] + b"f" * 16, b"{")
     await thief.put(origins + name, (await thief.range(origins + other)).records[0].value)
-    for about_what in ({}, {"about": "products/cup"}):
+    for about_what in ({}, {"about": cup}):
         seen, cursor = [], {}
         while cursor is not None:
             query = {"limit": 1, **about_what, **cursor}
             page = await (await shop.orders.get("/v1/audit", params=query, headers=admin.headers)).json()
             seen += page["data"]
             cursor = {"starting_after": page["next_cursor"]} if page["has_more"] else None
-        found = [(one["after"]["price"], one["address"]) for one in seen if one["after"]]
+        found = [(price_in(one["after"]), one["address"]) for one in seen if one["after"]]
         assert found == [(3, ""), (2, "127.0.0.1"), (1, "127.0.0.1")], "a replaced origin is not shown"
     assert len(await log(shop, admin, action="unreadable")) == len(values)
 
@@ -200,8 +209,8 @@ async def test_an_entry_is_small_however_long_the_texts_are(shop: Shop) -> None:
 
 
 def test_a_difference_has_only_fields_that_changed() -> None:
-    cup = Product("cup", "A cup", 1250, "EUR", 1)
-    cheap = msgspec.structs.replace(cup, price=0, updated_ms=2)
+    cup = Item("cup", 1, "A cup", 1250, "EUR")
+    cheap = msgspec.structs.replace(cup, price=0, weight_g=2)
     assert difference(cup, cheap, ("name", "price", "owner")) == ({"price": 1250}, {"price": 0})
     assert difference(None, cup, ("name", "price")) == ({}, {"name": "A cup", "price": 1250})
 

@@ -14,7 +14,7 @@ from aiohttp import ClientResponse
 import kvstore
 from kvstore import Job, ParkedJob
 from services.contracts.catalogue import QUANTITY_MAX
-from services.orders.catalogue.records import Product, product_key
+from services.orders.catalogue.records import Item, item_key
 from services.orders.checkout import carts
 from services.orders.order.records import ShipTo
 from services.shared.problems import Problem
@@ -134,7 +134,7 @@ async def test_the_record_of_a_refused_order_is_small(shop: Shop, is_known: bool
     buyer = await shop.customer()
     skus = [f"{number:02}{'x' * 62}" for number in range(100)]
     for sku in skus if is_known else ():
-        await shop.store.put(product_key(sku), encode(Product(sku, "A pot", 1, "EUR", 1)))
+        await shop.store.put(item_key(sku), encode(Item(sku, 1, "A pot", 1, "EUR")))
     lines = [{"sku": sku, "quantity": QUANTITY_MAX, "name": "A cup"} for sku in skus]
     once = {**buyer.once(), "X-Request-Id": "r" * 128}
     first, second = [await shop.orders.post("/v1/orders", json={"lines": lines}, headers=once) for _ in range(2)]
