@@ -169,9 +169,9 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
     async def captured(request: web.Request) -> web.Response:
         body = await request.read()
         seen.append(f"{request.rel_url} {list(request.headers.items())} {body!r}")
-        if request.path.endswith("/picture/small"):
+        if request.path.endswith("/small"):
             return web.Response(text="<script>steal()</script>", content_type="text/html")
-        if request.path.endswith("/picture/large"):
+        if request.path.endswith("/large"):
             raise web.HTTPTemporaryRedirect(shop.users.make_url(JWKS_PATH))
         answer = await shop.orders.request(request.method, request.path_qs, data=body, headers=request.headers)
         return web.Response(status=answer.status, body=await answer.read(), content_type=answer.content_type)
@@ -185,10 +185,10 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
         await browser.put_into_cart("cup")
         for path in ("/staff", "/staff/orders", f"/staff/customers/{admin.id}", "/staff/audit", "/account"):
             assert (await browser.open(path)).status == 200
-        script = (await browser.open("/pictures/cup/small")).headers
+        script = (await browser.open("/pictures/0123456789abcdef/small")).headers
         assert script is not None
         assert (script["Content-Type"], script["X-Content-Type-Options"]) == ("image/webp", "nosniff")
-        assert "Ed25519" not in (await browser.open("/pictures/cup/large")).html
+        assert "Ed25519" not in (await browser.open("/pictures/0123456789abcdef/large")).html
     sent = "\n".join(seen)
     assert not re.search(rf"cookie|password|\b{admin.id}\.[\w-]{{22}}\.", sent, re.IGNORECASE)
     tokens = sorted(set(_TOKEN.findall(sent)))

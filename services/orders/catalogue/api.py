@@ -231,7 +231,7 @@ class SkuApi:
     async def put_product(self, call: Call, sku: Sku, body: SkuInput) -> web.Response:
         """Create or replace a product that has no options
 
-        Fields that are left out get their default values. What this body has no field for stays, such as pictures and
+        Fields that are left out get their default values. The product keeps its pictures, its brand and its
         tags. If the shop has `Mug-1`, then `mug-1` names the same product.
         """
         is_new = False

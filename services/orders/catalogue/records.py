@@ -67,7 +67,7 @@ _OPTIONS_CHARS_MAX: Final = 200  # in the name of an item. The rest is left for 
 
 
 class Variant(Struct, frozen=True, omit_defaults=True):
-    """What is sold of a product.
+    """A form in which a product is sold, such as one size of it.
 
     - `options`: a value for each option of the product. It is empty if the option does not apply.
     - `former_price`: the price to show crossed out, or 0.

@@ -1,6 +1,6 @@
 """Checks of the catalogue: items, handles and pictures must agree with the products, and the categories are a tree.
 
-What the items should be follows from rules that are written here once more. One entry for each variant is in memory.
+The auditor has its own rules for the content of an item. One entry for each variant is in memory.
 """
 
 from __future__ import annotations
