@@ -39,6 +39,7 @@ pytest.register_assert_rewrite("tests.kvstore.state.access_rights", "tests.servi
 _LONGEST = (
     "test_in_chromium.py",
     "test_slice.py",
+    "test_own_shop.py",
     "test_sigkill.py",
     "test_under_load.py",
     "test_power_loss.py",

@@ -1,0 +1,63 @@
+"""The archive of a release: the data of a small shop, as that version wrote them.
+
+| in the archive | holds |
+|---|---|
+| `store/` | the data directory of a store with one node |
+| `shop.backup` | a backup of this store |
+| `erased-accounts` | the user service's list |
+| `psp/` | the books of the sandbox payment provider |
+| `facts.json` | `Facts` |
+"""
+
+from __future__ import annotations
+
+import zipfile
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+RELEASES: Final = Path(__file__).parent / "releases"
+
+
+class Facts(Struct, frozen=True):
+    """What a later version needs to open the shop, and what it must find there. The keys and the password are made for
+    this archive, and protect nothing else.
+
+    - `secrets`: the master keys, by the names of their variables.
+    - `admin`, `customer`, `erased`: emails. All these accounts have the `password`.
+    - `orders`: ids, by what has happened to the order.
+    - `answers`: what the order service has answered the admin, by path. None of them changes with time.
+    - `own_answers`: what the user service has answered the customer.
+    - `redis`: commands, each with its reply.
+    """
+
+    secrets: dict[str, str]
+    password: str
+    admin: str
+    customer: str
+    erased: str
+    orders: dict[str, int]
+    answers: dict[str, Any]
+    own_answers: dict[str, Any]
+    redis: dict[str, str]
+
+
+def pack(directory: Path, facts: Facts, archive: Path) -> None:
+    """Write the facts and all that is in the directory into an archive, apart from the diagnostic log of RocksDB."""
+    (directory / "facts.json").write_bytes(msgspec.json.encode(facts))
+    archive.parent.mkdir(exist_ok=True)
+    with zipfile.ZipFile(archive, "w", zipfile.ZIP_LZMA) as file:
+        for path in sorted(directory.rglob("*")):
+            if not path.name.startswith("LOG"):
+                file.write(path, path.relative_to(directory))
+
+
+def unpack(archive: Path, directory: Path) -> Facts:
+    """Write the files of an archive into a directory, private as they were. Return its facts."""
+    with zipfile.ZipFile(archive) as file:
+        file.extractall(directory)
+    for path in directory.rglob("*"):
+        path.chmod(0o700 if path.is_dir() else 0o600)
+    return msgspec.json.decode((directory / "facts.json").read_bytes(), type=Facts)

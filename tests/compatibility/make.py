@@ -1,0 +1,192 @@
+"""Writes the archive of this version: `python -m tests.compatibility.make`. CONTRIBUTING.md says when."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import tempfile
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+import click
+import uvloop
+
+import kvstore
+from services.orders.invoices.issuing import issue_all
+from services.orders.payments.reconciliation_rounds import begin_rounds
+from services.shared.store.master_keys import MASTER_KEY
+from services.shared.web.tokens import Role
+from services.tools.audit.run import audit
+from services.tools.seed.prices import COUPONS, TABLES
+from services.users.service import create_staff
+from tests.cluster.harness import ROOT, until
+from tests.compatibility.archive import RELEASES, Facts, pack
+from tests.fakes.gateway import OwnGateway
+from tests.patience import PATIENCE_S
+from tests.services.helpers.busy_shop import be_busy
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.programs import with_programs
+from tests.services.helpers.shop import PASSWORD, Outbox, Person, compare_erased
+from tests.stores import embedded_store
+
+_PICTURE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
+_SHIRTS: Final = ("SHIRT S/blue", "衬衫 M")
+# Each write, and a read that shows it. No key ends within a thousand years.
+_REDIS: Final = {
+    "SET text hello PXAT 40000000000000": "PEXPIRETIME text",
+    "APPEND text !": "GET text",
+    "HSET hash name Ada": "HGETALL hash",
+    "RPUSH list a b c": "LRANGE list 0 -1",
+    "SADD set a": "SMEMBERS set",
+    "ZADD sorted 2 b 1 a": "ZRANGE sorted 0 -1 WITHSCORES",
+    "XADD stream 1-1 field value": "XRANGE stream - +",
+}
+
+
+@click.command()
+@click.option("--replace", is_flag=True, help="Replace the archive. Do that only before the version is released.")
+def main(replace: bool) -> None:
+    """Fill a new shop, and write its data directory and a backup into tests/compatibility/releases."""
+    archive = RELEASES / f"{kvstore.__version__}.zip"
+    if archive.exists() and not replace:
+        raise click.ClickException(f"{archive} exists. If this version is not released yet, add --replace")
+    keys = {name: secrets.token_urlsafe(32) for name in MASTER_KEY.values()}
+    os.environ.update(keys)
+    with tempfile.TemporaryDirectory() as directory:
+        pack(Path(directory), uvloop.run(_make(Path(directory), keys)), archive)
+    click.echo(f"{archive.relative_to(ROOT)} has {archive.stat().st_size:,} bytes")
+
+
+async def _make(directory: Path, keys: dict[str, str]) -> Facts:
+    async with (
+        embedded_store(directory / "store") as store,
+        with_programs(store),
+        PaidShop(store, directory, with_users=True, all_methods=True, with_credit=True, mailer=Outbox()) as paid,
+    ):
+        await begin_rounds(store)
+        await create_staff(store, "owner@example.com", PASSWORD, "Owner", 0, Role.ADMIN, replace=False)
+        paid.staff, paid.buyer = await paid.shop.sign_in("owner@example.com"), await paid.shop.register()
+        orders = await be_busy(paid)
+        paths = await _set_up(paid)
+        orders |= await _sell(paid)
+        erased, orders["erased"] = await _erase_somebody(paid)
+        await paid.stop_workers()
+        await issue_all(store)
+        await compare_erased(store, directory / "erased-accounts")
+        for name in ("returned", "cancelled", "guest", "to ship"):
+            order = f"/v1/orders/{orders[name]}"
+            paths += [f"{order}/{part}" for part in ("ship-to", "shipments", "returns", "refunds", "notes")]
+            paths += [f"{order}/documents/{one['number']}" for one in await paid.get(f"{order}/documents", paid.staff)]
+        paths.append(f"/v1/orders/{orders['returned']}")
+        answers = {path: await paid.get(path, paid.staff) for path in paths}
+        own = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
+        own_answers = {path: await _at_users(paid, paid.buyer, "GET", path) for path in own}
+        with OwnGateway(store, Random(1)).connected() as redis:
+            await redis.run(*(write.encode().split() for write in _REDIS))
+            replies = {read: repr(*await redis.run(read.encode().split())) for read in _REDIS.values()}
+        report = await audit(store, paid.books)
+        assert report.is_clean, report.violations
+        await store.backup(directory / "shop.backup")
+        return Facts(keys, PASSWORD, paid.staff.email, paid.buyer.email, erased, orders, answers, own_answers, replies)
+
+
+async def _set_up(paid: PaidShop) -> list[str]:
+    """Give the shop its settings, and a product with variants. Return the paths that show them."""
+    settings = {
+        "/v1/shop": {"name": "Tea & Linen 茶"},
+        "/v1/shop/texts/terms/en": {"text": "We deliver.\nYou pay."},
+        "/v1/price-tables": TABLES,
+        "/v1/coupons/FIVE": COUPONS["FIVE"],
+    }
+    for path, body in settings.items():
+        await _as_staff(paid, "PUT", path, json=body)
+    await _as_staff(paid, "PUT", "/v1/shop/logo", data=_PICTURE)
+    await _as_staff(paid, "POST", "/v1/shop/test-mail", json={"email": paid.staff.email})
+    await paid.did(paid.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
+    parent = await paid.did(paid.staff, "/v1/categories", {"name": "Home & Garden"})
+    category = await paid.did(paid.staff, "/v1/categories", {"name": "Men's", "parent_id": parent["id"]})
+    shirt = {
+        "name": "Linen shirt", "currency": "EUR", "description": "<p>Pure <b>linen</b></p>", "brand": "Flax",
+        "tags": ["summer"], "category_ids": [category["id"]], "options": ["Size"],
+        "variants": [
+            {"sku": _SHIRTS[0], "options": ["S"], "price": 3900, "former_price": 4900, "weight_g": 200},
+            {"sku": _SHIRTS[1], "options": ["M"], "price": 4200, "is_counted": False, "barcode": "4006381333931"},
+        ],
+    }  # fmt: skip
+    product = f"/v1/catalogue/products/{(await paid.did(paid.staff, '/v1/catalogue/products', shirt))['id']}"
+    await _as_staff(paid, "POST", f"{product}/pictures", data=_PICTURE)
+    await paid.did(paid.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
+    return [*settings, "/v1/invoicing", "/v1/categories", product]
+
+
+async def _sell(paid: PaidShop) -> dict[str, int]:
+    """Add orders with variants, a coupon, a guest, store credit and a bank transfer. Return their ids."""
+    await _at_users(paid, paid.buyer, "POST", "/v1/users/me/addresses", ADDRESS)
+    lines = [{"sku": sku, "quantity": 1} for sku in _SHIRTS]
+    to_ship = await paid.did(paid.buyer, "/v1/orders", {"lines": lines, "ship_to": ADDRESS, "coupon": "FIVE"})
+    await paid.paid(to_ship)
+    await paid.becomes(to_ship, payment_status="paid")
+
+    credited = await paid.placed({"pot": 1})
+    await paid.paid(credited)
+    await paid.becomes(credited, payment_status="paid")
+    refund = {"amount": 3000, "reason": "a crack", "to_credit": True}
+    await paid.did(paid.staff, f"/v1/orders/{credited['id']}/refunds", refund)
+    await paid.becomes(credited, refunded=3000)
+    by_credit = await paid.placed({"cup": 1})
+    await paid.paid(by_credit, "", provider="store_credit")
+    await paid.becomes(by_credit, payment_status="paid")
+
+    transfer = await paid.placed({"cup": 1})
+    await paid.paid(transfer, "", provider="bank_transfer")
+    await paid.payment_becomes(transfer, "requires_action")
+
+    body = {"lines": lines, "ship_to": ADDRESS, "contact": {"email": "guest@example.net", "language": "zh"}}
+    answer = await paid.shop.orders.post(
+        "/v1/guest-orders", json=body, headers={"Idempotency-Key": secrets.token_hex()}
+    )
+    of_guest = await answer.json()
+    await paid.did(
+        Person(0, "", of_guest["token"]), f"/v1/orders/{of_guest['order']['id']}/payments", {"token": "tok_ok"}
+    )
+    await _until(paid, f"/v1/orders/{of_guest['order']['id']}", "payment_status", "paid")
+    orders = {"to ship": to_ship, "credited": credited, "by credit": by_credit, "transfer": transfer}
+    return {name: order["id"] for name, order in {**orders, "guest": of_guest["order"]}.items()}
+
+
+async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
+    """Let a customer buy, cancel, and erase the account. Return the email, and the id of the order."""
+    person = await paid.shop.register()
+    order = await (await paid.shop.order(person, {"cup": 1}, ship_to=ADDRESS)).json()
+    path = f"/v1/orders/{order['id']}"
+    await paid.did(person, f"{path}/payments", {"token": "tok_ok"})
+    await _until(paid, path, "payment_status", "paid")
+    await paid.did(person, f"{path}/cancel", {"reason": "call me at 030 123456"})
+    await _until(paid, path, "state", "cancelled")
+    await _at_users(paid, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
+    await paid.shop.told_orders()
+    await _until(paid, f"{path}/details", "ship_to", None)
+    return person.email, order["id"]
+
+
+async def _until(paid: PaidShop, path: str, field: str, value: object) -> None:
+    async def is_so() -> bool:
+        return bool((await paid.get(path, paid.staff))[field] == value)
+
+    await until(is_so, PATIENCE_S, f"{field} = {value} at {path}", poll_s=0.2)
+
+
+async def _as_staff(paid: PaidShop, method: str, path: str, **body: Any) -> None:
+    answer = await paid.shop.orders.request(method, path, headers=paid.staff.headers, **body)
+    assert answer.ok, await answer.text()
+
+
+async def _at_users(paid: PaidShop, who: Person, method: str, path: str, body: object = None) -> Any:
+    answer = await paid.shop.users.request(method, path, json=body, headers=who.at_users)
+    assert answer.ok, await answer.text()
+    return await answer.json()
+
+
+if __name__ == "__main__":
+    main()

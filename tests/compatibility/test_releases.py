@@ -1,0 +1,108 @@
+"""This version goes on with the shop of each release, from its data directory and from its backup.
+
+Years may have passed since an archive was made. Then its unpaid orders expire, and its sessions and the entries of its
+audit logs have ended. So nothing here looks at those.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+import kvstore
+from kvstore.cli.backup import restore
+from services.tools.audit.run import audit
+from tests.compatibility.archive import RELEASES, Facts, unpack
+from tests.fakes.gateway import OwnGateway
+from tests.imports import ROOT
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import compare_erased, problem
+from tests.stores import embedded_store
+
+
+def test_this_version_has_its_archive_and_is_named_everywhere() -> None:
+    version = kvstore.__version__
+    assert (RELEASES / f"{version}.zip").exists(), "run `python -m tests.compatibility.make`"
+    places = {
+        "CHANGELOG.md": r"^## (\d\S+)",
+        "docs/guide.md": r"kvstore-(\S+)-py3",
+        "deploy/container/Containerfile": r"image\.version=(\S+)",
+        "deploy/kubernetes/*/kustomization.yaml": r'newTag: "(.+)"',
+    }
+    for files, pattern in places.items():
+        found = (re.search(pattern, path.read_text(encoding="utf-8"), re.MULTILINE) for path in ROOT.glob(files))
+        assert {one[1] for one in found if one} == {version}, files
+
+
+@pytest.mark.parametrize("source", ["directory", "backup"])
+@pytest.mark.parametrize("archive", sorted(RELEASES.glob("*.zip")), ids=lambda path: path.stem)
+async def test_the_shop_of_a_release_goes_on(
+    archive: Path, source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    facts, directory = unpack(archive, tmp_path), tmp_path / "store"
+    for name, key in facts.secrets.items():
+        monkeypatch.setenv(name, key)
+    if source == "backup":
+        directory = tmp_path / "restored"
+        arguments = [str(tmp_path / "shop.backup"), "--data-dir", str(directory)]
+        result = await asyncio.to_thread(CliRunner().invoke, restore, arguments)
+        assert result.exit_code == 0, result.output
+    async with embedded_store(directory) as store:
+        assert {"admin", "users", "orders"} <= {key.name for key in await store.access_list()}
+        with OwnGateway(store, Random(1)).connected() as redis:
+            assert {read: repr(*await redis.run(read.encode().split())) for read in facts.redis} == facts.redis
+        assert (await audit(store)).violations == []
+        await compare_erased(store, tmp_path / "erased-accounts")
+        async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
+            await _has_all_data(paid, facts)
+            paid.start_patient_worker()
+            await _sells(paid, facts)
+            assert (await audit(store, paid.books)).violations == []
+
+
+async def _has_all_data(paid: PaidShop, facts: Facts) -> None:
+    shop = paid.shop
+    paid.staff, paid.buyer = [await shop.sign_in(email, facts.password) for email in (facts.admin, facts.customer)]
+    for path, then in facts.answers.items():
+        assert _as_then(await paid.get(path, paid.staff), then) == then, path
+    for path, then in facts.own_answers.items():
+        assert _as_then(await (await shop.users.get(path, headers=paid.buyer.at_users)).json(), then) == then, path
+    (shirt,) = (await paid.get("/v1/products?q=linen"))["data"]
+    shirt = await paid.get(f"/v1/catalogue/products/{shirt['id']}")
+    for path in ("/v1/shop/logo", f"/v1/pictures/{shirt['pictures'][0]['hash']}/small"):
+        assert (await shop.orders.get(path)).content_type.startswith("image/")
+    gone = await shop.users.post("/v1/sessions", json={"email": facts.erased, "password": facts.password})
+    await problem(gone, 401, "wrong_credentials")
+    assert (await paid.get(f"/v1/orders/{facts.orders['erased']}/details", paid.staff))["ship_to"] is None
+
+
+async def _sells(paid: PaidShop, facts: Facts) -> None:
+    """Ship an order of the release. Then sell the same goods again, with an invoice after all earlier ones."""
+    old = await paid.get(f"/v1/orders/{facts.orders['to ship']}")
+    goods = {line["sku"]: line["quantity"] for line in old["lines"]}
+    lines = [{"sku": sku, "quantity": quantity} for sku, quantity in goods.items()]
+    await paid.did(
+        paid.staff, f"/v1/orders/{old['id']}/shipments", {"lines": lines, "carrier": "Post", "tracking": "1"}
+    )
+    await paid.becomes(old, fulfilment_status="shipped")
+    newest = (await paid.get("/v1/documents?limit=1", paid.staff))["data"][0]
+    new = await paid.placed(goods)
+    await paid.paid(new)
+    await paid.becomes(new, payment_status="paid")
+    (invoice,) = await paid.get(f"/v1/orders/{new['id']}/documents")
+    assert invoice["number"] > newest["number"]
+
+
+def _as_then(now: Any, then: Any) -> Any:
+    """Return an answer without the fields that were added since the release."""
+    if isinstance(now, dict) and isinstance(then, dict):
+        return {name: _as_then(value, then[name]) for name, value in now.items() if name in then}
+    if isinstance(now, list) and isinstance(then, list) and len(now) == len(then):
+        return list(map(_as_then, now, then))
+    return now
