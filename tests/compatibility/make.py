@@ -13,10 +13,15 @@ import click
 import uvloop
 
 import kvstore
+from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.reconciliation_rounds import begin_rounds
+from services.orders.staff.index import OrderIndex
+from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import MASTER_KEY
+from services.shared.store.owners import Service
 from services.shared.web.tokens import Role
+from services.shared.work import jobs
 from services.tools.audit.run import audit
 from services.tools.seed.prices import COUPONS, TABLES
 from services.users.service import create_staff
@@ -73,6 +78,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         erased, orders["erased"] = await _erase_somebody(paid)
         await paid.stop_workers()
         await issue_all(store)
+        assert await OrderIndex(store).catch_up()
         await compare_erased(store, directory / "erased-accounts")
         for name in ("returned", "cancelled", "guest", "to ship"):
             order = f"/v1/orders/{orders[name]}"
@@ -166,6 +172,9 @@ async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
     await _until(paid, path, "state", "cancelled")
     await _at_users(paid, person, "POST", "/v1/users/me/erasure", {"password": PASSWORD})
     await paid.shop.told_orders()
+    # The order service's own job waits until the account's tokens have ended. It stays in the archive.
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(person.id), by_ms=now_ms())
+    await paid.shop.store.txn(success=[job])
     await _until(paid, f"{path}/details", "ship_to", None)
     return person.email, order["id"]
 

@@ -77,6 +77,8 @@ async def _has_all_data(paid: PaidShop, facts: Facts) -> None:
     shirt = await paid.get(f"/v1/catalogue/products/{shirt['id']}")
     for path in ("/v1/shop/logo", f"/v1/pictures/{shirt['pictures'][0]['hash']}/small"):
         assert (await shop.orders.get(path)).content_type.startswith("image/")
+    found = await paid.get("/v1/staff-orders?q=guest@example", paid.staff)
+    assert str(facts.orders["guest"]) in str(found)
     gone = await shop.users.post("/v1/sessions", json={"email": facts.erased, "password": facts.password})
     await problem(gone, 401, "wrong_credentials")
     assert (await paid.get(f"/v1/orders/{facts.orders['erased']}/details", paid.staff))["ship_to"] is None

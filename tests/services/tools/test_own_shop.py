@@ -177,7 +177,7 @@ def set_up(owner: Reader, products: Path) -> None:
 def buy(customer: Reader) -> None:
     customer.page.goto("/")
     customer.press(re.compile("Linen shirt"))
-    customer.page.get_by_role("radio", name=re.compile(r"^M\b")).check()
+    customer.press(re.compile(r"^\s*M\s*$"))
     customer.press("Add to cart")
     customer.press("Go to checkout")
     address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
