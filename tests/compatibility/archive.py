@@ -11,6 +11,7 @@
 
 from __future__ import annotations
 
+import os
 import zipfile
 from pathlib import Path
 from typing import Any, Final
@@ -45,19 +46,24 @@ class Facts(Struct, frozen=True):
 
 
 def pack(directory: Path, facts: Facts, archive: Path) -> None:
-    """Write the facts and all that is in the directory into an archive, apart from the diagnostic log of RocksDB."""
+    """Write the facts and all that is in the directory into an archive, apart from the diagnostic log of RocksDB.
+
+    The store's log ends with megabytes of zeros. So each file loses the zeros at its end, and its comment is its size."""
     (directory / "facts.json").write_bytes(msgspec.json.encode(facts))
     archive.parent.mkdir(exist_ok=True)
-    with zipfile.ZipFile(archive, "w", zipfile.ZIP_LZMA) as file:
+    with zipfile.ZipFile(archive, "w") as file:
         for path in sorted(directory.rglob("*")):
-            if not path.name.startswith("LOG"):
-                file.write(path, path.relative_to(directory))
+            if path.is_file() and not path.name.startswith("LOG"):
+                entry, content = zipfile.ZipInfo(str(path.relative_to(directory))), path.read_bytes()
+                entry.comment = b"%d" % len(content)
+                file.writestr(entry, content.rstrip(b"\0"), zipfile.ZIP_DEFLATED, 9)
 
 
 def unpack(archive: Path, directory: Path) -> Facts:
     """Write the files of an archive into a directory, private as they were. Return its facts."""
     with zipfile.ZipFile(archive) as file:
-        file.extractall(directory)
+        for entry in file.infolist():
+            os.truncate(file.extract(entry, directory), int(entry.comment))
     for path in directory.rglob("*"):
         path.chmod(0o700 if path.is_dir() else 0o600)
     return msgspec.json.decode((directory / "facts.json").read_bytes(), type=Facts)

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import secrets
 import tempfile
+from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
 from typing import Any, Final
 
 import click
+import time_machine
 import uvloop
 
 import kvstore
@@ -35,6 +37,8 @@ from tests.services.helpers.programs import with_programs
 from tests.services.helpers.shop import PASSWORD, Outbox, Person, compare_erased
 from tests.stores import embedded_store
 
+# The shop lives on this day. So its data are old for each test, and no test behaves differently when they get older.
+_LONG_AGO: Final = datetime(2025, 2, 1, tzinfo=UTC)
 _PICTURE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
 _SHIRTS: Final = ("SHIRT S/blue", "衬衫 M")
 # Each write, and a read that shows it. No key ends within a thousand years.
@@ -58,7 +62,7 @@ def main(replace: bool) -> None:
         raise click.ClickException(f"{archive} exists. If this version is not released yet, add --replace")
     keys = {name: secrets.token_urlsafe(32) for name in MASTER_KEY.values()}
     os.environ.update(keys)
-    with tempfile.TemporaryDirectory() as directory:
+    with tempfile.TemporaryDirectory() as directory, time_machine.travel(_LONG_AGO):
         pack(Path(directory), uvloop.run(_make(Path(directory), keys)), archive)
     click.echo(f"{archive.relative_to(ROOT)} has {archive.stat().st_size:,} bytes")
 

@@ -1,7 +1,7 @@
 """This version goes on with the shop of each release, from its data directory and from its backup.
 
-Years may have passed since an archive was made. Then its unpaid orders expire, and its sessions and the entries of its
-audit logs have ended. So nothing here looks at those.
+The shop in an archive has been closed for long. Its unpaid orders expire when a worker starts, and its sessions and the
+entries of its audit logs may end. So nothing here looks at those.
 """
 
 from __future__ import annotations
