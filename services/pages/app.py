@@ -131,6 +131,7 @@ def create_app(
 
 async def _keep_fresh(known: KnownShop) -> None:
     """Read the shop's name and logo regularly, until the task is cancelled. So no page waits for them."""
+    is_known = False
     while True:
-        is_known = await known.refresh()
+        is_known |= await known.refresh()
         await asyncio.sleep(FRESH_S if is_known else _ASK_AGAIN_S)

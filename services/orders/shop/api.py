@@ -31,7 +31,7 @@ from services.contracts.shop import (
     TextName,
     logo_hash,
 )
-from services.orders.catalogue.catalogue import PUT_ATTEMPTS
+from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.resizing import image_of_upload
 from services.orders.invoices.records import SETTINGS_KEY, decode_settings
 from services.orders.mails.contents import TEST_MAIL
