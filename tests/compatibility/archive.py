@@ -48,7 +48,7 @@ class Facts(Struct, frozen=True):
 def pack(directory: Path, facts: Facts, archive: Path) -> None:
     """Write the facts and all that is in the directory into an archive, apart from the diagnostic log of RocksDB.
 
-    The store's log ends with megabytes of zeros. So each file loses the zeros at its end, and its comment is its size."""
+    The store's log ends with megabytes of zeros. So each file loses its last zeros, and has its size as a comment."""
     (directory / "facts.json").write_bytes(msgspec.json.encode(facts))
     archive.parent.mkdir(exist_ok=True)
     with zipfile.ZipFile(archive, "w") as file:

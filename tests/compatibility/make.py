@@ -127,7 +127,10 @@ async def _set_up(paid: PaidShop) -> list[str]:
     product = f"/v1/catalogue/products/{(await paid.did(paid.staff, '/v1/catalogue/products', shirt))['id']}"
     await _as_staff(paid, "POST", f"{product}/pictures", data=_PICTURE)
     await paid.did(paid.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
-    return [*settings, "/v1/invoicing", "/v1/categories", product]
+    file = "SKU,Name,Regular price,Stock\nbowl,Bowl,9.50,5\nbad,Bad,none,5\n"
+    await _as_staff(paid, "POST", "/v1/imports?currency=EUR", data=file.encode())
+    await _until(paid, "/v1/imports/latest", "state", "done")
+    return ["/v1/products/bowl", *settings, "/v1/invoicing", "/v1/categories", product]
 
 
 async def _sell(paid: PaidShop) -> dict[str, int]:

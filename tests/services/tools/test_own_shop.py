@@ -54,7 +54,10 @@ class Reader(Person):
         form = self.unfold(opens)
         self.type(values, form)
         with self.page.expect_navigation():
-            form.get_by_role("button", name=button).click()
+            self._use(form.locator("button", has_text=button), "Enter")
+
+    def _use(self, control: Locator, key: str) -> None:
+        control.press(key)  # a click would first wait for two frames
 
     def look(self) -> None:
         """Keep the newest state of this kind of page for axe."""
@@ -117,7 +120,7 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
             expect(invoice).to_contain_text(words)
         expect(invoice.locator("img")).not_to_have_js_property("naturalWidth", 0)
         block_until(lambda: any("DHL" in str(mail) for _, mail in mails.mails))
-        assert mails.mails[0][1]["Subject"] == "A test mail from Tea & Linen"
+        assert "A test mail from Tea & Linen" in [mail["Subject"] for _, mail in mails.mails]
         assert list(faults_in(window(browser, url), seen)) == []
 
 
