@@ -23,7 +23,7 @@ RELEASES: Final = Path(__file__).parent / "releases"
 
 
 class Facts(Struct, frozen=True):
-    """What a later version needs to open the shop, and what it must find there. The keys and the password are made for
+    """The secrets of the shop, and the data that a later version must find. The keys and the password are made for
     this archive, and protect nothing else.
 
     - `secrets`: the master keys, by the names of their variables.
