@@ -49,7 +49,7 @@ class WebSystem(Protocol):
     def stop(self) -> None: ...
 
 
-def wait_ready(server: Server, url: str, said: str, processes: int = PROCESSES) -> None:
+def wait_ready(server: Server, url: str, said: str, processes: int = PROCESSES, timeout_s: float = 30.0) -> None:
     """Wait until `/readyz` answers 200 and every process has printed `said`. Raises BenchError.
 
     If connections were opened before all processes listen, all of them would go to the first process.
@@ -63,7 +63,7 @@ def wait_ready(server: Server, url: str, said: str, processes: int = PROCESSES) 
             return None
         return True if ready and server.output().count(said) >= processes else None
 
-    wait_until(f"{server.name} to be ready", look, [server])
+    wait_until(f"{server.name} to be ready", look, [server], timeout_s)
 
 
 def send(method: str, url: str, headers: Mapping[str, str], body: bytes | None = None) -> bytes:

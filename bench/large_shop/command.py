@@ -39,7 +39,7 @@ from services.users.service import create_staff
 
 _P95_MS_MAX = 100.0
 _PROGRESS_S = 5.0
-_READY_S = 120.0  # for an order process to read its indexes
+_READY_S = 300.0  # for an order process to read its indexes
 _STAFF_EMAIL = "bench@example.com"
 _PRODUCT = re.compile(r'href="(/staff)?/products/')
 _ORDER = re.compile(r'href="/staff/orders/\d')
@@ -72,8 +72,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
         endpoints = ",".join(cluster.endpoints)
         try:
             filler = uvloop.run(_fill(endpoints, size, password, console))
-            url = _start_services(endpoints, directory, stack)
-            bounds = uvloop.run(_measure(url, password, filler, size, options.requests, console))
+            url, bounds = _start_services(endpoints, directory, stack)
+            bounds += uvloop.run(_measure(url, password, filler, size, options.requests, console))
         except (kvstore.KvError, Problem, aiohttp.ClientError) as error:
             raise BenchError(repr(error)) from None
     title = f"{size.products:,} products with {size.variants:,} variants, and {size.orders:,} orders"
@@ -109,8 +109,9 @@ async def _fill(endpoints: str, size: Size, password: str, console: Console) -> 
     return filler
 
 
-def _start_services(endpoints: str, directory: Path, stack: ExitStack) -> str:
-    """Start both services and the pages. Return the address of the pages."""
+def _start_services(endpoints: str, directory: Path, stack: ExitStack) -> tuple[str, list[Bound]]:
+    """Start both services and the pages. Return the address of the pages, and how long each start took."""
+    starts = []
     ports = dict(zip(("users", "orders", "pages"), free_ports(3), strict=True))
     urls = {name: f"http://127.0.0.1:{port}" for name, port in ports.items()}
     options = {
@@ -120,10 +121,12 @@ def _start_services(endpoints: str, directory: Path, stack: ExitStack) -> str:
     }
     for name, port in ports.items():
         command = [sys.executable, "-m", f"services.{name}", "--endpoints", endpoints, "--port", str(port)]
+        began_s = time.perf_counter()
         server = Server(name, [*command, *options[name]], directory / f"{name}.log", environment=environment())
         stack.callback(server.stop)
-        wait_ready(server, urls[name], "listening", processes=1)
-    return urls["pages"]
+        wait_ready(server, urls[name], "listening", processes=1, timeout_s=_READY_S)
+        starts.append(Bound(name=f"{name}, from the start until ready", value=time.perf_counter() - began_s, unit="s"))
+    return urls["pages"], starts
 
 
 async def _measure(url: str, password: str, filler: Filler, size: Size, requests: int, console: Console) -> list[Bound]:
@@ -166,7 +169,7 @@ async def _measure(url: str, password: str, filler: Filler, size: Size, requests
             first_s = await _first_answer_s(session, ask)
             latencies = sorted([await _latency_ms(session, ask, shows) for _ in range(requests)])
             bounds += [
-                Bound(name=f"{name}, first answer after the start", value=first_s, unit="s"),
+                Bound(name=f"{name}, first answer", value=first_s, unit="s"),
                 Bound(name=f"{name}, p50", value=percentile(latencies, 0.5), unit="ms"),
                 Bound(name=f"{name}, p95", value=percentile(latencies, 0.95), unit="ms", below=_P95_MS_MAX),
             ]
@@ -174,7 +177,7 @@ async def _measure(url: str, password: str, filler: Filler, size: Size, requests
 
 
 async def _first_answer_s(session: aiohttp.ClientSession, ask: Ask) -> float:
-    """Return how long it takes until a page is served. A new process first reads its indexes, and refuses meanwhile."""
+    """Return how long it takes until a page is served. A new process may still be reading its index of orders."""
     began_s = time.perf_counter()
     while time.perf_counter() - began_s < _READY_S:
         path, parameters = ask()

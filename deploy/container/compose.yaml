@@ -202,6 +202,7 @@ services:
     healthcheck:
       test: [CMD, curl, --fail, --silent, "http://localhost:8002/readyz?exclude=writes"]
       interval: 10s
+      start_period: 5m  # a new process first reads all products
   worker:
     <<: *service
     image: ${ORDERS_IMAGE:-kvstore}

@@ -64,6 +64,7 @@ from services.shared.store.owners import Service
 from services.shared.web.app import METRICS, new_app
 from services.shared.web.audit_api import AuditEndpoints
 from services.shared.web.endpoints import Api
+from services.shared.web.in_flight import STATE
 from services.shared.web.limits import Allowance, Limit
 from services.shared.web.logs import AccessLog
 from services.shared.web.public_keys import FetchedKeys
@@ -148,6 +149,7 @@ def create_app(
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
     add_event_endpoints(api, store, delivery, ORDER_TYPES, tokens, streams)
     app = new_app(store, api, access_log)
+    app[STATE].warmed_up = search.was_filled
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(beside(keys.run))

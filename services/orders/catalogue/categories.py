@@ -111,7 +111,7 @@ class Categories:
         """Return the tree as it is now."""
         version = revision_of(await self._store.get(VERSION_KEY))
         async with self._reading:
-            if version > self._tree.version:
+            if version != self._tree.version:  # after a restore it may be lower
                 records = await self._read_all()
                 self._tree = Tree({one.id: one for one in records}, version)
         return self._tree

@@ -81,7 +81,10 @@ class ProductsQuery(PageQuery, frozen=True):
 
 
 class ProductSearch:
-    """Finds products. One per process, in which `run` must be running. `language` chooses the stemmer."""
+    """Finds products. One per process, in which `run` must be running. `language` chooses the stemmer.
+
+    `was_filled` is set when the index is first complete, and stays set. A later refill may hit all processes at once,
+    as after a restore. If none of them were ready then, the shop could not sell either."""
 
     def __init__(self, store: kvstore.Client, categories: Categories, language: str) -> None:
         self._store = store
@@ -90,6 +93,7 @@ class ProductSearch:
         self._index = SearchIndex(self._analyser)
         self._revision = -1  # up to which the index has all changes, or -1 while it is being filled
         self._has_advanced = asyncio.Condition()
+        self.was_filled = asyncio.Event()
         self._slice_ends_s = 0.0
         self._tree: Tree | None = None  # whose names the index has
 
@@ -169,6 +173,7 @@ class ProductSearch:
         while True:
             try:
                 await self._fill()
+                self.was_filled.set()
                 await self._follow()
             except kvstore.KvError as error:  # the changes may be forgotten, or the store may be a restored one
                 log.warning("the search cannot follow the products, and reads them again", code=error.code)

@@ -184,6 +184,9 @@ class SearchIndex:
         levels = self._with_words(self._analyser.wanted(text), among)
         if not levels and not text.isascii():
             levels = self._with_words(self._analyser.wanted(text, single_characters=True), among)
+        if not levels:
+            apart = self._analyser.apart(text, lambda term: self._names.having([term]).intersect(among))
+            levels = self._with_words(self._analyser.wanted(apart), among)
         found = BitMap().union(*levels.values())
         if code := code_of(text):
             exact = self._codes.having([code]) & among

@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from itertools import groupby, pairwise
 from typing import Final, NamedTuple
@@ -34,6 +34,7 @@ WORD_CHARS_MAX: Final = 100  # the longest SKU
 
 _APOSTROPHES: Final = "'’‘ʼʻ`´′＇׳"
 _ASCII_RUN: Final = re.compile(r"[a-z0-9]+")
+_LETTERS_OR_DIGITS: Final = re.compile(r"[a-z]{2,}|[0-9]+")
 _PLAIN_WORD: Final = re.compile(rf"([a-z0-9]{{1,{WORD_CHARS_MAX}}})[.,:;!?]?")
 _LETTERS: Final = re.compile(r"[^\W\d_]+")
 _IDEOGRAPH: Final = re.compile("[\u3400-\u9fff]")
@@ -48,6 +49,7 @@ _STOP_WORDS: Final = frozenset(("a", "an", "and", "for", "in", "of", "the", "wit
 _TOKENS_CACHED: Final = 32_768  # about 10 MB: the usual words of a language, with the signs around them
 _TOKEN_CHARS_CACHED: Final = 24  # longer ones are whole Chinese sentences, which seldom come again
 _JOINED_CHARS_MAX: Final = 2  # "T Shirt" is also `tshirt`, and "500 ml" `500ml`
+_PART_CHARS_MIN: Final = 3  # of a word that is split. Shorter parts are mostly there by chance
 # Arabic and Persian keyboards have two forms of some letters. The last sign only makes an Arabic word look longer.
 _ALIKE: Final = {"ى": "ي", "ی": "ي", "ک": "ك", "ة": "ه", "ـ": ""}
 # Scripts without blanks between words: the Unicode names of their characters begin like this.
@@ -85,9 +87,12 @@ class Analyser:
         return set().union(*map(self._cached, tokens - long), *map(self._terms_of_token, long))
 
     def terms_of_name(self, name: str) -> set[str]:
-        """Return the terms of a name. A very short word is also joined with its neighbours."""
-        terms = self.terms(name)
-        for left, right in pairwise(words_of(name)):
+        """Return the terms of a name. A very short word is also joined with its neighbours, and a word with digits is
+        also split at them."""
+        words = words_of(name)
+        parts = [part for word in words if not word.isalpha() for part in _LETTERS_OR_DIGITS.findall(word)]
+        terms = self.terms(" ".join((name, *parts)))
+        for left, right in pairwise(words):
             if min(len(left), len(right)) <= _JOINED_CHARS_MAX and (left + right).isascii():
                 terms.update((left + right, self._stemmer.stemWord(left + right)))
         return terms
@@ -116,6 +121,20 @@ class Analyser:
                     beginnings.add(part)
             wanted.append(Wanted(frozenset(whole), frozenset(beginnings), not (has_others and part in _STOP_WORDS)))
         return list(dict.fromkeys(wanted))
+
+    def apart(self, text: str, is_term: Callable[[str], bool]) -> str:
+        """Return the words of a text. One that is no term, but two terms joined, is split: `lunch box`."""
+
+        def is_known(word: str) -> bool:
+            return is_term(word) or is_term(self._stemmer.stemWord(word))
+
+        def split(word: str) -> str:
+            cuts = range(_PART_CHARS_MIN, len(word) - _PART_CHARS_MIN + 1) if not is_known(word) else ()
+            return next(
+                (f"{word[:at]} {word[at:]}" for at in cuts if is_known(word[:at]) and is_known(word[at:])), word
+            )
+
+        return " ".join(map(split, words_of(text)))
 
     def _terms_of_token(self, token: str) -> tuple[str, ...]:
         """Return the terms of a text in small letters that has no blanks."""

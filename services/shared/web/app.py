@@ -256,8 +256,18 @@ class Health:
                 "The store has reached its quota, and takes no new records that last: delete some, then `kvstore "
                 "compact`, or raise the quota"
             )
-        why_not = self._why_not_working()
+        why_not = self._why_not_working() or await self._why_not_warm()
         return Problem("store_unavailable", why_not) if why_not else None
+
+    async def _why_not_warm(self) -> str:
+        """It waits a moment, so that a small shop is ready when it is first asked."""
+        if self._state.warmed_up is not None:
+            try:
+                async with asyncio.timeout(READY_TIMEOUT_S):
+                    await self._state.warmed_up.wait()
+            except TimeoutError:
+                return "The process has just started, and is still reading from the store"
+        return ""
 
 
 def _needs_writes(request: web.Request) -> bool:

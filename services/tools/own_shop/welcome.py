@@ -21,7 +21,7 @@ from services.shared.private_files import ADMIN, new_file
 from services.shared.web.tokens import Role
 from services.tools.access_keys import give_access
 
-_READY_WITHIN_S: Final = 90.0  # enough for a first start on a busy machine
+_READY_WITHIN_S: Final = 300.0  # enough to read some 100,000 products on a busy machine
 _POLL_S: Final = 0.1
 
 

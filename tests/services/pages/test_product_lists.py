@@ -31,6 +31,7 @@ async def test_search_count_order_and_prices(
     assert [one["value"] for one in guest.page.select("[aria-invalid]")] == ["much"]
     await guest.open(f"/?q=hoodie&category={ids['Home']}")
     assert (await follow(guest, "#results a", "Search in all")).text("#count") == "1 product"
+    assert (await guest.open("/?category=5")).status == 404
 
     staff = await (await pages.staff()).open("/staff/products?q=hoodie+xs")
     assert staff.text("tbody small, tbody td") == "2 variants from €40.00 from €40.00 2"

@@ -14,6 +14,7 @@ import kvstore
 from services.contracts.product_lists import Sort
 from services.orders.catalogue import search
 from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.categories import Tree
 from services.orders.catalogue.inputs import ProductInput, VariantInput, input_of
 from services.orders.catalogue.records import product_key
 from services.orders.catalogue.search import ProductSearch, ProductsQuery
@@ -140,6 +141,33 @@ async def test_the_index_catches_up_after_its_watch_has_failed(
         assert refused.value.code == "search_not_ready"
         is_written.set()
         assert await initials(searching) == "CP"
+
+
+async def test_a_new_process_is_not_ready_before_it_can_list(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_fill, fill_index = asyncio.Event(), ProductSearch._fill
+
+    async def held(searching: ProductSearch) -> None:
+        await may_fill.wait()
+        await fill_index(searching)
+
+    monkeypatch.setattr(ProductSearch, "_fill", held)
+    monkeypatch.setattr("services.shared.web.app.READY_AGE_S", 0)
+    async with Shop(store, with_users=False) as shop:
+        assert (await shop.orders.get("/readyz?exclude=writes")).status == 503
+        assert (await shop.orders.get("/livez")).status == 200
+        may_fill.set()
+        assert (await shop.orders.get("/v1/products")).status == 200
+        assert (await shop.orders.get("/readyz")).status == 200
+
+
+async def test_categories_that_a_restore_has_taken_away_are_gone(store: kvstore.Client) -> None:
+    categories = Catalogue(store).categories
+    kept = await categories.ensure(("Kept",), None)
+    now = await categories.tree()
+    categories._tree = Tree({}, now.version + 1)  # what the process knew before the restore
+    assert list((await categories.tree()).by_id) == [kept]
 
 
 async def test_lists_over_http(store: kvstore.Client) -> None:

@@ -38,6 +38,8 @@ def ids(index: SearchIndex, text: str, sort: Sort = Sort.RELEVANCE) -> list[int]
         ("en", "Hoodie with Zipper", "hoodies|HOOD|zippers hoodie|the hoodies for zip", "oodie|hoodie red|--|the"),
         ("en", "Kitchen Scales", "scale|kitchens|k", "k scale"),
         ("en", "T-Shirt", "tshirt|tshirts|t shirts|shirt|T–Shirt|t-sh", "v-shirt"),
+        ("en", "Hot Water Lunch Box", "lunchbox|lunchboxes|hotwater box", "lunchbag|coldwater"),
+        ("zh", "苹果iPhone15Pro保护壳", "iphone 15|iphone15|15 pro 保护壳|iphone 15 pro", "iphone 14"),
         ("en", "Tshirt", "t-shirt|t shirts", "shirt"),
         ("en", "T Shirt, 500 ml", "tshirts|t-shirt|500ml", "501"),
         ("en", "Levi's L’Oréal Café™Gold", "levis|levi|levi’s|oreal|loreal|l'oreal|cafe|CAFÉS|gold", "evi"),
@@ -141,7 +143,8 @@ def test_each_place_is_searched_and_the_better_one_comes_first() -> None:
 
 def test_many_skus_do_not_hide_a_word(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search_index, "EXPANSIONS_MAX", 3)
-    index = index_of(*(product(number, f"ts{number}") for number in range(1, 9)), product(9, "Tshirt"))
+    numbered = [product(number, "A", Variant(sku=f"ts{number}", price=1)) for number in range(1, 9)]
+    index = index_of(*numbered, product(9, "A", brand="Tshirt"))
     assert ids(index, "ts") == [1, 2, 3, 9]
 
 
