@@ -109,9 +109,10 @@ class Categories:
 
     async def tree(self) -> Tree:
         """Return the tree as it is now."""
+        known = self._tree.version
         version = revision_of(await self._store.get(VERSION_KEY))
         async with self._reading:
-            if version != self._tree.version:  # after a restore it may be lower
+            if version > self._tree.version or version < known:  # only a restore makes it lower
                 records = await self._read_all()
                 self._tree = Tree({one.id: one for one in records}, version)
         return self._tree

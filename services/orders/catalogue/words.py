@@ -123,7 +123,7 @@ class Analyser:
         return list(dict.fromkeys(wanted))
 
     def apart(self, text: str, is_term: Callable[[str], bool]) -> str:
-        """Return the words of a text. One that is no term, but two terms joined, is split: `lunch box`."""
+        """Return the words of a text. An unknown word is split if both parts are terms: `lunch box`."""
 
         def is_known(word: str) -> bool:
             return is_term(word) or is_term(self._stemmer.stemWord(word))
