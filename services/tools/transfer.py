@@ -46,6 +46,7 @@ async def run_import(
         currency = currency.upper() or await _usual_currency(store)
         if currency not in MINOR_DIGITS:
             raise ValueError(f"There is no currency {currency}. Give three letters, such as EUR")
+        print(f"Reading {path} …", file=sys.stderr)
         with path.open("rb") as content:
             file = await open_file(content, currency, began_ms, encoding)
         kind = "Shopify" if file.header.is_shopify else "WooCommerce"

@@ -23,6 +23,7 @@ from services.shared.problems import Problem
 
 _ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 pictures
 _CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps their zeros in a spreadsheet
+_NOTHING: Final = frozenset({"", "0", "false", "FALSE"})
 _NO_ROW: Final[list[str]] = []
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 # `product` is the row that describes a row's product. A broken row has no cells. `seen` has the rows in which a handle,
@@ -72,7 +73,7 @@ def _known(cells: list[str], columns: Mapping[str, str]) -> dict[int, str]:
         text = "GTIN" if cell.startswith("GTIN") else cell[:200]
         text = _plain(text) if _plain(re.sub(r"\d{1,3}", "#", text)) in names else _plain(re.split(r"[(（]", text)[0])
         name, rank = names.get(re.sub(r"\d{1,3}", "#", text), ("", 0))
-        if name and ("#" not in name or re.search(r"\d", text)):
+        if name and ".metafields." not in cell and ("#" not in name or re.search(r"\d", text)):
             name = name.replace("#", str(int(re.sub(r"\D", "", text) or 0)))
             found[name] = min(found.get(name, (rank, at)), (rank, at))
     return {at: name for name, (_, at) in found.items()}
@@ -179,7 +180,7 @@ class ProductFile:
 
     def _row(self, number: int, cells: list[str]) -> Row:
         columns, row = self.header.columns, Row(number, {})
-        self._unread.update(at for at, cell in enumerate(cells) if cell and at not in columns)
+        self._unread.update(at for at, cell in enumerate(cells) if cell not in _NOTHING and at not in columns)
         for at, name in columns.items():
             cell = cells[at].strip()
             if name in _CODES:

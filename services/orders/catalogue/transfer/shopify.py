@@ -74,7 +74,7 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
     if "currency" in first.cells:  # our own products may have an option for which no variant has a value
         named = (name for name, cell in first.cells.items() if cell and name.startswith("option "))
         places = sorted({*places, *(int(name[7:]) for name in named)})
-    sold = [row for row in rows if row["sku"] or row["price"] or any(row[f"value {at}"] for at in places)] or [first]
+    sold = _with_variant(rows, places) or [first]
     if (
         places[:1] == [1]
         and len(sold) == 1
@@ -86,10 +86,24 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
     for row in sold:
         try:
             options = tuple(line(row[f"value {at}"]) for at in places)
-            entry.variants.append(_variant(entry, row, options, (row["currency"] or first["currency"] or currency)))
+            named = (row["currency"] or first["currency"]).upper().replace("RMB", "CNY")
+            entry.variants.append(_variant(entry, row, options, named if len(named) == 3 else currency))
         except Refused as refused:
             entry.refuse(row.number, refused)
     return entry
+
+
+def _with_variant(rows: list[Row], places: list[int]) -> list[Row]:
+    """Return the rows that have a variant. Some programs repeat a variant, or its price, for each further picture."""
+    sold: list[Row] = []
+    seen: set[tuple[str, ...]] = set()
+    for row in rows:
+        names = (row["sku"], *(row[f"value {at}"] for at in places))
+        is_picture = row["picture"] and (names in seen or (seen and not any(names)))
+        if (any(names) or row["price"]) and not is_picture:
+            sold.append(row)
+            seen.add(names)
+    return sold
 
 
 def _categories(row: Row) -> list[tuple[str, ...]] | None:
@@ -122,6 +136,8 @@ def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) ->
     stock = entries.pieces(entry, row)
     if "tracker" in row.cells or stock is not None:
         fields["is_counted"] = bool(row.cells.get("tracker", True))
+    if fields.get("is_counted") and "stock" not in row.cells:  # Shopify leaves it out if a shop has several locations
+        entry.warn(row.number, "no_stock")
     if fields.get("is_counted") and row["backorders"].lower() in ("continue", "true"):
         entry.warn(row.number, "no_backorders")
     revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0

@@ -22,7 +22,7 @@ tee,Men's Tee,"<p>Soft</p><script>alert(1)</script>",Acme,Home & Garden,"a, b",t
 tee,,,,,,,,M,'0012,200,shopify,-2,19.90,,,,,
 mug,Mug,,,DVDs,,TRUE,Title,Default Title,,0,,1,4,,,,false,
 tee,,,,,,,,L,A/B 1%,200,shopify,3,cheap,,,,,
-mug,,,,,,,,,,,,,,,,mug.png,,
+mug,,,,,,,,,,,,,4,,,mug.png,,
 card,Gift card,,,,,true,Value,10,card-10,,,,10,,,,true,
 """
 WOOCOMMERCE = """\
