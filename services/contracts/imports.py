@@ -10,7 +10,7 @@ from msgspec import Struct
 from services.shared.store.ids import Timestamp
 
 FILE_BYTES_MAX: Final = 64 * 2**20  # of an upload: about 100,000 rows of a usual export
-_VALUE_CHARS_MAX: Final = 200  # enough to find the cell
+VALUE_CHARS_MAX: Final = 200  # enough to find the cell
 
 RemarkCode = Literal[
     "grouped_product",
@@ -111,8 +111,8 @@ class Remark(Struct, frozen=True):
     @classmethod
     def of(cls, row: int, code: RemarkCode, value: str, *, is_refusal: bool) -> Remark:
         """Return a remark whose value is short, and safe to print."""
-        shown = "".join(one if one.isprintable() else " " for one in value[:_VALUE_CHARS_MAX])
-        return cls(row, code, shown, is_refusal)
+        shown = "".join(one if one.isprintable() else " " for one in value[:VALUE_CHARS_MAX])
+        return cls(row, code, shown + "…" * (len(value) > VALUE_CHARS_MAX), is_refusal)
 
 
 class Counts(Struct):

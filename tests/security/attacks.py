@@ -238,6 +238,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/events/test_delivery.py::test_answers_that_are_endless_slow_or_redirects",
         "services/shared/events/test_delivery.py::test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured",
     ),
+    "hostile-file": (
+        "services/orders/catalogue/transfer/test_importer.py::test_pictures_come_from_public_addresses_and_from_the_folder_only",
+        "services/orders/catalogue/transfer/test_imports.py::test_an_import_ends_with_the_session_that_started_it",
+    ),
     "foreign-events": (
         "services/shared/events/test_reading.py::test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else",
     ),

@@ -23,6 +23,9 @@ CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 # Changes that are not commands. All others are guarded by `idempotency.py`.
 GUARDED_ALONE = {
     "put_product",
+    "create_import",
+    "start_import",
+    "stop_import",
     "put_price_tables",
     "put_coupon",
     "put_invoicing",
@@ -66,6 +69,9 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
     of_cup = f"/v1/catalogue/products/{await shop.product_id('cup')}"
     of_category = f"/v1/categories/{await Categories(shop.store).ensure(['Tea'], None)}"
     whole = {"name": "A cup", "currency": "EUR", "variants": [{"sku": "cup", "price": 0}]}
+    sent = await shop.orders.post("/v1/imports?currency=EUR", data=b"Handle\ncup", headers=admin.headers)
+    of_import = f"/v1/imports/{(await sent.json())['id']}"
+    assert (await shop.orders.post(f"{of_import}/stop", headers=admin.headers)).status == 200
     await has_heard(other, mallory)
     assert (await give(shop, admin, mallory.id, "customer")).status == 200
     before = (await shop.store.range(b"users/user/", limit=1)).revision
@@ -88,6 +94,8 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await users.get("/v1/audit", headers=mallory.at_users),
         await orders.put("/v1/products/cup", json=CUP, headers=mine),
         await orders.post(f"{of_cup}/pictures", data=saved(plain(RED)), headers=mine),
+        await orders.post("/v1/imports?currency=EUR", data=b"Handle\ncup", headers=mine),
+        await orders.post(f"{of_import}/start", headers=mine),
         await orders.put("/v1/price-tables", json={}, headers=mine),
         await orders.put("/v1/coupons/FREE", json={"percent": 100}, headers=mine),
         await orders.put("/v1/invoicing", json=INVOICING, headers=mine),

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import textwrap
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Iterator
 from typing import BinaryIO, Final
@@ -24,7 +25,7 @@ from msgspec.structs import astuple, replace
 
 import kvstore
 from services.contracts.catalogue import PRODUCT_CATEGORIES_MAX, SKU_CHARS_MAX
-from services.contracts.imports import Counts, Remark, RemarkCode
+from services.contracts.imports import VALUE_CHARS_MAX, Counts, Remark, RemarkCode
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.descriptions import clean_html
@@ -129,8 +130,8 @@ class Importer:
         if tables := await self._store.get(TABLES_KEY):
             self._tax_classes = {rate.tax_class for rate in decode_tables(tables.value).tax_rates}
         if not after:
-            unread = file.unread_columns
-            remarks = [Remark.of(1, "unread_columns", ", ".join(unread), is_refusal=False)] if unread else []
+            unread = textwrap.wrap(", ".join(file.unread_columns), VALUE_CHARS_MAX)
+            remarks = [Remark.of(1, "unread_columns", some, is_refusal=False) for some in unread]
             yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks)
         places = file.entries(after)
         while some := _next_batch(places):
@@ -227,7 +228,7 @@ class Importer:
         if entry.categories is None:
             return None
         ids: list[int] = []
-        for path in dict.fromkeys(entry.categories):
+        for path in list(dict.fromkeys(entry.categories))[: PRODUCT_CATEGORIES_MAX + 1]:
             try:
                 if len(ids) >= PRODUCT_CATEGORIES_MAX or not all(_is_valid(name, Label) for name in path):
                     raise Problem("too_many_categories", "The product cannot have this category")

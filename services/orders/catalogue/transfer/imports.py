@@ -130,9 +130,10 @@ class Imports:
         own, unchanged = _keys_of(_FILES, new.id), kvstore.unchanged(LATEST, revision)
         for at in range(0, len(content), _PART_BYTES):
             part = await asyncio.to_thread(zlib.compress, content[at : at + _PART_BYTES], 1)
-            if not (await self._store.txn([unchanged], [kvstore.Put(b"%b%010d" % (own, at), part)])).succeeded:
-                raise busy
-        if not await self._write(new, revision, by, []):
+            put = kvstore.Put(b"%b%010d" % (own, at), part)
+            if not (await self._store.txn([*by.signed_in, unchanged], [put])).succeeded:
+                break  # the next write fails for the same reason, and names it
+        if not await self._write(new, revision, by):
             raise busy
         return new
 
@@ -144,12 +145,9 @@ class Imports:
             state = found.body().state
             if state is ImportState.DONE and found.is_dry_run:
                 found = Import(found.id, found.currency, False, now_ms())
-                remarks = [kvstore.Delete(_REMARKS, kvstore.prefix_end(_REMARKS))]
-            elif state is ImportState.STOPPED:
-                remarks = []
-            else:
+            elif state is not ImportState.STOPPED:
                 return found
-            if await self._write(found := await self._started(found, by), revision, by, remarks):
+            if await self._write(found := await self._started(found, by), revision, by):
                 return found
         raise Problem("contended", "Somebody else kept changing the import: try again")
 
@@ -157,7 +155,7 @@ class Imports:
         """Stop an import, if it is running. Raises `Problem`: `not_found`, `contended`, `invalid_token`."""
         for _ in range(_ATTEMPTS_MAX):
             found, revision = await self.read(import_id)
-            if not found.is_running or await self._write(found := _ended(found, ImportState.STOPPED), revision, by, []):
+            if not found.is_running or await self._write(found := _ended(found, ImportState.STOPPED), revision, by):
                 return found
         raise Problem("contended", "Somebody else kept changing the import: try again")
 
@@ -171,10 +169,10 @@ class Imports:
         starter = await self._personal.encode(Starter(encode(by).decode()), SHOP)
         return replace(found, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
 
-    async def _write(self, new: Import, revision: int, by: StaffRequest, deletes: list[kvstore.Delete]) -> bool:
+    async def _write(self, new: Import, revision: int, by: StaffRequest) -> bool:
         """Write what staff have asked for. Return False if the record has changed meanwhile."""
         change = Change(target=f"imports/{new.id}", after={"state": new.state.value, "is_dry_run": new.is_dry_run})
-        writes = [*deletes, kvstore.Put(LATEST, encode(new)), *await self._audit.puts_by(by, change)]
+        writes = [kvstore.Put(LATEST, encode(new)), *await self._audit.puts_by(by, change)]
         if new.state is ImportState.RUNNING:
             writes.append(jobs.put(Service.ORDERS, IMPORT_JOB, str(new.id)))
         result = await self._store.txn([*by.signed_in, kvstore.unchanged(LATEST, revision)], writes, by.marks)
@@ -194,8 +192,10 @@ class Imports:
         """Import the rest of the file."""
         found, revision = await self.latest()
         if found is not None and str(found.id) == job.job.subject and found.is_running:
-            for prefix in (_FILES, _REMARKS):  # of earlier imports, and of uploads that broke off
-                await self._delete(prefix, _keys_of(prefix, found.id), kvstore.unchanged(LATEST, revision))
+            if not found.place:  # these are of earlier imports, of a dry run, and of uploads that broke off
+                unchanged = kvstore.unchanged(LATEST, revision)
+                await self._delete(_FILES, _keys_of(_FILES, found.id), unchanged)
+                await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), unchanged)
             starter = await self._personal.decode(Starter, found.starter)
             run = _Run(self._store, found, revision, msgspec.json.decode(starter.request, type=StaffRequest))
             try:

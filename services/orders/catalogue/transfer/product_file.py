@@ -21,6 +21,10 @@ from services.orders.catalogue.transfer import sheet, shopify, woocommerce
 from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, line
 from services.shared.problems import Problem
 
+_FILE_ROWS_MAX: Final = 1_000_000  # as in a spreadsheet
+# Only lists and descriptions may be longer. Other cells are cut here, and are then still too long for the catalogue.
+_CELL_CHARS_MAX: Final = 4096
+_LONG: Final = frozenset({"description", "summary", "pictures", "tags", "categories"})
 _ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 pictures
 _CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps their zeros in a spreadsheet
 _NOTHING: Final = frozenset({"", "0", "false", "FALSE"})
@@ -71,8 +75,8 @@ def _known(cells: list[str], columns: Mapping[str, str]) -> dict[int, str]:
     found: dict[str, tuple[int, int]] = {}
     for at, cell in enumerate(cells):
         text = "GTIN" if cell.startswith("GTIN") else cell[:200]
-        text = _plain(text) if _plain(re.sub(r"\d{1,3}", "#", text)) in names else _plain(re.split(r"[(（]", text)[0])
-        name, rank = names.get(re.sub(r"\d{1,3}", "#", text), ("", 0))
+        text = _plain(text) if _plain(re.sub(r"\d{1,2}", "#", text)) in names else _plain(re.split(r"[(（]", text)[0])
+        name, rank = names.get(re.sub(r"\d{1,2}", "#", text), ("", 0))
         if name and ".metafields." not in cell and ("#" not in name or re.search(r"\d", text)):
             name = name.replace("#", str(int(re.sub(r"\D", "", text) or 0)))
             found[name] = min(found.get(name, (rank, at)), (rank, at))
@@ -90,7 +94,7 @@ def _by_position(cells: list[str], known: dict[int, str]) -> dict[int, str]:
         return known
     columns = {at: name for at, name in enumerate(order) if name != "-" and name not in known.values()} | known
     # The columns of an attribute have its number in their names: its name, its values, and two that we do not read.
-    numbered = ((re.findall(r"\d{1,3}", cell), at) for at, cell in enumerate(cells) if at >= len(order))
+    numbered = ((re.findall(r"\d{1,2}", cell), at) for at, cell in enumerate(cells) if at >= len(order))
     for digits, run in groupby((one for one in numbered if ":" not in cells[one[1]]), key=lambda one: one[0]):
         places = [at for _, at in run]
         if len(digits) == 1 and len(places) >= 4 and f"option {digits[0]}" not in columns.values():
@@ -135,7 +139,7 @@ class ProductFile:
     @property
     def unread_columns(self) -> list[str]:
         """The names of the columns that have values, and for which the catalogue has no place."""
-        return [self.header.cells[at] for at in sorted(self._unread)]
+        return [self.header.cells[at][:_CELL_CHARS_MAX] for at in sorted(self._unread)]
 
     def entries(self, after: int = 0) -> Iterator[tuple[int, Entry]]:
         """Yield each product with its place in the file. With `after`, begin behind that place."""
@@ -153,6 +157,8 @@ class ProductFile:
     def _load(self, rows: Iterator[list[str] | None]) -> None:
         width, product, is_regular = len(self.header.cells), 0, False
         for number, (cells, following) in enumerate(pairwise(chain(rows, [_NO_ROW])), 2):
+            if number > _FILE_ROWS_MAX:
+                raise Problem("invalid_file", f"The file has more than {_FILE_ROWS_MAX} rows. Divide it")
             if cells is not None and not any(map(str.strip, cells)):
                 continue
             self.rows += 1
@@ -162,7 +168,7 @@ class ProductFile:
                 self._insert(Row(number, {}), number)
                 continue
             is_regular = len(cells) >= width and (is_regular or self.rows == 1)
-            row = self._row(number, cells + [""] * (width - len(cells)))
+            row = self._row(number, cells[:width])
             if self.header.is_shopify:
                 handle = (row["handle"] or row["name"]).casefold()
                 product = self._first("handle", handle, number) if handle else product or number
@@ -182,11 +188,14 @@ class ProductFile:
         columns, row = self.header.columns, Row(number, {})
         self._unread.update(at for at, cell in enumerate(cells) if cell not in _NOTHING and at not in columns)
         for at, name in columns.items():
-            cell = cells[at].strip()
-            if name in _CODES:
+            whole = cells[at] if at < len(cells) else ""
+            cell = whole.strip() if name in _LONG else whole.strip()[:_CELL_CHARS_MAX]
+            if not cell:
+                row.cells[name] = ""
+            elif name in _CODES:
                 row.cells[name] = cell[1:] if cell[:1] == "'" else re.sub(r'\A="([^"]*)"\Z', r"\1", cell)
             else:
-                row.cells[name] = sheet.restored(cells[at] if name == "description" and cell else cell)
+                row.cells[name] = sheet.restored(whole if name == "description" else cell)
         return row
 
     def _insert(self, row: Row, product: int, parent: str | None = None) -> None:

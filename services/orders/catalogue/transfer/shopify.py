@@ -63,7 +63,7 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
         entry.fields["is_active"] = is_yes(first["published"]) and first["status"].lower() in ("", "active", "unlisted")
     if first["gift_card"] and is_yes(first["gift_card"]):
         entry.fields["is_active"] = False
-        entry.warn(first.number, "gift_card")
+        entry.warn(first.number, "gift_card", first["name"])
     entry.categories = _categories(first)
     if "picture" in first.cells:
         ordered = sorted(rows, key=lambda row: int(row["position"][:9]) if row["position"].isdecimal() else 10**9)

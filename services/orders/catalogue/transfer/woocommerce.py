@@ -15,6 +15,7 @@ from urllib.parse import unquote
 
 from anyascii import anyascii
 
+from services.contracts.catalogue import TEXT_CHARS_MAX
 from services.contracts.imports import RemarkCode
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.transfer import entries
@@ -126,7 +127,7 @@ def _describe(entry: Entry, row: Row) -> None:
         entry.fields["is_active"] = is_yes(row["published"]) and row["published"] != "2"  # 2 waits for a review
     if row["visibility"] == "hidden":
         entry.fields["is_active"] = False
-        entry.warn(row.number, "hidden_product")
+        entry.warn(row.number, "hidden_product", row["name"])
     if "categories" in row.cells:
         entry.categories = [tuple(map(_name, path)) for path in entries.paths(row["categories"])]
     if "pictures" in row.cells:
@@ -183,7 +184,7 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
     if stock is not None and row["backorders"] in ("1", "notify"):
         entry.warn(row.number, "no_backorders")
     if "downloadable" in row["type"]:
-        entry.warn(row.number, "no_downloads")
+        entry.warn(row.number, "no_downloads", row["name"])
     picture = next(iter(_pictures(row)), "") if row is not parent and "pictures" in row.cells else None
     return VariantEntry(row.number, line(row["sku"]), (), fields, picture, stock)
 
@@ -257,6 +258,6 @@ def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
                 filled.append(VariantEntry(one.row, sku, options, one.fields, one.picture))
         else:
             entry.warn(one.row, "any_value_kept", one.sku)
-            one.options = tuple(", ".join(some) for some in values)
+            one.options = tuple(", ".join(some)[:TEXT_CHARS_MAX] for some in values)
             filled.append(one)
     entry.variants = filled
