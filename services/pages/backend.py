@@ -27,6 +27,7 @@ ServiceName = Literal["users", "orders"]
 Parameters = Mapping[str, str | int | None]
 
 _TIMEOUT: Final = aiohttp.ClientTimeout(total=15.0)  # a service waits 5 s for the store, and may do that twice
+_LARGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=55.0)  # proxies usually wait for 60 s
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
 # A search may answer with few items, though more follow. Then a list asks again, at most this often for one page.
 _ROUNDS_MAX: Final = 4
@@ -146,8 +147,10 @@ class Service:
         *,
         parameters: Parameters | None = None,
         headers: Mapping[str, str] | None = None,
+        is_large: bool = False,
     ) -> Reply:
-        """Send a request. A `body` of bytes is sent as it is, and any other as JSON."""
+        """Send a request. A `body` of bytes is sent as it is, and any other as JSON. With `is_large`, the service
+        gets more time, for a file of the whole catalogue."""
         all_headers = {**self._headers(path), **(headers or {})}
         if body is not None and not isinstance(body, bytes):
             body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
@@ -160,7 +163,7 @@ class Service:
                     params=given,
                     data=body,
                     headers=all_headers,
-                    timeout=_TIMEOUT,
+                    timeout=_LARGE_TIMEOUT if is_large else _TIMEOUT,
                     allow_redirects=False,
                 ) as answer:
                     await self._check(answer)

@@ -45,7 +45,8 @@ async def upload(visit: Visit) -> None:
         raise Refusal("invalid_file")
     parameters = {"currency": visit.text("currency"), "dry_run": "true" if visit.text("dry_run") else ""}
     headers = {"Content-Type": "text/csv"}
-    await visit.orders.send("POST", "/v1/imports", visit.uploads[0], parameters=parameters, headers=headers)
+    [file, *_] = visit.uploads
+    await visit.orders.send("POST", "/v1/imports", file, parameters=parameters, headers=headers, is_large=True)
 
 
 async def start(visit: Visit) -> None:
@@ -57,12 +58,13 @@ async def stop(visit: Visit) -> None:
 
 
 async def read_remarks(visit: Visit) -> web.Response:
-    reply = await visit.orders.send("GET", f"/v1/imports/{visit.part('id')}/remarks")
+    reply = await visit.orders.send("GET", f"/v1/imports/{visit.part('id')}/remarks", is_large=True)
     return _download(reply.body, "import-report.csv")
 
 
 async def read_export(visit: Visit) -> web.Response:
-    reply = await visit.orders.send("GET", "/v1/catalogue/export", parameters={"shop_url": visit.origin})
+    parameters = {"shop_url": visit.origin}
+    reply = await visit.orders.send("GET", "/v1/catalogue/export", parameters=parameters, is_large=True)
     return _download(reply.body, "products.csv")
 
 

@@ -70,11 +70,16 @@ def remark_lines(remarks: Iterable[Remark]) -> bytes:
 def _lines(rows: Iterable[Iterable[object]]) -> bytes:
     """Return rows as CSV. A cell with a semicolon gets quotation marks too: some spreadsheets would split it there."""
     text = io.StringIO()
+    plain, quoting = csv.writer(text), csv.writer(text, quoting=csv.QUOTE_ALL)
     for row in rows:
-        cells = [f"'{cell}" if isinstance(cell, _Code) and cell.isdecimal() else defused(str(cell)) for cell in row]
-        has_other_separator = any(";" in cell or "\t" in cell for cell in cells)
-        csv.writer(text, quoting=csv.QUOTE_ALL if has_other_separator else csv.QUOTE_MINIMAL).writerow(cells)
+        cells = [_cell(value) if value != "" else "" for value in row]
+        joined = "".join(cells)
+        (quoting if ";" in joined or "\t" in joined else plain).writerow(cells)
     return text.getvalue().encode()
+
+
+def _cell(value: object) -> str:
+    return f"'{value}" if isinstance(value, _Code) and value.isdecimal() else defused(str(value))
 
 
 def _rows(

@@ -86,8 +86,8 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
     for row in sold:
         try:
             options = tuple(line(row[f"value {at}"]) for at in places)
-            named = (row["currency"] or first["currency"]).upper().replace("RMB", "CNY")
-            entry.variants.append(_variant(entry, row, options, named if len(named) == 3 else currency))
+            code = (row["currency"] or first["currency"]).upper().replace("RMB", "CNY")
+            entry.variants.append(_variant(entry, row, options, code if len(code) == 3 else currency))
         except Refused as refused:
             entry.refuse(row.number, refused)
     return entry
