@@ -222,7 +222,9 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         addresses[name] = customer.page.url.removeprefix(shop.url)
     _add(customer, "towel", 2)
     _add(customer, "jumper", 1)
-    product = str(customer.page.locator(".item a").last.get_attribute("href"))
+    line = str(customer.page.locator(".item a", has_text="Jumper").get_attribute("href"))
+    product = customer.page.request.get(line).url.removeprefix(shop.url)
+    editor = staff.page.request.get(f"/staff{line}").url.removeprefix(shop.url)
     customer.page.goto("/account/addresses")
     address = str(customer.page.get_by_role("link", name="Edit", exact=True).get_attribute("href"))
     account = str(staff.page.locator("#customer a").get_attribute("href"))
@@ -241,7 +243,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     of_staff = {
         "staff": "/staff", "staff-orders": "/staff/orders", "staff-order": f"/staff/orders/{returning}",
         "staff-paid-order": f"/staff{addresses['paid']}", "staff-products": "/staff/products",
-        "staff-product": f"/staff{product}", "staff-new-product": "/staff/new-product",
+        "staff-product": editor, "staff-new-product": "/staff/new-product",
         "staff-categories": "/staff/categories",
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
         "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
