@@ -21,13 +21,18 @@ _BLOCKS: Final = {
 }  # fmt: skip
 # The parser's time grows with the square of the number of tags that are open. A table of sizes has some hundred tags.
 _TAGS_MAX: Final = 5_000
+_LINK_CHARS_MAX: Final = 2048  # a link that is not closed is repeated in each paragraph
 _CLEANER: Final = nh3.Cleaner(
     tags=_INLINE | _BLOCKS,
     clean_content_tags={"script", "style", "title"},
     attributes={"*": set(), "a": {"href"}, "td": {"colspan", "rowspan"}, "th": {"colspan", "rowspan"}},
+    attribute_filter=lambda tag, name, value: value if len(value) <= _LINK_CHARS_MAX else None,
     url_schemes={"http", "https", "mailto", "tel"},
 )
 _START_TAG: Final = re.compile("<[A-Za-z]")
+# HTML opens these tags again in each paragraph until they are closed, but only three that are alike. With different
+# attributes, 2,500 of them would become millions. So their attributes move to a `span`, which the cleaner removes.
+_REOPENED: Final = re.compile(r"<(b|big|code|em|font|i|nobr|s|small|strike|strong|tt|u)(?=[\s/])", re.IGNORECASE)
 # In clean HTML, "<" and ">" stand only around tags, or inside the quotes of an attribute.
 _TAG: Final = re.compile(r'</?([a-z0-9]+)(?: [a-z]+="[^"]*")*>')
 _UNPRINTABLE: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
@@ -38,7 +43,7 @@ def clean_html(text: str) -> str:
     `invalid_body` if it has too many tags."""
     if len(_START_TAG.findall(text)) > _TAGS_MAX:
         raise field_problem("/description", "invalid_value", f"A description may have at most {_TAGS_MAX} HTML tags")
-    return _UNPRINTABLE.sub("", _CLEANER.clean(text)).strip()
+    return _UNPRINTABLE.sub("", _CLEANER.clean(_REOPENED.sub(r"<\1><span", text))).strip()
 
 
 def plain_text(clean: str) -> str:

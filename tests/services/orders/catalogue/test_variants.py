@@ -197,6 +197,8 @@ def test_descriptions_keep_simple_html_and_nothing_that_runs() -> None:
     clean = clean_html(dirty)
     assert clean == '<p>T<b>ea</b> &amp; <a rel="noopener noreferrer">cake</a></p><li>2</li>'
     assert (clean_html(clean), plain_text(clean)) == (clean, "Tea & cake 2")
+    assert clean_html('<B class="x">a</b>b') == "<b>a</b>b"
+    assert len(clean_html("<p>" + "".join(f"<b id={at}>" for at in range(300)) + "<p>x" * 300)) < 20_000
     with pytest.raises(Problem, match="tags"):
         clean_html("<b>" * 30_000)
     assert [handle_from(name) for name in ("Men's T-Shirt", "茶具 2", "हिंदी", "?")] == [
