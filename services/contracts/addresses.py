@@ -38,7 +38,7 @@ _POSTAL_CODE: Final = re.compile(r"[A-Za-z0-9 -]*")
 _HYPHENS: Final = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2014\u2015\u2212\u30fc", "-"))
 # These countries have few regions, and their names do not change. Elsewhere people spell them in too many ways.
 _REGIONS_CHECKED: Final = frozenset({"US", "CA", "AU"})
-# Here a postal code tells the region. In Australia, too many codes reach across a border.
+# Here a postal code tells the region. Many codes of Australia reach across a border.
 _CODES_BY_REGION: Final = frozenset({"US", "CA"})
 
 
