@@ -146,13 +146,14 @@ class GuestOrderBody(Struct, frozen=True):
 
 class ContactBody(Struct, frozen=True):
     """All personal data of an order. `email` and `language` are those for its mails. If `bill_to` is null, the invoice
-    has the delivery address."""
+    has the delivery address. `name` is the buyer's, if it was given."""
 
     order_id: int
     email: str | None
     language: str | None
     ship_to: PostalAddress
     bill_to: PostalAddress | None
+    name: str | None
 
 
 class OrderTotalBody(Struct, frozen=True):

@@ -136,6 +136,7 @@ def main(
         templates=templates,
         users_url=users_url,
         language=language,
+        keeps_index=True,
         users_secrets=users_secrets(),
         providers=load_providers(providers, psp_url),
         pay_within_s=pay_within_minutes * 60,

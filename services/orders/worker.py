@@ -25,7 +25,6 @@ from services.orders.payments.changes import begin_changes
 from services.orders.payments.loading import OpenProvider
 from services.orders.payments.provider import Provider
 from services.orders.payments.reconciliation_rounds import begin_rounds
-from services.orders.staff.index import OrderIndex
 from services.shared.store.clocks import clock_compared, until_clock_is_right
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
@@ -78,7 +77,6 @@ async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listen
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))
         working = asyncio.create_task(_run(store, worker))
         beginning = asyncio.create_task(_begin_rounds(store, opened))
-        indexing = asyncio.create_task(OrderIndex(store).keep_writing())
 
         def stop() -> None:
             app[STATE].stopping = True
@@ -90,7 +88,6 @@ async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listen
         log.info("working", pid=os.getpid())
         await asyncio.wait((working,))
         beginning.cancel()
-        indexing.cancel()
         if not working.cancelled():
             working.result()
     log.info("stopped")

@@ -81,7 +81,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
 from services.shared.store.sessions import session_ended
 from services.shared.web import tracing
-from services.shared.web.bodies import RequestBody
+from services.shared.web.bodies import Name, RequestBody
 
 _STOCK_MARGIN: Final = attrgetter("stock_margin")
 _PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
@@ -108,7 +108,7 @@ class OrderLineInput(LineItemInput, frozen=True):
 
 
 class ContactInput(RequestBody, frozen=True):
-    """Where the mails about an order go, and their language."""
+    """Where the mails about an order go, and their language. Staff can find the order by `name`, the buyer's name."""
 
     email: Annotated[
         str, Meta(max_length=EMAIL_BYTES_MAX, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
@@ -116,6 +116,7 @@ class ContactInput(RequestBody, frozen=True):
     language: Annotated[
         str, Meta(pattern=r"\A[a-z]{2,3}([-_][A-Za-z0-9]{2,8}){0,2}\Z", description="A language tag.", examples=["en"])
     ] = "en"
+    name: Name | None = None
 
 
 class OrderInput(RequestBody, frozen=True):
@@ -452,7 +453,7 @@ def _personal_part(given: OrderInput) -> ShipTo | None:
     if contact is UNSET:
         return ShipTo(**ship_to, bill_to=bill_to)
     email = checked_email(contact.email, "/contact/email")
-    return ShipTo(**ship_to, email=email, language=contact.language, bill_to=bill_to)
+    return ShipTo(**ship_to, email=email, language=contact.language, bill_to=bill_to, buyer_name=contact.name or "")
 
 
 def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -> None:

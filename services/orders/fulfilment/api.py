@@ -128,7 +128,8 @@ class FulfilmentEndpoints:
     async def change_tracking(self, call: Call, id: Id, number: Number, body: TrackingInput) -> Answer:
         """Set or correct the carrier and the tracking number of a shipment
 
-        Both are replaced. If the parcel is on its way and a number is given, the customer gets its mail again.
+        Both are replaced. If that changes a parcel that is on its way and has a number, the customer gets its mail
+        again.
         """
         rule = fulfilment_rules.change_tracking
         return await self._orders.change(

@@ -103,8 +103,12 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
 
 
 def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:
-    """Set the carrier and the tracking number of a parcel. Raises `Problem` `not_found`."""
-    return draft.put(draft.find(Shipment, number), carrier=carrier, tracking=tracking)
+    """Set the carrier and the tracking number of a parcel. If both stay, nothing is written, and no mail is sent.
+    Raises `Problem` `not_found`."""
+    shipment = draft.find(Shipment, number)
+    if draft.is_same_text(shipment.carrier, carrier) and draft.is_same_text(shipment.tracking, tracking):
+        return shipment
+    return draft.put(shipment, carrier=carrier, tracking=tracking)
 
 
 def change_address(draft: Draft, ship_to: bytes) -> None:

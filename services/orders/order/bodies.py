@@ -154,7 +154,8 @@ def payment_body(payment: Payment) -> PaymentBody:
 
 def contact_body(order_id: int, found: ShipTo) -> ContactBody:
     ship_to = body_of(PostalAddress, found)
-    return ContactBody(order_id, found.email or None, found.language or None, ship_to, found.bill_to)
+    email, language, name = (text or None for text in (found.email, found.language, found.buyer_name))
+    return ContactBody(order_id, email, language, ship_to, found.bill_to, name)
 
 
 def event_of(event: EventRecord, *, for_staff: bool = False) -> EventBody:

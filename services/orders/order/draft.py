@@ -77,7 +77,7 @@ from services.orders.order.records import (
     part_prefix,
     user_order_key,
 )
-from services.orders.order.texts import clear_texts, new_text_key, seal_text
+from services.orders.order.texts import clear_texts, is_same_text, new_text_key, seal_text
 from services.orders.order.unpaid_counts import BY_HAND, counts_of, recount
 from services.orders.prices.records import give_back_coupon
 from services.shared.events.log import Happened
@@ -226,6 +226,12 @@ class Draft:
         if texts and not self.order.text_key:
             self.order = replace(self.order, text_key=new_text_key(shop_key))
         return {name: seal_text(shop_key, self.order.id, self.order.text_key, text) for name, text in texts.items()}
+
+    def is_same_text(self, stored: str, text: str) -> bool:
+        """Return whether a typed text of this order, as it is stored, is `text`."""
+        if self._shop_key is None:
+            return stored == text
+        return is_same_text(self._shop_key, self.order.id, self.order.text_key, stored, text)
 
     def advance(self, event: OrderEvent, **data: Any) -> None:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""

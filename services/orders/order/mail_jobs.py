@@ -45,7 +45,8 @@ class WithParts(Protocol):
 
 def mail_job(order: Order, kind: OrderMail, number: int = 0) -> kvstore.Put:
     """Return the job of a mail. `number` is that of the payment, shipment or refund that the mail is about."""
-    subject = f"{order.id}-{order.events}-{kind}-{number}"
+    # The subject makes the Message-ID, and mailboxes drop a second mail with the same. A new tracking adds no event.
+    subject = f"{order.id}-{order.events + order.changes}-{kind}-{number}"
     return jobs.put(Service.ORDERS, jobs.MAIL_JOB, subject, order=order.id, mail=kind, number=number)
 
 

@@ -235,11 +235,13 @@ class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
     key, and not with the customer's: an order that is under way needs its address, also if the account is erased.
 
     It also has the rest of the order's personal data, so that a sale needs one record for it. `email` and `language`
-    are for the order's mails, and empty if it gets none. `bill_to` is None if the invoice has the delivery address."""
+    are for the order's mails, and empty if it gets none. `bill_to` is None if the invoice has the delivery address.
+    `buyer_name` is the name of the person who ordered, if it was given."""
 
     email: Personal[str] = ""
     language: str = ""
     bill_to: Personal[PostalAddress | None] = None
+    buyer_name: Personal[str] = ""
 
 
 class Note(Struct, frozen=True, tag_field="v", tag=1):

@@ -50,6 +50,17 @@ def seal_text(shop_key: DataKey, order_id: int, text_key: bytes, text: str) -> s
     return f"{_START}{order_id}:{base64.b64encode(encrypted).decode()}"
 
 
+def is_same_text(shop_key: DataKey, order_id: int, text_key: bytes, stored: str, text: str) -> bool:
+    """Return whether a stored text is this one. Two encryptions of one text differ."""
+    if not (text_key and stored.startswith(_START)):
+        return stored == text
+    key = DataKey(order_id, shop_key.decrypt(text_key))
+    try:
+        return key.decrypt(base64.b64decode(stored.partition(":")[2])) == text.encode()
+    except Unreadable:  # its key was erased, and a later text has made another one
+        return False
+
+
 async def open_texts(store: kvstore.Client, body: bytes) -> bytes:
     """Return JSON with all encrypted texts in it decrypted. An erased text is empty. Raises `KvError`."""
     ids = list({int(found[1]) for found in _IN_JSON.finditer(body)})

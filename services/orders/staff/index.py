@@ -9,17 +9,20 @@ Rules
 1. A sale writes nothing for the index. The log of events says which orders have changed. Their entries are made
    again from their records, many at once. So each change of an order's address, parcels or work needs an event.
 2. One transaction writes blocks and the position, if nobody else has moved it. So any number of processes may try.
-3. A worker catches up every second, and each search does the rest first. So a search sees all earlier changes.
+3. The processes of the order service catch up every second. (A worker cannot: it has no master key.) Each search does
+   the rest first, so it sees all earlier changes.
 4. The text is encrypted with the shop's key. When an order's address is erased, its entry loses all personal data.
 5. A process that searches keeps the blocks in its memory, and reads only those that have changed. It does so at least
    once in `KEPT_S`, so erased data leaves the memory too.
 6. If the position is missing, or if events were lost, all entries are made again. Meanwhile the old ones serve.
+7. A damaged record spoils only the entry of its own order. The log names it, and the auditor reports it.
 """
 
 from __future__ import annotations
 
 import asyncio
 import bisect
+import time
 from array import array
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
@@ -52,7 +55,7 @@ from services.shared.events.envelope import sequence_of
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import KEPT_S, SHOP, personal_data
 from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
-from services.shared.store.sealing import Personal
+from services.shared.store.sealing import Personal, Unreadable
 
 BLOCKS: Final = b"orders/order-index/"
 POSITION_KEY: Final = b"orders/order-index-position"
@@ -81,7 +84,7 @@ _BLOCKS_AT_ONCE: Final = 6
 _PARTS_AT_ONCE: Final = 100  # the largest have 70 KB
 _STEPS_MAX: Final = 25  # for one `catch_up`: some 5,000 new orders, which take about a second
 _EVERY_S: Final = 1.0
-_SEARCHED_AT_ONCE: Final = 10  # blocks; then other requests get their turn
+_SEARCHED_AT_ONCE_S: Final = 0.005  # then other requests get their turn
 _SAMPLE_BLOCKS: Final = 8
 
 log = structlog.get_logger("services.orders")
@@ -154,14 +157,16 @@ class Snapshot(NamedTuple):
             blocks = [block for block in blocks if block.counts[column]]
         step = 1 if oldest_first else -1
         found: list[int] = []
-        for number, block in enumerate(blocks[::step], 1):
+        began_s = time.perf_counter()
+        for block in blocks[::step]:
             places = range(len(block.ids)) if terms is None else terms.places_in(block.lines)
             ids = [block.ids[place] for place in places if work is None or block.marks[place] & BITS[work]]
             found += [order_id for order_id in ids[::step] if order_id in among]
             if len(found) >= limit:
                 break
-            if number % _SEARCHED_AT_ONCE == 0:
+            if time.perf_counter() - began_s > _SEARCHED_AT_ONCE_S:
                 await asyncio.sleep(0)
+                began_s = time.perf_counter()
         return found[:limit]
 
 
@@ -189,8 +194,13 @@ class OrderIndex:
             return Snapshot(list(self._kept), list(self._kept.values()), is_complete)
 
     async def keep_writing(self) -> None:
-        """Catch up every second, until the task is cancelled."""
-        await _repeat(self.catch_up, _EVERY_S)
+        """Catch up every second, until the task is cancelled. If another process is at it, leave the work to it."""
+
+        async def write() -> bool:
+            async with self._lock:
+                return await self._catch_up(gives_way=True)
+
+        await _repeat(write, _EVERY_S)
 
     async def keep_reading(self) -> None:
         """Keep the blocks in memory up to date, until the task is cancelled."""
@@ -207,7 +217,7 @@ class OrderIndex:
     async def _list_blocks(self, position: kvstore.RangeResult) -> None:
         """Learn which blocks there were when the position was read."""
         revision = revision_of(record_of(position))
-        if revision != self._listed_at:
+        if revision != self._listed_at or not revision:  # a missing position says nothing about the blocks
             records = self._store.scan(prefix=BLOCKS, revision=position.revision, keys_only=True)
             self._revisions = {int(record.key[len(BLOCKS) :]): record.mod_revision async for record in records}
             self._listed_at = revision
@@ -234,7 +244,7 @@ class OrderIndex:
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    async def _catch_up(self) -> bool:
+    async def _catch_up(self, *, gives_way: bool = False) -> bool:
         goal = None
         for _ in range(_STEPS_MAX):
             reads = [kvstore.Range(POSITION_KEY), kvstore.Range(EVENT_LOG.swept_key), EVENT_LOG.newest]
@@ -250,7 +260,10 @@ class OrderIndex:
                 position = afresh
             if position.next_order or position.event < goal:
                 position = await self._step(stored, position, afresh)
-            if position is not None and not position.next_order and position.event >= goal:
+            if position is None:
+                if gives_way:
+                    return True
+            elif not position.next_order and position.event >= goal:
                 return True
         return False
 
@@ -269,7 +282,7 @@ class OrderIndex:
             if len(homes) >= _ORDERS_AT_ONCE or len(touched) >= _BLOCKS_AT_ONCE:
                 break
         changes: defaultdict[int, dict[int, _Entry]] = defaultdict(dict)
-        for order_id, entry in (await self._entries(homes)).items():
+        for order_id, entry in (await self._readable_entries(list(homes))).items():
             changes[homes[order_id]][order_id] = entry
         written: dict[int, bytes] = {}
         for home, block in (await self._read_blocks(changes, stored.revision)).items():
@@ -310,6 +323,16 @@ class OrderIndex:
                 named = {data["order_id"] for _, _, data in happened if isinstance(data.get("order_id"), int)}
                 steps.append((Position(_place_of(record), "", FORM), named))
         return steps
+
+    async def _readable_entries(self, ids: Sequence[int]) -> dict[int, _Entry]:
+        """Return the entries of those of these orders that have no damaged record."""
+        try:
+            return await self._entries(ids)
+        except (msgspec.DecodeError, Unreadable):
+            if half := len(ids) // 2:
+                return await self._readable_entries(ids[:half]) | await self._readable_entries(ids[half:])
+            log.error("a damaged record keeps an order out of the index", order=ids[0])
+            return {}
 
     async def _entries(self, ids: Collection[int]) -> dict[int, _Entry]:
         """Return the entries of these orders. If an order changes meanwhile, a later event names it again."""
@@ -391,6 +414,6 @@ async def _repeat(work: Callable[[], Awaitable[bool]], every_s: float) -> None:
                 pass
         except kvstore.KvError as error:
             log.warning("the index of orders waits for the store", code=error.code)
-        except Exception as error:  # a damaged record must not stop the worker's jobs
+        except Exception as error:  # a damaged block must not stop the service
             log.error("the index of orders has failed", exc_info=error)
             await asyncio.sleep(KEPT_S)

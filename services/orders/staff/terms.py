@@ -25,6 +25,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from typing import Final
 
 from anyascii import anyascii
@@ -34,8 +35,9 @@ from services.orders.order.records import Order, ShipTo
 FORM: Final = 1
 # A usual line has 120 bytes. This is enough for 20 parcels and 100 SKUs. Further SKUs are left out.
 LINE_BYTES_MAX: Final = 2000
-_WORDS_CHARS_MAX: Final = 200  # of all spellings of one name. So two names and an email always fit into a line
+_WORDS_BYTES_MAX: Final = 300  # of all spellings of one name. So a line has room for the order's number
 _TERMS_MAX: Final = 8  # more tell nothing new, and each costs time
+_SCANNED_BYTES_PER_LINE: Final = 4000  # a search for a text in so many bytes costs as much as the check of one line
 _PART_CHARS_MIN: Final = 3  # a shorter end of a number, or part of an email, would find too many orders
 # The last digits of a phone number are the same in all its forms. Before them come the codes that people vary.
 _PHONE_DIGITS: Final = range(6, 10)
@@ -65,6 +67,10 @@ def _joined(text: str) -> str:
     return _SIGNS.sub("", _folded(text))
 
 
+def _cut(text: str, size_bytes: int) -> str:
+    return text.encode()[:size_bytes].decode(errors="ignore")
+
+
 def _words_of_name(name: str) -> str:
     folded = _folded(name)
     words = _WORD.findall(folded)
@@ -76,7 +82,7 @@ def _words_of_name(name: str) -> str:
         if runs := _RUN_WITHOUT_BLANKS.findall(folded):
             latin = [one.lower() for one in _SYLLABLE.findall(anyascii("".join(runs)))]
             words += ["".join(runs), "".join(reversed(runs)), "".join(latin), "".join(latin[1:]), *latin]
-    return " ".join(dict.fromkeys(words))[:_WORDS_CHARS_MAX]
+    return _cut(" ".join(dict.fromkeys(words)), _WORDS_BYTES_MAX)
 
 
 def _words_of_code(code: str) -> str:
@@ -88,17 +94,18 @@ def line_of(order: Order, ship_to: ShipTo | None, tracking: Iterable[str]) -> st
     """Return the line of an order. Without `ship_to` it has nothing that leads to a person, so no tracking numbers."""
     start, end = f";{order.number.replace('-', '').lower()}#", "|"
     if ship_to is not None:
-        words = f" {_words_of_name(ship_to.name)} {_words_of_code(ship_to.postal_code)}"
-        if (bill_to := ship_to.bill_to) is not None:
-            words += f" {_words_of_name(bill_to.name)} {_words_of_code(bill_to.postal_code)}"
+        addresses = [one for one in (ship_to, ship_to.bill_to) if one is not None]
+        names = dict.fromkeys(filter(None, [*(one.name for one in addresses), ship_to.buyer_name]))
+        words = " ".join(["", *map(_words_of_name, names), *(_words_of_code(one.postal_code) for one in addresses)])
         start = f"{words};{_joined(ship_to.phone)}{start}{''.join(_joined(one) + ';' for one in tracking)}"
-        end = f"| {_joined(ship_to.email)[:_WORDS_CHARS_MAX]}"
+        end = f"| {_cut(_joined(ship_to.email), _WORDS_BYTES_MAX)}"
     start += f"={'='.join([_joined(line.sku) for line in order.lines])}="
-    return start.encode()[: LINE_BYTES_MAX - len(end.encode())].decode(errors="ignore") + end
+    return _cut(start, LINE_BYTES_MAX - len(end.encode())) + end
 
 
 class _Term:
-    """One term. A line has it if it has one of `anywhere`, or if its email has `in_email`."""
+    """One term. A line has it if it has one of `anywhere`, or if its email has `in_email`. Then it also has one of
+    `clues`."""
 
     def __init__(self, text: bytes) -> None:
         self.anywhere = [b" " + text, b"=%b=" % text] if text.isascii() else [text]
@@ -107,6 +114,7 @@ class _Term:
             self.anywhere += [text + b";", (text if text.isalpha() else text.translate(_MISTAKEN)) + b"#"]
         if digits := _phone_digits(text):
             self.anywhere.append(digits)
+        self.clues = self.anywhere if self.in_email is None else [_sure_part(text) or b"#"]
 
     def is_in(self, line: bytes) -> bool:
         for one in self.anywhere:
@@ -141,24 +149,37 @@ class Terms:
             [(end, _Term(b"".join(terms[start:end]))) for end in range(start + 1, len(terms) + 1)]
             for start in range(len(terms))
         ]
+        count = cache(lambda part: sum(text.count(part) for text in sample))
         parts = set(filter(None, map(_sure_part, terms))) or {b"#"}
-        self._rare = sorted(parts, key=lambda part: (sum(text.count(part) for text in sample), -len(part)))[:3]
+        self._rare = sorted(parts, key=lambda part: (count(part), -len(part)))[:3]
+        # Each line that has all terms has one of `_clues`. A short term is in most lines, but seldom where it counts.
+        scan = sum(map(len, sample)) / _SCANNED_BYTES_PER_LINE
+        choices = [self._rare[:1], *map(self._clues_of, range(len(terms)))]
+        self._clues = min(choices, key=lambda clues: sum(scan + count(clue) for clue in clues))
+
+    def _clues_of(self, place: int) -> list[bytes]:
+        """Return some texts. A line that has the term at this place, alone or with neighbours, has one of them."""
+        clues = {clue for terms in self._from[: place + 1] for end, term in terms if end > place for clue in term.clues}
+        return [clue for clue in sorted(clues) if not any(other in clue for other in clues - {clue})]
 
     def places_in(self, lines: bytes) -> Iterator[int]:
         """Yield the numbers of the lines that have all terms, from 0. Each line ends with a line feed."""
-        rarest, *others = self._rare
+        ends = set()
+        for clue in self._clues if self._from else ():
+            at = lines.find(clue)
+            while at >= 0:
+                ends.add(end := lines.find(b"\n", at))
+                at = lines.find(clue, end)
         place = counted = 0
-        at = lines.find(rarest) if self._from else -1
-        while at >= 0:
-            start, end = lines.rfind(b"\n", 0, at) + 1, lines.find(b"\n", at)
-            for other in others:
-                if lines.find(other, start, end) < 0:
+        for end in sorted(ends):
+            start = lines.rfind(b"\n", 0, end) + 1
+            for part in self._rare:
+                if lines.find(part, start, end) < 0:
                     break
             else:
                 if self._are_in(lines[start:end]):
                     place, counted = place + lines.count(b"\n", counted, start), start
                     yield place
-            at = lines.find(rarest, end)
 
     def _are_in(self, line: bytes) -> bool:
         reached = {0}

@@ -123,7 +123,8 @@ async def _place_order(visit: Visit, ship_to: dict[str, str]) -> str:
         "ship_to": ship_to,
     }
     if visit.text("email") or not visit.text("cart_id"):
-        body["contact"] = {"email": visit.text("email"), "language": visit.reader.language}
+        name = visit.text("buyer_name") or None
+        body["contact"] = {"email": visit.text("email"), "language": visit.reader.language, "name": name}
     if visit.text("has_billing"):
         body["bill_to"] = visit.address(BILLING)
     if visit.text("quoted_coupon"):

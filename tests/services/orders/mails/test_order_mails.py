@@ -45,6 +45,24 @@ async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> Non
     await until(is_so, PATIENCE_S, f"{count} below {prefix!r}", poll_s=0.01)
 
 
+async def test_only_a_changed_tracking_is_mailed_again(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        path = f"/v1/orders/{(await ordered(paid, payment=CARD))['order']['id']}/shipments"
+        await outbox.next("order-received")
+        await outbox.next("order-paid")
+        await paid.did(paid.staff, path, {"tracking": "1Z 98"})
+        first = await outbox.next("order-shipped")
+        await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
+        second = await outbox.next("order-shipped")
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+    assert (outbox.mails, "1Z 99" in second.text) == ([], True)
+    assert first.id != second.id, "a mailbox would drop the correction"
+
+
 async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:

@@ -8,19 +8,23 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp.test_utils import TestServer
 
 import kvstore
 from services.contracts.orders import WaitsFor
 from services.contracts.states import OrderState
+from services.orders.app import Settings, create_app
 from services.orders.order.draft import creation
 from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import Order, OrderLine, ShipTo
+from services.orders.order.records import Order, OrderLine, ShipTo, address_key, order_key
 from services.orders.staff import index
 from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, OrderIndex
 from services.shared.store.audit_log import entries_of
 from services.shared.store.ids import ID_MAX, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import problem
 from tests.services.orders.test_delivery_addresses import erased, paid_for, parcel, path_of
@@ -67,6 +71,26 @@ async def test_processes_share_the_work_and_recover_from_lost_events(
     assert not (await one.snapshot()).is_complete
 
 
+async def test_a_damaged_record_keeps_no_other_order_from_the_packing_list(store: kvstore.Client) -> None:
+    await write_orders(store, range(1, 8))
+    await store.put(order_key(3), b"damaged")
+    await store.put(address_key(6), b"damaged")
+    seen = await OrderIndex(store).snapshot()
+    assert await seen.find(None, WaitsFor.SHIPMENT, range(ID_MAX), 9, oldest_first=True) == [1, 5, 7]
+
+
+async def test_the_order_service_keeps_the_index_without_a_search(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def has_a_block() -> bool:
+        return bool((await store.range(prefix=BLOCKS)).records)
+
+    monkeypatch.setattr(index, "_EVERY_S", 0.01)
+    async with TestServer(create_app(store, settings=Settings(keeps_index=True))):
+        await write_orders(store, range(1, 3))
+        await until(has_a_block, PATIENCE_S, "a block of the index", poll_s=0.01)
+
+
 async def test_a_restored_index_goes_on(store: kvstore.Client, tmp_path: Path) -> None:
     await write_orders(store, range(1, 3))
     assert await OrderIndex(store).catch_up()
@@ -90,9 +114,10 @@ async def test_a_call_is_audited_and_erasure_empties_the_index(paid: PaidShop) -
         assert b"quill" not in b"".join(values)
         return "".join(one.text for one in await personal_data(store, Service.ORDERS).decode_all(Block, values))
 
-    ended, on_its_way = [await paid_for(paid, ship_to={**ADDRESS, "name": "Zoë Quill"}) for _ in range(2)]
+    gift = {"ship_to": {**ADDRESS, "name": "Zoë Quill"}, "contact": {"email": "gone@example.com", "name": "Ida Giver"}}
+    ended, on_its_way = [await paid_for(paid, None, **gift) for _ in range(2)]
     both = [ended["id"], on_its_way["id"]]
-    assert await found("q=quill+zoe") == both[::-1]
+    assert await found("q=quill+zoe+giver+gone@example.com") == both[::-1]
     first = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true&limit=1", paid.staff)
     assert (first["counts"]["shipment"], first["data"][0]["contact"]["ship_to"]["name"]) == (2, "Zoë Quill")
     assert await found(f"waits_for=shipment&oldest_first=true&starting_after={first['next_cursor']}") == both[1:]
@@ -112,7 +137,7 @@ async def test_a_call_is_audited_and_erasure_empties_the_index(paid: PaidShop) -
     assert await found("q=quill") == both[1:]
     await paid.did(paid.staff, f"{path_of(on_its_way)}/shipments/1/deliver")
     assert await found("q=quill") == []
-    assert not re.search("quill|jjd0", await stored())
+    assert not re.search("quill|giver|jjd0", await stored())
     assert await found(f"q={ended['number'][-4:]}") == both[:1]
 
 
