@@ -92,7 +92,7 @@ class Filler:
         await _each(range(0, self._size.orders, _BATCH_ORDERS), write, _BATCHES_AT_ONCE)
 
     async def index_orders(self, tell: Callable[[], None]) -> None:
-        """Do what the worker of a running shop does all the time: put new orders into the index for phone calls.
+        """Do what a running order service does all the time: put new orders into the index for phone calls.
         Call `tell` after each step."""
         index = OrderIndex(self._store)
         while not await index.catch_up():

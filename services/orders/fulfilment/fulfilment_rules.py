@@ -24,6 +24,7 @@ from services.orders.order.records import OrderLine, Return, Shipment
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.refund_parts import Refunded, overpaid
 from services.shared.problems import Problem, field_problem
+from services.shared.store.records import encode
 
 # An order is read with all its parts. A shipment or return names each line up to three times, which is 320 KB with the
 # most lines and the longest SKUs. So the largest order has 13 MB. Twenty parcels are enough for every order that we
@@ -32,6 +33,9 @@ SHIPMENTS_MAX: Final = 20
 RETURNS_MAX: Final = 20
 # Returns that wait for a decision. A customer who finds one more fault does not need more.
 OPEN_RETURNS_MAX: Final = 5
+# Of the parcels that the receipt of a return marks as delivered: some 700 usual lines. It writes each parcel twice, and
+# the largest receipt leaves only 90 KB of its transaction.
+_DELIVERED_BYTES_MAX: Final = 32 * 1024
 # Shipments whose goods did not arrive.
 _FAILED: Final = (ShipmentState.LOST, ShipmentState.RETURNED_TO_SENDER)
 
@@ -346,10 +350,15 @@ def receive_return(
 
 
 def _deliver_for(draft: Draft, received: tuple[LineItem, ...]) -> None:
-    """Goods that come back have arrived before. Mark as many parcels as delivered as this proves, the oldest first."""
+    """Goods that come back have arrived before. Mark as many parcels as delivered as this proves, the oldest first.
+    Raises `Problem` `order_state` if they are too large for one transaction."""
+    size_bytes = 0
     for number, shipment in sorted(draft.shipments.items()):
         lacking = {line.sku for line, count in _lines_of(draft, received) if line.returned + count > line.delivered}
         if shipment.state is ShipmentState.SHIPPED and any(one.sku in lacking for one in shipment.goods):
+            size_bytes += len(encode(shipment))
+            if size_bytes > _DELIVERED_BYTES_MAX:
+                raise Problem("order_state", f"The parcels are very large: mark shipment {number} as delivered first")
             deliver(draft, number)
 
 

@@ -19,6 +19,7 @@ from services.orders.fulfilment.fulfilment_rules import RETURNS_MAX, SHIPMENTS_M
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.staff import search
+from services.shared.problems import Problem
 from services.tools.audit.run import audit
 from tests.services.helpers.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, each, stock_all
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
@@ -101,6 +102,12 @@ async def test_the_largest_order_with_the_most_parts(
         last = f"{path}/shipments/{SHIPMENTS_MAX}"
         await paid.did(staff, f"{path}/shipments", parcel)
         await paid.did(staff, f"{last}/lose", {"lines": each(10_000), "reason": WHY})
+        found = await OrderStore(store).read(order["id"])
+        assert found is not None
+        draft = Draft(found, 0)  # a return that would also mark this parcel as delivered does not fit
+        rules.approve_return(draft, rules.request_return(draft, _all(30_000), WHY).number, WHY)
+        with pytest.raises(Problem, match=f"mark shipment {SHIPMENTS_MAX} as delivered first"):
+            rules.receive_return(draft, RETURNS_MAX, None, (), None, WHY)
         await paid.did(staff, f"{last}/take-back", {"restocked": each(20_000), "reason": WHY})
         last = f"{path}/returns/{RETURNS_MAX}"
         await paid.did(buyer, f"{path}/returns", {"lines": each(1000), "reason": WHY})

@@ -115,7 +115,10 @@ async def test_a_call_is_audited_and_erasure_empties_the_index(paid: PaidShop) -
         return "".join(one.text for one in await personal_data(store, Service.ORDERS).decode_all(Block, values))
 
     gift = {"ship_to": {**ADDRESS, "name": "Zoë Quill"}, "contact": {"email": "gone@example.com", "name": "Ida Giver"}}
-    ended, on_its_way = [await paid_for(paid, None, **gift) for _ in range(2)]
+    body = {"lines": [{"sku": "cup", "quantity": 2}], "payment": {"token": "tok_ok"}, **gift}
+    ended, on_its_way = [await paid.did(paid.buyer, "/v1/orders", body) for _ in range(2)]
+    for order in (ended, on_its_way):
+        await paid.becomes(order, state="confirmed")
     both = [ended["id"], on_its_way["id"]]
     assert await found("q=quill+zoe+giver+gone@example.com") == both[::-1]
     first = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true&limit=1", paid.staff)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from services.contracts.addresses import PostalAddress
 from services.contracts.states import OrderState
 from services.orders.order.records import Order, OrderLine, ShipTo
@@ -40,6 +42,12 @@ def test_each_way_finds_its_orders_and_no_others() -> None:
     lines = "".join(f"{one}\n" for one in LINES).encode()
     expected = {typed: places for places, ways in FOUND_BY.items() for typed in ways.split(", ")}
     assert {typed: tuple(Terms(typed, [lines]).places_in(lines)) for typed in expected} == expected
+
+
+def test_short_terms_check_only_the_lines_that_may_have_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines = f"{LINES[0]}\n".encode() * 200
+    monkeypatch.delattr(Terms, "_are_in")
+    assert list(Terms("e x 1", [lines]).places_in(lines)) == []
 
 
 def test_the_longest_texts_fit_into_a_line() -> None:
