@@ -37,7 +37,7 @@ FORM: Final = 1
 LINE_BYTES_MAX: Final = 2000
 _WORDS_BYTES_MAX: Final = 300  # of all spellings of one name. So a line has room for the order's number
 _TERMS_MAX: Final = 8  # more tell nothing new, and each costs time
-_SCANNED_BYTES_PER_LINE: Final = 4000  # a search for a text in so many bytes costs as much as the check of one line
+_SCANNED_BYTES_PER_LINE: Final = 4000  # scanning 4,000 bytes for a text costs as much as the check of one line
 _PART_CHARS_MIN: Final = 3  # a shorter end of a number, or part of an email, would find too many orders
 # The last digits of a phone number are the same in all its forms. Before them come the codes that people vary.
 _PHONE_DIGITS: Final = range(6, 10)

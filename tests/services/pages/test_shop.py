@@ -152,6 +152,7 @@ async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> Non
         len(exported["orders"]),
         exported["orders"][0]["contact"]["ship_to"]["city"],
     ) == (True, 1, "London")
+    assert exported["orders"][0]["contact"]["name"], "staff find a gift by the name of the account"
     await (await customer.open("/account/data")).submit("erase", {"password": PASSWORD})
     assert "Your account is erased" in customer.text()
     assert (await customer.open("/account")).url.path == "/sign-in"
