@@ -396,9 +396,10 @@ class OrderEndpoints:
             if (country := draft.order.quote.country) not in ("", ship_to.country):
                 detail = f"Tax and shipping are those for {country}. For another country, cancel and order again"
                 raise field_problem("/country", "country_fixed", detail, problem="country_fixed")
-            return Answer(200, encode(_shown(ship_to)), is_personal=True)
+            return Answer(200, b"{}")  # a stored address would outlive an erasure. Each copy of the request has it
 
-        return await self._orders.change(call.command, call.caller, id, change)
+        answer = await self._orders.change(call.command, call.caller, id, change)
+        return replace(answer, body=encode(_shown(ship_to))) if answer.status == 200 else answer
 
     @get("/v1/orders/{id}/contact", {200: ContactBody}, access=Access.SIGNED_IN)
     async def read_contact(self, call: Call, id: Id) -> web.Response:

@@ -20,14 +20,17 @@ from services.shared.web import paging
 _ORDERS: Final = "/v1/order-exports"
 
 
-async def export_account(visit: Visit, user_id: str | None = None) -> web.Response:
-    """Return the data of the visitor's account, or for an admin that of `user_id`. Raises `Refusal`."""
+async def export_account(visit: Visit, user_id: str | None = None, guest_email: str = "") -> web.Response:
+    """Return the data of the visitor's account. An admin gets that of `user_id`, and the orders that guests have placed
+    with `guest_email`. Raises `Refusal`."""
     path = f"/v1/users/{user_id or 'me'}"
     lists = {
         "orders": await items(visit.orders, _ORDERS, user_id=user_id),
         "carts": await items(visit.orders, "/v1/cart-exports", user_id=user_id),
         "credit_entries": await items(visit.users, f"{path}/credit-entries"),
     }
+    if guest_email:
+        lists["orders_as_guest"] = await guest_orders(visit, guest_email)
     return _file((await visit.users.send("GET", f"{path}/export")).body, lists)
 
 

@@ -143,7 +143,7 @@ class Router:
             elif page.changes is not None and request.method == "GET" and _wants_stream(request):
                 _check_who(page, visit)
                 return await self._streams.serve(visit, page.show, page.changes(visit), remember)
-            elif request.method == "POST":
+            elif request.method == "POST" and visit.refusal is None:  # a copy without the token must not get a cookie
                 response = await self._sent.once(visit, partial(self._answer, page, visit))
             else:
                 response = await self._answer(page, visit)
@@ -342,6 +342,9 @@ def _failure(visit: Visit, refusal: Refusal) -> web.Response:
         return view.response(visit, 403)
     if refusal.code in _TOKEN_REFUSED:
         return redirect(sign_in)
+    if refusal.code == "needs_second_factor" and visit.typed:
+        held, visit.form = hold(visit), {}
+        return View("shop/sign_in_beside.html", held=held, factor_page=SECOND_FACTOR_PAGE).response(visit, 403)
     if refusal.code == "needs_second_factor":
         return redirect(SECOND_FACTOR_PAGE)
     visit.away.clear()

@@ -38,6 +38,7 @@ _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
 _ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the 4,096 bytes of the cookie
 _CHOICES: Final = ("address", "way", "then")  # their values mean nothing to people
+_UNANSWERED: Final = ("stale_form", "no_cookie", "held_form")
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "city", "region", "country", "phone")
 
 
@@ -263,6 +264,12 @@ class Visit:
         is_told = self.refusal is not None and self.refusal.code in ("precondition_failed", "outdated_form")
         is_kept = self.refusal is not None and not is_told and self.form.get("form") == form_id
         return self.form.get("etag", present) if is_kept else present
+
+    def kept(self, form_id: str, name: str, fresh: str) -> str:
+        """Return the hidden field `key` or `seen` of a form. A form that comes back without an answer of the service
+        keeps both. An earlier copy of it may have taken effect, and with a new key a refund would be paid twice."""
+        is_open = self.refusal is not None and (self.refusal.is_passing or self.refusal.code in _UNANSWERED)
+        return self.form.get(name, fresh) if is_open and self.form.get("form") == form_id else fresh
 
     @staticmethod
     def new_key() -> str:

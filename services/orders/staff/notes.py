@@ -43,6 +43,10 @@ class OrderNotes:
         """Add a note as a command of `user_id`, who is staff. Raises `Problem`: `not_found`, `too_many_notes`,
         `customer_erased`."""
 
+        async def shown(number: int, created_ms: int) -> bytes:
+            """A stored text would outlive an erasure. Each copy of the request has it."""
+            return encode(body_of(NoteBody, Note(order_id, number, text, user_id, created_ms)))
+
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             order, notes = await self._read(order_id, keys_only=True)
             customer = order.user_id
@@ -55,14 +59,14 @@ class OrderNotes:
             data = {"order_id": order_id, "user_id": customer, "number": note.number}
             event = EVENT_LOG.append((events.NOTE_ADDED, events.order(order_id), data))
             return Attempt(
-                Answer(201, encode(body_of(NoteBody, note)), is_personal=True),
+                Answer(201, await shown(note.number, note.created_ms), body_arguments=(note.number, note.created_ms)),
                 # Without the second comparison, a slow request could write its note after the erasure has run.
                 compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.ORDERS, customer))],
                 success=[kvstore.Put(key, await self._personal.encode(note, SHOP)), event],
                 change=Change((customer,), after={"note": note.number}),
             )
 
-        return await command.run(self._store, prepare)
+        return await command.run(self._store, prepare, shown)
 
     async def read(self, staff: StaffRequest, order_id: int) -> list[NoteBody]:
         """Return the notes of an order, the oldest first. If there are any, the audit log records the look. Raises

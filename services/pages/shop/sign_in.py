@@ -39,12 +39,10 @@ async def sign_in(visit: Visit) -> str | web.Response:
     visit.memory.order_tokens, visit.memory.last_order = guest.order_tokens, guest.last_order
     with suppress(Refusal):  # the sign-in has succeeded, and must stay. The page of the cart tries again
         await visit.optional(visit.orders, users_cart(visit))
-    if granted.needs_second_factor:
-        return SECOND_FACTOR_PAGE
     following = own_address(visit.parameter("next"), "/staff" if visit.is_staff else "/")
     if visit.text("held"):  # with 307, the browser sends this form there, and that page takes only `held` from it
         return web.Response(status=307, headers={"Location": following})
-    return following
+    return SECOND_FACTOR_PAGE if granted.needs_second_factor else following
 
 
 async def register(visit: Visit) -> str | web.Response:

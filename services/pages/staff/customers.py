@@ -106,14 +106,28 @@ async def end_sessions(visit: Visit) -> None:
     _say(visit, reply, N_("All devices of this account are signed out."))
 
 
+async def _verified_email(visit: Visit) -> str:
+    """Return the account's email, or an empty text if it may be that of somebody else."""
+    account = await visit.users.get(_path(visit), AccountForStaffBody)
+    return account.email if account.is_email_verified else ""
+
+
 async def export(visit: Visit) -> web.Response:
-    return await export_account(visit, visit.part("id"))
+    return await export_account(visit, visit.part("id"), await _verified_email(visit))
 
 
 async def erase(visit: Visit) -> str:
+    email = await _verified_email(visit)
     reply = await visit.users.send("POST", _path(visit, "/erasure"), {"password": visit.password()})
     moment = visit.reader.moment(reply.decoded(ErasureBody).free_by)
     visit.say(N_("The account is erased. By %(time)s it is also gone from the backups."), time=moment)
+    try:
+        is_complete = not email or not (await _erase_orders(visit, email))[1]
+    except Refusal:  # the account is gone, so its form cannot be sent again
+        is_complete = False
+    if not is_complete:
+        message = N_("%(done)s Some orders as a guest may be left. Erase them later by their email: %(email)s")
+        visit.say(message, done=visit.memory.notice, email=email)
     return "/staff/customers"
 
 
@@ -132,10 +146,11 @@ async def export_of_guest(visit: Visit) -> web.Response:
     return await export_guest(visit, _guests_email(visit))
 
 
-async def erase_guest(visit: Visit) -> None:
-    """Erase the personal data of all orders of a guest that have ended. It does no harm to repeat this."""
+async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
+    """Erase the personal data of all orders of a guest that have ended. Return how many are erased, and how many are
+    still open. It does no harm to repeat this. Raises `Refusal`."""
     erased = left = 0
-    async for exported in await guest_orders(visit, _guests_email(visit)):
+    async for exported in await guest_orders(visit, email):
         order = msgspec.json.decode(exported, type=_GuestOrder).order
         try:
             await visit.command(f"/v1/orders/{order.id}/erase-contact")
@@ -144,6 +159,11 @@ async def erase_guest(visit: Visit) -> None:
             if refusal.code != "order_state":
                 raise
             left += 1
+    return erased, left
+
+
+async def erase_guest(visit: Visit) -> None:
+    erased, left = await _erase_orders(visit, _guests_email(visit))
     if left:
         message = N_(
             "Orders erased: %(erased)s. Orders that are still open: %(left)s. Erase again when they have ended."

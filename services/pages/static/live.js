@@ -45,10 +45,11 @@ let timer = 0;
 let failures = 0;
 
 // If the visitor may no longer see the page, load it again: the server then asks for a sign-in.
+// That would lose what was typed. So a page with a form in use stays, and the server holds the form when it is sent.
 async function findOutWhy() {
   const answer = await fetch(address, { method: "HEAD" }).catch(() => null);
   const isRefused = answer && ([403, 404].includes(answer.status) || new URL(answer.url).pathname === "/sign-in");
-  if (isRefused) location.replace(address);
+  if (isRefused && !document.querySelector("[data-keep]")) location.replace(address);
   else if (failures > 0) document.body.dataset.stream = "lost";
 }
 
@@ -65,7 +66,13 @@ function follow() {
       for (const sentence of document.querySelectorAll("#notice, #refusal")) sentence.remove();
     }
     const page = new DOMParser().parseFromString(event.data, "text/html");
+    const fields = [...document.querySelectorAll("[data-keep] .field :is(textarea, [type=text])")];
     update(document.getElementById("content"), page.getElementById("content"));
+    // If a change has taken a form away, what was typed into it stays below the page, to be copied.
+    for (const field of fields.filter((one) => !one.isConnected && one.value !== one.defaultValue)) {
+      field.readOnly = true;
+      document.getElementById("main").append(field.closest(".field"));
+    }
   };
   source.onerror = () => {
     source.close();

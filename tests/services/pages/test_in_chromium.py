@@ -138,6 +138,25 @@ def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_answer
     guest.sees("#waits", "The order is not paid yet")
 
 
+def test_a_live_page_keeps_what_was_typed(shop: Running) -> None:
+    staff = Person(shop.window())
+    journeys.sign_in(staff, shop)
+    staff.page.goto("/staff/orders")
+    staff.page.locator("main a[href^='/staff/orders/']").first.click()
+    look_again = "document.dispatchEvent(new Event('visibilitychange'))"
+    staff.type({"A note": "In a form that goes"})
+    staff.page.get_by_label("A note").evaluate("field => field.form.setAttribute('id', 'not-in-the-next-page')")
+    staff.page.evaluate(look_again)
+    expect(staff.page.locator("main > .field [readonly]")).to_have_value("In a form that goes")
+
+    staff.page.reload()
+    staff.type({"A note": "Half a sentence"})
+    staff.page.context.clear_cookies()  # the session has ended
+    staff.page.evaluate(look_again)
+    expect(staff.page.locator(".stream-lost")).to_be_visible()
+    expect(staff.page.get_by_label("A note")).to_have_value("Half a sentence")
+
+
 def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Running) -> None:
     page = shop.window()
     for _ in range(SALES_MAX):

@@ -11,11 +11,14 @@ import pytest
 
 from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.order.texts import TYPED, open_texts
+from services.shared.store.idempotency import answers_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
 from services.shared.web.endpoints import Endpoint
 from services.shared.web.tokens import Role
 from services.shared.work import jobs
+from services.users.records import User, user_key
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import ADDRESS
@@ -61,6 +64,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await paid.payment_becomes(order, "requires_action")
     await send(order, "payments/1/mark-paid", "reference", amount=order["total"])
     await send(order, "notes", "text")
+    await send(order, "ship-to", **ADDRESS | {"line2": MARK})
     await send(order, "shipments", "carrier", "tracking", lines=[{"sku": "cup", "quantity": 4}])
     await send(order, "shipments/1/lose", "reason", lines=CUP)
     await send(order, "shipments/1/deliver")
@@ -95,6 +99,9 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await send(order, "returns/2/close", "note")  # typed after the erasure
     stored = b"\n".join([one.value async for one in pages.store.scan(prefix=b"")])
     assert MARK.encode() not in await open_texts(pages.store, stored)
+    async for answer in pages.store.scan(prefix=answers_of(Service.ORDERS)):
+        body = json.dumps(json.loads(answer.value).get("body", {})).encode()
+        assert MARK.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)
     assert MARK not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))
     log = await paid.shop.users.get(
         f"/v1/audit?user={buyer.id}", headers=(await paid.shop.register(Role.ADMIN)).at_users
@@ -124,3 +131,28 @@ async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: py
     assert "Orders erased: 1. Orders that are still open: 1." in admin.text()
     assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARK})).status == 409
     assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])
+
+
+@pytest.mark.parametrize("is_verified", [True, False])
+async def test_an_account_has_the_guests_orders_of_its_verified_email(pages: Pages, is_verified: bool) -> None:
+    admin, email = await pages.staff(Role.ADMIN), "ada@example.com"
+    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
+    await guest.waits_for("Paid €12.50", "#sums")
+    await guest.submit("cancel", {"reason": MARK})
+    await guest.waits_for("The order is cancelled")
+    ada = await (await pages.customer(email)).open("/account/settings")
+    user_id, personal = (
+        int(ada.fields("profile")["author"].partition(":")[2]),
+        personal_data(pages.store, Service.USERS),
+    )
+    stored = await pages.store.get(user_key(user_id))
+    assert stored is not None
+    user = msgspec.structs.replace(await personal.decode(User, stored.value), is_email_verified=is_verified)
+    await pages.store.put(stored.key, await personal.encode(user, user_id))
+
+    await (await admin.open(f"/staff/customers/{user_id}")).submit("export")
+    assert (MARK in admin.html) == is_verified
+    await (await admin.open()).submit("erase", {"password": PASSWORD})
+    await (await admin.open("/staff/customers")).submit("export-guest", {"email": email})
+    assert (MARK in admin.html) != is_verified

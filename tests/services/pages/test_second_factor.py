@@ -49,6 +49,24 @@ async def test_staff_enrol_sign_in_with_a_code_and_are_reset(pages: Pages) -> No
     assert (await other.submit("sign-in", typed)).url.path == "/account/second-factor"
 
 
+async def test_typing_waits_for_a_code_and_for_a_new_second_factor(pages: Pages) -> None:
+    staff, admin = await pages.staff(), await pages.staff(Role.ADMIN)
+    codes, typed = await enrol(staff), {"email": "staff-1@example.com", "password": PASSWORD}
+    await enrol(admin)
+    await staff.open("/staff/variant?sku=cup")
+    await (await Visitor(staff.session, staff.url).open("/")).submit("sign-out")
+    await staff.submit("save", {"description": "Half a sentence"}, 403)
+    await staff.submit("sign-in", typed, 403)
+    await staff.submit("sign-in", {**typed, "code": codes[0]})
+
+    await admin.open(f"/staff/customers/{staff.fields('save')['author'].partition(':')[2]}")
+    await admin.submit("reset-factor", {"password": PASSWORD})
+    await staff.submit("save", status=403)
+    await staff.submit("sign-in", typed, 403)
+    await enrol(Visitor(staff.session, staff.url))
+    assert (await staff.submit("continue")).fields("save")["description"] == "Half a sentence"
+
+
 async def test_a_copied_cookie_ends_with_the_password(pages: Pages) -> None:
     ada, thief = await pages.customer(), await pages.guest()
     thief.session.cookie_jar.update_cookies(ada.session.cookie_jar.filter_cookies(ada.url))

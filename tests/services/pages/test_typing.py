@@ -79,6 +79,27 @@ async def test_a_strangers_form_is_not_even_shown(pages: Pages) -> None:
     assert (victim.status, "Bell Yard" in victim.html) == (403, False)
 
 
+async def test_a_copy_of_a_form_does_not_get_the_cookie_of_its_sender(pages: Pages) -> None:
+    ada, thief = await (await pages.customer()).open("/products/cup"), await pages.guest(**FROM_OUR_PAGE)
+    url, fields = ada.url, ada.fields("add")
+    await ada.request("POST", url, data=fields)
+    await thief.request("POST", url, data=fields)
+    assert (await thief.open("/account")).url.path == "/sign-in"
+
+
+async def test_a_refund_that_comes_back_is_not_paid_twice(pages: Pages) -> None:
+    ada = await (await pages.customer()).buy({"pot": 1})
+    await ada.waits_for("Paid €40.00", "#sums")
+    staff = await (await pages.staff()).open(f"/staff{ada.url.path}")
+    url, fields = staff.url, staff.fields("refund", {"amount": "5.00", "reason": "A scratch"})
+    await staff.request("POST", url, data=fields)  # it is done, but its answer is lost
+    await (await other_tab(staff).open("/")).submit("sign-out")
+    await staff.request("POST", url, data=fields | {"reason": "A scratch "})  # not taken for a double click
+    await staff.submit("sign-in", {"email": "staff-2@example.com", "password": PASSWORD})
+    await staff.request("POST", url, data=staff.fields("refund"))
+    assert len(await pages.paid.get(f"/v1{ada.url.path}/refunds", pages.paid.staff)) == 1
+
+
 async def test_a_browser_that_has_lost_its_cookie_gets_a_new_one(pages: Pages) -> None:
     guest = await (await pages.guest(**FROM_OUR_PAGE)).open("/register")
     guest.session.cookie_jar.clear()
