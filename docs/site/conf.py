@@ -40,6 +40,7 @@ NAVIGATION = {
     "The shop": {
         "docs/shop": "Your own shop",
         "docs/pages": "In the browser",
+        "docs/import": "Import and export",
         "docs/services": "Services",
         "docs/search": "Search and lists of products",
         "docs/prices": "Tax, shipping and coupons",
