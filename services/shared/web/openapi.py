@@ -315,8 +315,8 @@ _FILE: Final = {"type": "string", "format": "binary"}  # with this, Swagger UI o
 # Tools disagree whether this schema is for the whole stream or for one event. So it only has a description.
 _EVENTS: Final = {"description": "Server-sent events, until the client leaves. The endpoint's description has details."}
 _SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
-# One revision or, if the answer is made from several records, up to three. 0 stands for a missing record.
-_ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,2}"$'}
+# One revision or, if the answer is made from several records, up to four. 0 stands for a missing record.
+_ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,3}"$'}
 # Tests check that answers have the headers that are required here.
 _HEADERS: Final = {
     "X-Request-Id": _header("The id of this request in the log.", _TEXT, required=True),
