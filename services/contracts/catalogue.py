@@ -13,7 +13,8 @@ from msgspec import Struct
 
 from services.shared.store.ids import Timestamp
 
-SKU_CHARS_MAX: Final = 100  # as in WooCommerce. The largest order then still fits into one transaction
+SKU_CHARS_MAX: Final = 100  # as in WooCommerce
+SKU_BYTES_MAX: Final = 128  # of UTF-8: 42 Chinese characters. Each parcel, return and form of an order names its SKUs
 _UNPRINTABLE: Final = r"\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ufffe\uffff"  # XML forbids the last two
 # Browsers remove "." and ".." from an address, so these two cannot be names.
 SKU_PATTERN: Final = rf"\A(?!\.\.?\Z)(?!\s)[^{_UNPRINTABLE}]+(?<!\s)\Z"
@@ -33,6 +34,11 @@ PICTURE_BYTES_MAX: Final = 8 * 1024 * 1024  # of an upload: enough for a photo f
 def escaped(name: str) -> str:
     """Return a SKU or a handle as a part of a path: `A/B 1` gives `A%2FB%201`."""
     return quote(name, safe="")
+
+
+def sku_start(text: str, room: int) -> str:
+    """Return as much of the beginning of a text as leaves room in a SKU for `room` more ASCII characters."""
+    return text[: SKU_CHARS_MAX - room].encode()[: SKU_BYTES_MAX - room].decode(errors="ignore")
 
 
 class CategoryBody(Struct, frozen=True):

@@ -84,7 +84,7 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "shared_stock": "The variations share this stock. It is divided among them.",
     "no_backorders": "The shop takes no backorders. It sells only the stock on hand.",
     "any_value": "The variation takes any value of an option. It becomes one variant for each value.",
-    "any_value_kept": "The variation takes any value of an option. Customers cannot choose it until you add variants.",
+    "any_value_kept": "The variation takes any value of an option. It is not for sale until you add variants.",
     "gift_card": "The shop has no gift cards, so this product is not for sale.",
     "hidden_product": "The shop has no hidden products, so this one is not for sale.",
     "no_downloads": "The product is imported without its downloads. You have to send them yourself.",

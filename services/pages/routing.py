@@ -41,7 +41,7 @@ from aiohttp import BodyPartReader, web
 from aiohttp.http_exceptions import HttpProcessingError
 from msgspec import Struct
 
-from services.contracts.catalogue import PICTURE_BYTES_MAX
+from services.contracts.catalogue import PICTURE_BYTES_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.pages.backend import Refusal
 from services.pages.cookie import Cookies, Memory, sent_cookies
@@ -65,6 +65,8 @@ Action = Callable[[Visit], Awaitable[str | web.Response | None]]
 
 SECOND_FACTOR_PAGE: Final = "/account/second-factor"
 _FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for each line, and a few of its own
+# The name of such a field has a SKU, with three characters for a byte. The cart of a guest is much smaller.
+_USERS_FORM_BYTES_MAX: Final = BODY_BYTES_MAX + 2 * LINES_MAX * 3 * SKU_BYTES_MAX
 _PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 22 fields, and 250 pictures
 _TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
 _UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
@@ -201,6 +203,8 @@ class Router:
                 # If the session has ended, the files are dropped, and the other fields are held.
                 await self._read_upload(visit, page.upload_bytes_max if visit.is_staff else 0)
             else:
+                if visit.user is not None:
+                    request = request.clone(client_max_size=_USERS_FORM_BYTES_MAX)
                 text = (await read_body(request)).decode(errors="replace")
                 visit.form = dict(parse_qsl(text, keep_blank_values=True, max_num_fields=_FIELDS_MAX))
         except (ValueError, HttpProcessingError, ConnectionError, TimeoutError):

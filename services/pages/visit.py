@@ -250,7 +250,8 @@ class Visit:
 
     def is_secret(self, name: str) -> bool:
         """Return whether a field must never be written into a page: a password, or the code that comes with one."""
-        return "password" in name or (name == "code" and "password" in self.form)
+        is_password = "password" in name.partition(":")[0]  # a SKU may follow the colon
+        return is_password or (name == "code" and "password" in self.form)
 
     def shows(self, form_id: str) -> bool:
         """Note that the page has this form. Return whether it is the one that was sent."""
@@ -288,8 +289,8 @@ class Visit:
             raise Refusal("order_changed", 412) if refusal.code == "precondition_failed" else refusal from None
 
     def text(self, name: str) -> str:
-        """Return a field without the spaces around it, or an empty text. Browsers end lines with two characters."""
-        return self.form.get(name, "").replace("\r\n", "\n").replace("\t", " ").strip()
+        """Return a field `as_typed`, or an empty text."""
+        return as_typed(self.form.get(name, ""))
 
     def password(self, name: str = "password") -> str:
         """Return a field exactly as it was typed."""
@@ -334,6 +335,11 @@ class Visit:
     def address(self, prefix: str = "") -> dict[str, str]:
         """Return the fields of a postal address. In the form, their names begin with `prefix`."""
         return {name: self.text(prefix + name) for name in ADDRESS_FIELDS}
+
+
+def as_typed(value: str) -> str:
+    """Return the value of a field without the spaces around it. Browsers end lines with two characters."""
+    return value.replace("\r\n", "\n").replace("\t", " ").strip()
 
 
 def own_address(address: str, default: str = "/") -> str:

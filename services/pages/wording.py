@@ -304,6 +304,7 @@ _FIELD_ERRORS: Final = {
     "invalid_region": N_("This is not a region of this country."),
     "duplicate": N_("This is there twice. Each option needs its own name, and each variant its own SKU and values."),
     "too_many_variants": N_("A product can have at most 250 variants."),
+    "stock_of_variants": N_("Each variant has its own stock. Empty this field and save. Then add pieces to each."),
     "other_digits": N_("This currency has another number of decimals. Type one price for all variants."),
 }
 # These refusals are about one field, though they do not name it.

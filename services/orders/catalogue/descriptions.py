@@ -22,11 +22,15 @@ _BLOCKS: Final = {
 # The parser's time grows with the square of the number of tags that are open. A table of sizes has some hundred tags.
 _TAGS_MAX: Final = 5_000
 _LINK_CHARS_MAX: Final = 2048  # a link that is not closed is repeated in each paragraph
+_UNPRINTABLE: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 _CLEANER: Final = nh3.Cleaner(
     tags=_INLINE | _BLOCKS,
     clean_content_tags={"script", "style", "title"},
     attributes={"*": set(), "a": {"href"}, "td": {"colspan", "rowspan"}, "th": {"colspan", "rowspan"}},
-    attribute_filter=lambda tag, name, value: value if len(value) <= _LINK_CHARS_MAX else None,
+    # Unprintable characters are removed at the end. That would make a script of the harmless link `java\x01script:`.
+    attribute_filter=lambda tag, name, value: (
+        None if len(value) > _LINK_CHARS_MAX or _UNPRINTABLE.search(value) else value
+    ),
     url_schemes={"http", "https", "mailto", "tel"},
 )
 _START_TAG: Final = re.compile("<[A-Za-z]")
@@ -35,7 +39,6 @@ _START_TAG: Final = re.compile("<[A-Za-z]")
 _REOPENED: Final = re.compile(r"<(b|big|code|em|font|i|nobr|s|small|strike|strong|tt|u)(?=[\s/])", re.IGNORECASE)
 # In clean HTML, "<" and ">" stand only around tags, or inside the quotes of an attribute.
 _TAG: Final = re.compile(r'</?([a-z0-9]+)(?: [a-z]+="[^"]*")*>')
-_UNPRINTABLE: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 
 
 def clean_html(text: str) -> str:

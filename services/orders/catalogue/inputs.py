@@ -17,6 +17,7 @@ from services.contracts.catalogue import (
     PICTURES_MAX,
     PRODUCT_CATEGORIES_MAX,
     QUANTITY_MAX,
+    SKU_BYTES_MAX,
     TAGS_MAX,
     TEXT_CHARS_MAX,
     VARIANTS_MAX,
@@ -193,6 +194,9 @@ def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> 
     known = {"", *hashes, *(one.hash for one in (before.pictures if before else ()))}
     variants = []
     for at, one in enumerate(given.variants):
+        if len(one.sku.encode()) > SKU_BYTES_MAX:
+            detail = f"A SKU may have at most {SKU_BYTES_MAX} bytes of UTF-8: shorten it"
+            raise field_problem(f"/variants/{at}/sku", "invalid_value", detail)
         picture = held.get(one.sku, "") if one.picture is None else one.picture
         if picture not in known:
             raise field_problem(f"/variants/{at}/picture", "invalid_value", "Choose one of the product's pictures")

@@ -27,7 +27,7 @@ from urllib.parse import unquote
 import msgspec
 from msgspec import Meta, Struct
 
-from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, SKU_CHARS_MAX, SKU_PATTERN
+from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, SKU_BYTES_MAX, SKU_CHARS_MAX, SKU_PATTERN
 from services.contracts.prices import STANDARD_CLASS
 from services.shared.store.ids import ID_MAX
 
@@ -39,7 +39,8 @@ Sku = Annotated[
     Meta(
         max_length=SKU_CHARS_MAX,
         pattern=SKU_PATTERN,
-        description=f"Up to {SKU_CHARS_MAX} printable characters, without a blank at either end.",
+        description=f"Up to {SKU_CHARS_MAX} printable characters and {SKU_BYTES_MAX} bytes of UTF-8, without a blank "
+        "at either end.",
         examples=["mug-blue"],
     ),
 ]

@@ -26,9 +26,9 @@ from services.orders.payments.refund_parts import Refunded, overpaid
 from services.shared.problems import Problem, field_problem
 from services.shared.store.records import encode
 
-# An order is read with all its parts. A shipment or return names each line up to three times, which is 320 KB with the
-# most lines and the longest SKUs. So the largest order has 13 MB. Twenty parcels are enough for every order that we
-# know of.
+# An order is read with all its parts. A shipment or return names each line up to three times, which is under 200 KB
+# with the most lines and the longest SKUs. So the largest order has under 8 MB. Twenty parcels are enough for every
+# order that we know of.
 SHIPMENTS_MAX: Final = 20
 RETURNS_MAX: Final = 20
 # Returns that wait for a decision. A customer who finds one more fault does not need more.

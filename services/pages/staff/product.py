@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from functools import partial
 from typing import Final
 from urllib.parse import urlencode
@@ -18,7 +19,7 @@ from services.pages.rendering import View
 from services.pages.routing import Page, Who, redirect
 from services.pages.shop.cart import read_sku, sku_path
 from services.pages.shop.product import read_categories
-from services.pages.staff.product_form import EMPTY_OPTIONS, NEW, ProductForm, Row, key_of
+from services.pages.staff.product_form import EMPTY_OPTIONS, NEW, ProductForm, Row, checksums, key_of, refresh_untouched
 from services.pages.visit import Visit
 from services.pages.wording import N_, refusal_text
 from services.shared.web import paging
@@ -80,8 +81,11 @@ async def _editor(visit: Visit, product: ProductBody, etag: str) -> View:
     categories, (stock, adjustments) = await asyncio.gather(
         read_categories(visit), _read_stock(visit, shown if product.id else (), variants[place].sku)
     )
+    if product.id and visit.form:
+        refresh_untouched(visit, product)
     return View(
         "staff/product.html",
+        checksums=checksums(product, shown, visit.reader),
         product=product,
         etag=etag,
         groups=groups,
@@ -127,18 +131,28 @@ async def save(visit: Visit) -> str:
     """Save the whole form, and return the address of the part that its button belongs to.
 
     The stock is changed first. If that or the product is refused, the form is shown again as it was typed, without the
-    changes of stock that are done."""
+    changes of stock that are done. It keeps its `stock_key` until the order service has answered about the stock. So
+    pieces whose first answer was lost are not added twice, whatever else is wrong with the form."""
     is_new = "id" not in visit.request.match_info
     stored = _empty_product("") if is_new else await visit.orders.get(_path(visit.part("id")), ProductBody)
-    form, known = ProductForm(visit, stored), {variant.sku for variant in stored.variants}
+    form, known = ProductForm(visit, stored), {(key_of(stored, one), one.sku) for one in stored.variants}
     changed = [row for row in form.rows if row.delta]
-    of_new = [row for row in changed if row.variant.sku not in known]
+    of_new = [row for row in changed if (row.key, row.variant.sku) not in known]
     for row in of_new:
         if row.delta < 0:
             raise wrong_field(f"delta{row.key}", "invalid_value")
-    for row in changed:
-        if row.variant.sku in known:
-            await _adjust_stock(visit, row)
+    stock_key = visit.header_value("stock_key")
+    next_key = hashlib.sha256(stock_key.encode()).hexdigest()[:32]  # the same for each copy of the form
+    try:
+        for row in changed:
+            if row not in of_new:
+                await _adjust_stock(visit, row, stock_key)
+                visit.say(N_("The change of the stock is saved. Do not type it again."))
+    except Refusal as refusal:
+        if refusal.code in ("insufficient_stock", "stock_too_large", "idempotency_key_reused"):
+            visit.form["stock_key"] = next_key
+        raise
+    visit.form["stock_key"] = next_key
     try:
         if is_new:
             reply = await visit.command("/v1/catalogue/products", form.body())
@@ -151,7 +165,7 @@ async def save(visit: Visit) -> str:
     visit.say(N_("The product is created.") if is_new else N_("Your changes are saved."))
     try:
         for row in of_new:
-            await _adjust_stock(visit, row)
+            await _adjust_stock(visit, row, stock_key)
         await _add_pictures(visit, product_id)
     except Refusal as refusal:
         if is_new:  # its page has another address
@@ -166,14 +180,16 @@ async def save(visit: Visit) -> str:
     return f"/staff/products/{product_id}{'?' + urlencode({'sku': sku}) if sku else ''}{part}"
 
 
-async def _adjust_stock(visit: Visit, row: Row) -> None:
+async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
     body = {"delta": row.delta, "reason": visit.text("reason") or visit.reader.text(N_("Changed in the back office"))}
-    headers = {"Idempotency-Key": f"{visit.header_value('key')}-stock{row.key}"}
+    headers = {"Idempotency-Key": f"{stock_key}-stock{row.key}"}
     try:
         await visit.orders.send("POST", f"{sku_path(row.variant.sku)}/stock", body, headers=headers)
     except Refusal as refusal:
         if any(error.pointer == "/delta" for error in refusal.errors):
             refusal.errors = wrong_field(f"delta{row.key}", "invalid_value").errors
+        if refusal.code == "idempotency_key_reused":  # an earlier copy of the form has changed this stock
+            del visit.form[f"delta{row.key}"]
         raise
     del visit.form[f"delta{row.key}"]
 

@@ -8,23 +8,72 @@ from __future__ import annotations
 
 import hashlib
 import re
+import zlib
+from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any, Final
 
 import msgspec
 
-from services.contracts.catalogue import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody
+from services.contracts.catalogue import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody, sku_start
 from services.contracts.currencies import MINOR_DIGITS
 from services.pages.backend import Refusal, wrong_field
-from services.pages.visit import Visit
+from services.pages.reader import Reader
+from services.pages.visit import Visit, as_typed
 
 NEW: Final = "-new"  # the key of the empty fields for one more variant
 EMPTY_OPTIONS: Final = 2  # one save can add size and colour
+_TEXTS: Final = ("name", "handle", "description", "brand", "currency")
+_OF_VARIANT: Final = ("sku", "barcode", "tax_class", "weight_g", "customer_limit")
 
 
 def key_of(product: ProductBody, variant: VariantBody) -> str:
     """Return the end of the names of a variant's fields. A SKU will not do: browsers change quotes in such a name."""
     return "-" + hashlib.sha256(variant.sku.encode()).hexdigest()[:12] if product.options else ""
+
+
+def _stored_fields(product: ProductBody, variants: Iterable[VariantBody], reader: Reader) -> dict[str, str]:
+    """Return what the editor sends for a product and these of its variants, if nothing is typed."""
+    is_active = product.is_active and (bool(product.options) or product.variants[0].is_active)
+    fields = {name: getattr(product, name) for name in _TEXTS}
+    fields |= {"tags": ", ".join(product.tags), "is_active": "on" if is_active else ""}
+    fields |= {f"in-{one.id}": "on" for one in product.categories}
+    fields |= {f"alt-{one.hash}": one.alt for one in product.pictures}
+    fields |= {f"option-{at}": name for at, name in enumerate(product.options)}
+    for one in variants:
+        own = {name: str(getattr(one, name) or "") for name in _OF_VARIANT}
+        own["price"] = reader.amount(one.price, product.currency)
+        own["former_price"] = reader.amount(one.former_price, product.currency) if one.former_price else ""
+        own["is_counted"] = "on" if one.is_counted else ""
+        if product.options:
+            own |= {"picture": one.picture, "is_active": "on" if one.is_active else ""}
+            own |= {f"value-{at}": value for at, value in enumerate(one.options)}
+        fields |= {name + key_of(product, one): value for name, value in own.items()}
+    return fields
+
+
+def _checksum(text: str) -> str:
+    return f"{zlib.crc32(as_typed(text).encode(errors='replace')):x}"
+
+
+def checksums(product: ProductBody, variants: Iterable[VariantBody], reader: Reader) -> str:
+    """Return the hidden field `checksums`: a pair for the name and the stored value of each field that is not empty."""
+    fields = _stored_fields(product, variants, reader)
+    return ".".join(f"{_checksum(name)}-{_checksum(value)}" for name, value in fields.items() if value)
+
+
+def refresh_untouched(visit: Visit, product: ProductBody) -> None:
+    """In a form that comes back, give each field that the visitor has not changed its present value. So the next save
+    does not undo what a colleague has changed in other fields."""
+    shown = dict(pair.partition("-")[::2] for pair in visit.text("checksums").split("."))
+    variants = (one for one in product.variants if f"sku{key_of(product, one)}" in visit.form)
+    gone = {name: "" for name in visit.form if name.startswith(("in-", "option-"))}
+    for name, value in (gone | _stored_fields(product, variants, visit.reader)).items():
+        if _checksum(visit.text(name)) == shown.get(_checksum(name), _checksum("")):
+            if value:
+                visit.form[name] = value
+            else:  # this also clears a checkbox
+                visit.form.pop(name, None)
 
 
 @dataclass
@@ -48,6 +97,8 @@ class ProductForm:
         self._pictures = self._read_pictures()
         self.rows = self._read_rows()
         self._options = self._read_options()
+        if len(self.rows) > 1 and any(row.delta and not row.key for row in self.rows):
+            raise wrong_field("delta", "stock_of_variants")
 
     def body(self) -> dict[str, Any]:
         """Return the product, as the order service takes it."""
@@ -60,7 +111,7 @@ class ProductForm:
             if variant["picture"] not in self._pictures:
                 variant["picture"] = ""
         return {
-            **{name: visit.text(name) for name in ("name", "handle", "description", "brand", "currency")},
+            **{name: visit.text(name) for name in _TEXTS},
             "tags": tags,
             "category_ids": [int(found[1]) for name in visit.form if (found := re.fullmatch("in-([0-9]{1,16})", name))],
             "options": list(self._options.values()),
@@ -197,9 +248,8 @@ class ProductForm:
         taken = {row.variant.sku for row in self.rows} | {variant.sku for variant in product.variants}
         for row in self.rows:
             if not row.variant.sku:
-                sku = whole = "-".join(filter(None, (stem[: SKU_CHARS_MAX // 2], *row.variant.options)))[
-                    : SKU_CHARS_MAX - 5
-                ].strip()
+                parts = (sku_start(stem, SKU_CHARS_MAX // 2), *row.variant.options)
+                sku = whole = sku_start("-".join(filter(None, parts)), 5).strip()
                 for number in range(2, len(taken) + 3):
                     if sku not in taken:
                         break

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import kvstore
-from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, SKU_CHARS_MAX
+from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput
 
-SKUS = [f"Sku{number:03}".ljust(SKU_CHARS_MAX, "😀") for number in range(LINES_MAX)]
+SKUS = [f"Sku{number:05}" + "😀" * (SKU_BYTES_MAX // 4 - 2) for number in range(LINES_MAX)]
 LONGEST_NAME = "😀" * 200  # of a carrier, and the like
 LONGEST_ITEM_NAME = "😀" * ITEM_NAME_CHARS_MAX
 

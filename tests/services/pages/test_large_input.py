@@ -48,3 +48,10 @@ async def test_full_carts_leave_room_for_the_double_clicks_of_others(
     for _ in range(2):
         await guest.request("POST", address, data=fields)
     assert guest.text(".count") == "1"
+
+
+async def test_the_form_of_the_largest_cart_is_accepted(pages: Pages) -> None:
+    customer = await (await pages.customer()).put_into_cart("cup")
+    pieces = {f"pieces:{sku}": "1000000" for sku in SKUS}
+    await customer.request("POST", customer.url, data=customer.fields("update", {"pieces:cup": 2}) | pieces)
+    assert (customer.status, customer.text(".count")) == (200, "2")

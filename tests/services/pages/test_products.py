@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Mapping
 
 import aiohttp
@@ -64,6 +65,32 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
     assert (await staff.request("POST", staff.url, data=older)).status == 412
     assert staff.fields("save")["description"] == "Mine"
     assert (await guest.open("/products/a-vase")).status == 404
+
+
+async def test_a_second_save_neither_undoes_a_colleague_nor_adds_pieces_twice(pages: Pages) -> None:
+    staff = await (await pages.staff()).open("/staff/new-product")
+    await staff.submit(
+        "save", {"name": "Shirt", "price": "10", "option-0": "Size", "values-0": "S\nM", "delta": 6}, 422
+    )
+    await staff.submit("save", {"delta": ""})
+    small, medium = key(staff, "S"), key(staff, "M")
+    mine = staff.fields("save", {"description": "Mine", f"price{medium}": "11.00", f"delta{small}": 3})
+    theirs = {f"price{small}": "15.00", f"is_active{medium}": None, "brand": "Kiln", f"price{medium}": "12.00"}
+    await staff.submit("save", theirs)
+    assert (await staff.request("POST", staff.url, data=mine)).status == 412
+    assert "The change of the stock is saved" in staff.html
+    saved = (await staff.submit("save")).fields("save")
+    assert [saved.get(name) for name in ("description", *theirs)] == ["Mine", "15.00", None, "Kiln", "11.00"]
+
+    # The answer to a save is lost. The form is sent again with a mistake, and then with or without another reason.
+    for reason in ("", "A delivery"):
+        lost = staff.fields("save", {f"delta{small}": 10})
+        await staff.request("POST", staff.url, data=lost)
+        assert (await staff.request("POST", staff.url, data=lost | {f"price{small}": "x"})).status == 422
+        await staff.request("POST", staff.url, data=staff.fields("save", {f"price{small}": "15", "reason": reason}))
+        await staff.submit("save")
+    await staff.submit("save", {f"sku{medium}": "shirt-S", f"delta{medium}": 100}, 422)  # not to the other's stock
+    assert re.findall("Available: ([0-9]+)", staff.text(".variant")) == ["23", "0"]
 
 
 async def test_a_guest_chooses_a_variant_and_orders_it_whatever_its_sku(pages: Pages) -> None:

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from services.contracts.catalogue import PICTURES_MAX, VARIANTS_MAX
+from services.contracts.catalogue import PICTURES_MAX, SKU_BYTES_MAX, VARIANTS_MAX
 from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, input_of
 from services.orders.catalogue.records import Product
 from services.orders.catalogue.transfer.entries import Entry, Refused, VariantEntry, line
@@ -120,6 +120,8 @@ def _variant(entry: Entry, one: VariantEntry, old: dict[str, Any]) -> dict[str, 
         if "price" not in one.fields:
             fields["price"] = 0
             entry.warn(one.row, "no_price")
+    if len(fields["sku"].encode()) > SKU_BYTES_MAX:
+        raise Refused("invalid_value", fields["sku"])
     return _valid(entry, one.row, fields, VariantInput)
 
 

@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 
 import msgspec
 
-from services.contracts.catalogue import SKU_CHARS_MAX
+from services.contracts.catalogue import SKU_CHARS_MAX, sku_start
 from services.orders.catalogue.transfer import sheet, shopify, woocommerce
 from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, line
 from services.shared.problems import Problem
@@ -238,4 +238,4 @@ def made_up_sku(entry: Entry, variant: VariantEntry) -> str:
     known_as = msgspec.json.encode([name, entry.foreign_id, variant.options])
     words = variant.sku or "-".join(re.findall(r"\w+", " ".join([name, *variant.options]).lower()))
     ending = hashlib.blake2b(known_as, digest_size=3).hexdigest()
-    return f"{words[: SKU_CHARS_MAX // 2]}-{ending}".lstrip("-")
+    return f"{sku_start(words, SKU_CHARS_MAX // 2)}-{ending}".lstrip("-")

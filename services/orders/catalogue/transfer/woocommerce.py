@@ -237,8 +237,9 @@ def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
 
 
 def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
-    """Replace each variation that takes any value of an option. If its stock is not counted, it becomes a variant for
-    each value, and the first one keeps the SKU. Otherwise it stays one variant, whose value lists them all."""
+    """Replace each variation that takes any value of an option. It becomes a variant for each value. They divide its
+    stock, and the first one keeps the SKU. If these would be too many, it stays one variant, whose value lists them
+    all. That one is not for sale, because an order would not say which value is meant."""
     choices = [
         [(value,) if value else offered.get(name, ()) for name, value in zip(entry.options, one.options, strict=True)]
         for one in entry.variants
@@ -249,15 +250,20 @@ def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
         free = [options for options in itertools.product(*values) if options not in taken] if is_few else []
         if all(one.options):
             filled.append(one)
-        elif one.stock is None and free:
+        elif free:
             entry.warn(one.row, "any_value", one.sku)
+            if one.stock and len(free) > 1:
+                entry.warn(one.row, "shared_stock", str(one.stock))
             taken.update(free)
             for at, options in enumerate(free):
                 added = [value for value, own in zip(options, one.options, strict=True) if not own]
                 sku = "-".join([one.sku, *added]) if at and one.sku else one.sku
-                filled.append(VariantEntry(one.row, sku, options, one.fields, one.picture))
+                stock = None if one.stock is None else one.stock // len(free) + (at < one.stock % len(free))
+                filled.append(VariantEntry(one.row, sku, options, one.fields, one.picture, stock))
         else:
-            entry.warn(one.row, "any_value_kept", one.sku)
+            if any(len(some) > 1 for some in values):
+                entry.warn(one.row, "any_value_kept", one.sku)
+                one.fields["is_active"] = False
             one.options = tuple(", ".join(some)[:TEXT_CHARS_MAX] for some in values)
             filled.append(one)
     entry.variants = filled

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import kvstore
-from services.contracts.catalogue import PICTURES_MAX, SKU_CHARS_MAX, VARIANTS_MAX, escaped
+from services.contracts.catalogue import PICTURES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, escaped
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import DEPTH_MAX, Categories
 from services.orders.catalogue.descriptions import clean_html, plain_text
@@ -23,6 +23,7 @@ from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.owners import Service
 from services.tools.audit.run import audit
 from tests.services.helpers.indexes import check_indexes
+from tests.services.helpers.many_products import SKUS
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import Shop, problem
 
@@ -127,7 +128,9 @@ async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -
 
 
 async def test_the_largest_product_is_one_transaction(store: kvstore.Client) -> None:
-    catalogue, skus = Catalogue(store), [f"{at:03}".ljust(SKU_CHARS_MAX, "茶") for at in range(VARIANTS_MAX)]
+    catalogue, skus = Catalogue(store), SKUS[:VARIANTS_MAX]
+    with pytest.raises(Problem, match=f"{SKU_BYTES_MAX} bytes"):
+        await catalogue.save(msgspec.convert(hoodie(skus[0] + "x"), ProductInput), None, BY)
     given = msgspec.convert(hoodie(*skus, name="茶" * 255, description="茶" * 100_000), ProductInput)
     stored = await catalogue.save(given, None, BY)
     stock = {f"hoodie-{at}": 1 for at in range(VARIANTS_MAX)}
@@ -197,6 +200,8 @@ def test_descriptions_keep_simple_html_and_nothing_that_runs() -> None:
     clean = clean_html(dirty)
     assert clean == '<p>T<b>ea</b> &amp; <a rel="noopener noreferrer">cake</a></p><li>2</li>'
     assert (clean_html(clean), plain_text(clean)) == (clean, "Tea & cake 2")
+    for hidden in ("\x01", "&#1;", "\u202a"):
+        assert "href" not in clean_html(f'<a href="java{hidden}script:x">cake</a>')
     assert clean_html('<B class="x">a</b>b') == "<b>a</b>b"
     assert len(clean_html("<p>" + "".join(f"<b id={at}>" for at in range(300)) + "<p>x" * 300)) < 20_000
     with pytest.raises(Problem, match="tags"):

@@ -197,3 +197,15 @@ async def test_pictures_come_from_public_addresses_and_from_the_folder_only(
         report = await imported(store, file(*[str(server.make_url("/drop"))] * 60), allowed=allowed)
         assert report.counts.warnings == 60
         assert len(asked) < 40
+
+
+async def test_a_variation_for_any_size_is_never_sold_without_one(store: kvstore.Client) -> None:
+    rows = ["Type,SKU,Name,Parent,Regular price,Stock,Attribute 1 name,Attribute 1 value(s)"]
+    for sku, sizes in (("hat", "S, M"), ("ring", ", ".join(map(str, range(101))))):
+        rows += [f'variable,{sku},{sku},,,,Size,"{sizes}"', f"variation,{sku}-any,{sku},{sku},9,5,Size,"]
+    await imported(store, "\n".join([*rows, f"simple,,{'茶' * 60},,9,1,,"]))
+    found = await products(store)
+    levels = await Catalogue(store).stocks([one.sku for one in found["hat"].variants])
+    assert {one.item.name: one.on_hand for one in levels.values()} == {"hat (S)": 3, "hat (M)": 2}
+    assert [one.is_active for one in found["ring"].variants] == [False]
+    assert "茶" * 60 in found  # the SKU that is made from this name is short enough
