@@ -11,12 +11,15 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput
 
 SKUS = [f"Sku{number:05}" + "😀" * (SKU_BYTES_MAX // 4 - 2) for number in range(LINES_MAX)]
+COOKIE_SKUS = [f"Sku{number:03}".ljust(64, "x") for number in range(LINES_MAX)]  # they fill the cookies of a guest
 LONGEST_NAME = "😀" * 200  # of a carrier, and the like
 LONGEST_ITEM_NAME = "😀" * ITEM_NAME_CHARS_MAX
 
 
-async def stock_all(store: kvstore.Client, name: str = LONGEST_ITEM_NAME, description: str = "") -> None:
-    """Write the products `SKUS`, each with ten million pieces at 10,000 euros."""
+async def stock_all(
+    store: kvstore.Client, name: str = LONGEST_ITEM_NAME, description: str = "", skus: list[str] = SKUS
+) -> None:
+    """Write the products `skus`, each with ten million pieces at 10,000 euros."""
     catalogue = Catalogue(store)
 
     async def write(sku: str) -> None:
@@ -24,7 +27,7 @@ async def stock_all(store: kvstore.Client, name: str = LONGEST_ITEM_NAME, descri
         given = ProductInput(name=name, currency="EUR", variants=variants, handle=sku.lower(), description=description)
         await catalogue.save(given, None, None, stock={sku: 10_000_000}, reason="received")
 
-    await asyncio.gather(*map(write, SKUS))
+    await asyncio.gather(*map(write, skus))
 
 
 def each(quantity: int, **more: str) -> list[dict[str, object]]:

@@ -7,7 +7,7 @@ from aiohttp import web
 from yarl import URL
 
 from services.pages import sent_forms
-from tests.services.helpers.many_products import SKUS
+from tests.services.helpers.many_products import COOKIE_SKUS, SKUS
 from tests.services.pages.conftest import Pages
 
 
@@ -38,7 +38,7 @@ async def test_full_carts_leave_room_for_the_double_clicks_of_others(
     monkeypatch.setattr(sent_forms, "_KEPT_S", 600)
     stranger = await (await pages.guest()).put_into_cart("cup")
     fields = stranger.fields("update")
-    cookies = {"shop-cart-0": "|".join(f"{sku}:1" for sku in SKUS[:50])}
+    cookies = {"shop-cart-0": "|".join(f"{sku}:1" for sku in COOKIE_SKUS[:50])}
     stranger.session.cookie_jar.update_cookies(cookies, stranger.url.origin())
     for number in range(3):
         await stranger.request("POST", stranger.url, data={**fields, "other": number}, allow_redirects=False)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import io
 import re
 from collections.abc import Mapping
+from xml.etree import ElementTree
 
 import aiohttp
 
+from services.tools.audit.run import audit
 from services.tools.seed.drawings import picture_for
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
@@ -115,6 +117,39 @@ async def test_a_guest_chooses_a_variant_and_orders_it_whatever_its_sku(pages: P
     assert "Shirt (M, Red)" in guest.text(".item")
     await follow(await staff.open(f"/staff{guest.url.path}"), ".item a")
     assert "Available: 2" in staff.text(".variant")
+
+
+async def test_an_order_outlives_its_variant_whatever_its_sku(pages: Pages) -> None:
+    staff, customer, sku = await pages.staff(), await pages.customer(), ODD_SKU + ",<i>password"
+    await (await staff.open("/staff/invoices")).submit("save", {**ADDRESS, "vat_id": "DE123456789", "keep_years": 8})
+    await staff.open("/staff/new-product")
+    await staff.submit("save", {"name": "<i>Bowl", "sku": sku, "price": "10", "delta": 9})
+    editor = staff.url.path
+    await customer.buy({"i-bowl": 4})
+    await customer.waits_for("Invoice 000001")
+    order = f"/staff{customer.url.path}"
+    await (await staff.open(editor)).submit("save", {"sku": "bowl", "is_counted": None, "is_active": None})
+
+    await (await staff.open(order)).submit(
+        "cancel-lines", {f"pieces:{sku}": 1, f"restocked:{sku}": 1, "reason": "one less"}
+    )
+    await staff.submit("ship")
+    await (await staff.open("/staff/new-product")).submit("save", {"name": "Dish", "sku": sku, "price": "99"})
+    editor = staff.url.path
+    await (await staff.open(order)).submit("return", {f"pieces:{sku}": 2, "reason": "too small"})
+    await staff.submit("approve-1", {"note": "yes"})
+    await staff.submit("receive-1", {"note": "both came"})
+    await staff.submit("refund", {f"reduction:{sku}": "x", "reason": "a scratch"}, 422)
+    assert staff.fields("refund")[f"reduction:{sku}"] == "x"
+    await staff.waits_for("Refunded €30.00", "#sums")
+    await (await staff.submit("refund", {f"reduction:{sku}": "1", "reason": "a scratch"})).waits_for("Refunded €31.00")
+    assert not staff.page.select("main i")
+    assert (await staff.open(editor)).text("#on-hand") == "8"
+
+    invoice = str(customer.page.select("#documents a")[0]["href"])
+    assert sku in (await customer.open(invoice)).text()
+    assert sku in ElementTree.fromstring((await customer.open(f"{invoice}/xml")).html).itertext()
+    assert (await audit(pages.store)).violations == []
 
 
 async def test_the_editor_shows_a_few_of_the_most_variants_and_keeps_the_others(pages: Pages) -> None:

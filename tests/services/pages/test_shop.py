@@ -9,7 +9,7 @@ import re
 import pytest
 
 from services.shared.mail.writing import SHOP_URL
-from tests.services.helpers.many_products import SKUS, stock_all
+from tests.services.helpers.many_products import COOKIE_SKUS, stock_all
 from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
@@ -95,15 +95,18 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
     pages: Pages, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000)  # browsers send more than aiohttp does
-    await stock_all(pages.store, "A thing")
+    await stock_all(pages.store, "A thing", skus=COOKIE_SKUS)
     await (await pages.customer("ada@example.com")).put_into_cart("cup")
     guest = await (await pages.guest()).open("/products/cup")
     fields, jar = guest.fields("add", {"quantity": 1_000_000}), guest.session.cookie_jar
-    lines = [f"{sku}:1000000" for sku in SKUS[:-1]] + ["../order:1"]  # a guest can write anything into these cookies
+    lines = [f"{sku}:1000000" for sku in COOKIE_SKUS[:-1]] + [
+        "../order:1"
+    ]  # a guest can write anything into these cookies
     jar.update_cookies(
-        {f"shop-cart-{at // 50}": "|".join(lines[at : at + 50]) for at in range(0, len(SKUS), 50)}, guest.url.origin()
+        {f"shop-cart-{at // 50}": "|".join(lines[at : at + 50]) for at in range(0, len(COOKIE_SKUS), 50)},
+        guest.url.origin(),
     )
-    await guest.request("POST", guest.url, data=fields | {"sku": SKUS[-1]}, allow_redirects=False)
+    await guest.request("POST", guest.url, data=fields | {"sku": COOKIE_SKUS[-1]}, allow_redirects=False)
     assert guest.status == 303
     assert 3600 < max(len(cookie.OutputString()) for cookie in jar) < 4096
     await guest.request("POST", guest.url.with_path("/products/cup"), data=fields)
@@ -116,8 +119,8 @@ async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_
     await guest.sign_in("ada@example.com")
     assert "Some products could not stay in your cart" in guest.html
     assert [cookie.key for cookie in jar] == ["shop"]
-    await (await guest.open("/cart")).submit("update", {f"pieces:{sku}": 2 for sku in SKUS[:-1]})
-    assert guest.text(".count") == str(1 + 2 * len(SKUS[:-1]))
+    await (await guest.open("/cart")).submit("update", {f"pieces:{sku}": 2 for sku in COOKIE_SKUS[:-1]})
+    assert guest.text(".count") == str(1 + 2 * len(COOKIE_SKUS[:-1]))
     assert guest.headers is not None
     assert int(guest.headers["Content-Length"]) < 30_000  # it is compressed
 
