@@ -153,7 +153,8 @@ async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(page
     fields = (await admin.open("/products/cup")).fields("add")
     for change in ({"quantity": "1e3"}, {"quantity": "-1"}, {"quantity": "9" * 16}, {"key": "a\nb"}, {"do": ""}):
         assert (await admin.request("POST", admin.url, data=fields | change)).status in (400, 422), change
-    assert (await admin.request("POST", admin.url, data=fields | {"quantity": "1" * 70_000})).status == 413
+    for visitor, size in ((await pages.guest(), 70_000), (admin, 260_000)):  # a user can have a larger cart
+        assert (await visitor.request("POST", admin.url, data=fields | {"quantity": "1" * size})).status == 413
 
 
 async def test_the_stream_of_an_order_sends_its_page_again(pages: Pages) -> None:
