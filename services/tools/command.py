@@ -240,7 +240,7 @@ def import_products(endpoints: str, file: Path, **options: Any) -> None:
     The shop may be in use meanwhile. You can run the command again: it doubles nothing, and keeps stock that orders
     have changed. Each refused row is printed with its reason, and the other rows are imported.
 
-    Exit codes: 0 the whole file was read, also if rows were refused; 1 the import failed or broke off.
+    Exit codes: 0 all rows are imported; 1 rows were refused, or the import failed or broke off.
     """
     from services.tools.transfer import run_import
 
@@ -248,7 +248,7 @@ def import_products(endpoints: str, file: Path, **options: Any) -> None:
         "".encode(options["encoding"] or "utf-8")
     except LookupError:
         raise click.UsageError(f"there is no encoding {options['encoding']}") from None
-    uvloop.run(run_import(endpoints, file, **options))
+    sys.exit(1 if uvloop.run(run_import(endpoints, file, **options)).rows_refused else 0)
 
 
 @main.command("export")

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from decimal import ROUND_HALF_UP, Decimal
 from typing import Any, Final
 
+import msgspec
 from msgspec import Struct, field
 
 from services.contracts.currencies import MINOR_DIGITS
@@ -19,15 +20,19 @@ _NO: Final = frozenset({"0", "-1", "false", "no", "falsch", "faux", "falso", "�
 _NUMBER: Final = re.compile(
     r"[^\d.,-]{0,4}(-?)(\d{0,15}|[1-9]\d{0,2}([.,' ])\d{3}(?:\3\d{3}){0,3})(?:(?!\3)[.,](\d{0,20}))?[^\d.,-]{0,4}"
 )
+_SCALES: Final = re.compile(r"\d\s*(?:[万萬千百亿億%¢]|[kK]\Z)")  # these signs change the value of a number
+_ABBREVIATED: Final = re.compile(r"(?<=[^\W\d]|/)\.")  # the full stop in `Rs.500`
+_DECIMAL_MARK: Final = re.compile(r"\d([.,])(?:\d{1,2}|\d{4,})\D*\Z")
 _THOUSANDS: Final = re.compile(r"(?<!\d)(?<![.,])([1-9]\d{0,2})[.,](\d{3})(?![\d.,])")
 
 
 class Row(Struct):
     """A row of a file. `number` is that in a spreadsheet, where the header is 1. `cells` has the columns that we read,
-    by our names for them."""
+    by our names for them. `decimal_mark` is that of the file's prices, or empty if they do not tell it."""
 
     number: int
     cells: dict[str, str]
+    decimal_mark: str = ""
 
     def __getitem__(self, name: str) -> str:
         return self.cells.get(name, "")
@@ -75,6 +80,11 @@ class Entry(Struct):
     variants: list[VariantEntry] = field(default_factory=list)
     remarks: list[Remark] = field(default_factory=list)
 
+    @property
+    def sku_prefix(self) -> str:
+        """The beginning of the SKUs that are made for this product. It is empty if the file has no id for it."""
+        return f"{self.foreign_id}-" if re.fullmatch(r"[0-9]{1,18}", self.foreign_id) else ""
+
     def warn(self, row: int, code: RemarkCode, value: str = "") -> None:
         self.remarks.append(Remark.of(row, code, value, is_refusal=False))
 
@@ -92,6 +102,15 @@ class Entry(Struct):
 def given(row: Row, **readers: Callable[[str], Any]) -> dict[str, Any]:
     """Return the values of those of these columns that the file has."""
     return {name: read(row[name]) for name, read in readers.items() if name in row.cells}
+
+
+def is_valid(value: str, kind: object) -> bool:
+    """Return whether a text keeps the rules of a type of the catalogue."""
+    try:
+        msgspec.convert(value, kind)
+    except msgspec.ValidationError:
+        return False
+    return True
 
 
 def is_yes(cell: str) -> bool:
@@ -130,8 +149,9 @@ def paths(cell: str) -> list[tuple[str, ...]]:
 
 def number(cell: str) -> Decimal:
     """Return the number in a cell: `1234.5`, `1.234,50`, `€ 3,-`. A single mark is for decimals. Raises `Refused`."""
-    found = _NUMBER.fullmatch(unicodedata.normalize("NFKC", cell).replace(",-", ""))
-    if found is None or not (found[2] or found[4]):
+    text = _ABBREVIATED.sub("", unicodedata.normalize("NFKC", cell).replace(",-", ""))
+    found = _NUMBER.fullmatch(text)
+    if found is None or not (found[2] or found[4]) or _SCALES.search(text):
         raise Refused("invalid_number", cell)
     return Decimal(f"{found[1]}0{''.join(filter(str.isdecimal, found[2]))}.{found[4] or 0}")
 
@@ -140,15 +160,25 @@ def whole(value: Decimal) -> int:
     return int(value.to_integral_value(ROUND_HALF_UP))
 
 
+def decimal_marks(cell: str) -> list[str]:
+    """Return the mark before the decimals of a price, if it cannot be one between thousands."""
+    return _DECIMAL_MARK.findall(cell[:100])
+
+
 def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
-    """Return a price in minor units, or 0 if the cell is empty. `1,299` is a thousand and more, unless the currency has
-    three decimals. Raises `Refused`."""
+    """Return a price in minor units, or 0 if the cell is empty. The other prices of the file tell what `1,299` means.
+    If they do not, it is a thousand and more. A currency with three decimals has decimals there. Raises `Refused`."""
     cell, digits = row[column], MINOR_DIGITS[currency]
-    plain = _THOUSANDS.sub(r"\1\2", cell) if digits < 3 and ("," in cell or digits == 0) else cell
+    plain = _THOUSANDS.sub(r"\1\2", cell)
+    if digits >= 3 or (row.decimal_mark and row.decimal_mark in cell):
+        plain = cell
+    elif digits and plain != cell and not row.decimal_mark:
+        entry.warn(row.number, "price_unclear", cell)
+        plain = plain if "," in cell else cell
     exact = number(plain or "0").scaleb(digits)
     if exact < 0:
         raise Refused("invalid_number", cell)
-    if exact != whole(exact) or (plain == cell and digits < 3 and _THOUSANDS.search(cell)):
+    if exact != whole(exact):
         entry.warn(row.number, "price_rounded", cell)
     return whole(exact)
 

@@ -4,7 +4,8 @@
 one. So an import may be killed at any moment, and the next one adds what is missing.
 
 **Finding a product again.** It is found by its handle. If the file has no handles, it is found by its SKUs. If staff
-have changed the handle, it is found by its SKUs and its name.
+have changed the handle, it is found by its SKUs and its name. A renamed product without SKUs is found by its id in the
+former shop, but only if it looks alike: two shops have the same ids.
 
 **Stock.** The number in a file is set only if nobody has changed the stock since the last import set it, or since the
 export that the file comes from. The transaction compares this, so no order slips in between.
@@ -19,7 +20,6 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Iterator
 from typing import BinaryIO, Final
 
-import msgspec
 from msgspec import Struct, field
 from msgspec.structs import astuple, replace
 
@@ -29,9 +29,11 @@ from services.contracts.imports import VALUE_CHARS_MAX, Counts, Remark, RemarkCo
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.descriptions import clean_html
-from services.orders.catalogue.inputs import Handle, Label, handle_from, input_of
+from services.orders.catalogue.inputs import Label, input_of
 from services.orders.catalogue.pictures import Pictures
 from services.orders.catalogue.records import (
+    ITEMS,
+    Product,
     adjustments_of,
     decode_adjustment,
     decode_item,
@@ -39,7 +41,7 @@ from services.orders.catalogue.records import (
     item_key,
     on_hand_key,
 )
-from services.orders.catalogue.transfer.entries import Entry, Refused
+from services.orders.catalogue.transfer.entries import Entry, Refused, is_valid
 from services.orders.catalogue.transfer.merging import (
     Merged,
     known_pictures,
@@ -62,6 +64,7 @@ REASON: Final = "Import"  # of an adjustment of the stock
 _BATCH_PRODUCTS: Final = 32
 _BATCH_ROWS: Final = 500
 _SKUS_READ_MAX: Final = 1000  # of one product. They fit into one request
+_SAME_ID_MAX: Final = 8  # SKUs that are looked at for a renamed product. Usually all are of one product
 _SHOWN_MAX: Final = 10  # remarks of each code in a `Report`
 _NOT_KEPT: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
 _CHANGED_MEANWHILE: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
@@ -138,7 +141,7 @@ class Importer:
             counts, remarks = Counts(rows=file.rows), []
             self._categories.clear()
             turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-            tasks = [asyncio.create_task(self._import(entry, counts, turns)) for _, entry in some]
+            tasks = [asyncio.create_task(self._import(file, entry, counts, turns)) for _, entry in some]
             try:
                 await asyncio.gather(*tasks)
             finally:
@@ -154,12 +157,12 @@ class Importer:
                 counts.warnings += sum(not one.is_refusal for one in own)
             yield Batch(some[-1][0], counts, remarks)
 
-    async def _import(self, entry: Entry, counts: Counts, turns: dict[int, asyncio.Lock]) -> None:
+    async def _import(self, file: ProductFile, entry: Entry, counts: Counts, turns: dict[int, asyncio.Lock]) -> None:
         """Import one product, and count it. Entries that name the same product take `turns`."""
         if not entry.variants:
             return
         try:
-            product, write = await self._write(entry, turns)
+            product, write = await self._write(file, entry, turns)
         except Refused as refused:
             entry.refuse_all(refused)
             return
@@ -171,13 +174,15 @@ class Importer:
         else:
             counts.unchanged += 1
 
-    async def _write(self, entry: Entry, turns: dict[int, asyncio.Lock]) -> tuple[Merged, ProductWrite]:
+    async def _write(
+        self, file: ProductFile, entry: Entry, turns: dict[int, asyncio.Lock]
+    ) -> tuple[Merged, ProductWrite]:
         """Write a product without its new pictures. Raises `Refused`."""
         self._clean(entry)
         category_ids, remarks = await self._category_ids(entry), entry.remarks
         for _ in range(PUT_ATTEMPTS):
             entry.remarks = list(remarks)
-            product_id, taken = await self._find(entry)
+            product_id, taken = await self._find(file, entry)
             try:
                 async with turns[product_id] if product_id else asyncio.Lock():
                     before = await self._catalogue.product(product_id) if product_id else None
@@ -195,6 +200,11 @@ class Importer:
     async def _prepare(
         self, entry: Entry, before: StoredProduct | None, taken: set[str], category_ids: list[int] | None
     ) -> tuple[Merged, ProductWrite]:
+        name, is_single = entry.fields.get("name"), not entry.options and not entry.handle
+        if is_single and before is not None and before.product.options and name and name != before.product.name:
+            # The row describes one variant, such as "Tee - S". It does not replace what all variants share.
+            entry.warn(entry.rows[0], "no_place", name)
+            entry.fields, entry.pictures, category_ids = {}, {}, None
         product = merged(entry, before.product if before else None, taken, category_ids)
         given = with_pictures(entry, product, known_pictures(entry, product.given))
         if before is None:
@@ -211,9 +221,7 @@ class Importer:
 
     @staticmethod
     def _clean(entry: Entry) -> None:
-        """Make the handle fit for addresses, and clean the description before its length is checked."""
-        if not _is_valid(entry.handle, Handle):
-            entry.handle = handle_from(entry.handle)
+        """Clean the description before its length is checked."""
         if text := entry.fields.get("description"):
             try:
                 entry.fields["description"] = clean_html(text)
@@ -230,7 +238,7 @@ class Importer:
         ids: list[int] = []
         for path in list(dict.fromkeys(entry.categories))[: PRODUCT_CATEGORIES_MAX + 1]:
             try:
-                if len(ids) >= PRODUCT_CATEGORIES_MAX or not all(_is_valid(name, Label) for name in path):
+                if len(ids) >= PRODUCT_CATEGORIES_MAX or not all(is_valid(name, Label) for name in path):
                     raise Problem("too_many_categories", "The product cannot have this category")
                 if path not in self._categories:
                     found = (await self._catalogue.categories.tree()).find(path)
@@ -244,7 +252,7 @@ class Importer:
                 entry.warn(entry.rows[0], "value_left_out", " > ".join(path))
         return ids
 
-    async def _find(self, entry: Entry) -> tuple[int, set[str]]:
+    async def _find(self, file: ProductFile, entry: Entry) -> tuple[int, set[str]]:
         """Return the id of an entry's product, or 0 if it is new. Also return those of its SKUs that others have."""
         skus = [one.sku if one.sku and not one.is_repeated else made_up_sku(entry, one) for one in entry.variants]
         keys = [item_key(sku) for sku in skus[:_SKUS_READ_MAX] if len(sku) <= SKU_CHARS_MAX]
@@ -253,9 +261,22 @@ class Importer:
         product_id = int(by_handle.value) if by_handle is not None else 0
         if not product_id and items:
             owner = await self._catalogue.product(items[0].product_id) if entry.handle else None
-            if owner is None or entry.fields.get("name") in (None, "", owner.product.name):
+            if owner is None or (
+                entry.fields.get("name") in (None, "", owner.product.name) and not file.has_handle(owner.product.handle)
+            ):
                 product_id = items[0].product_id
+        elif not product_id and entry.sku_prefix and not all(one.sku for one in entry.variants):
+            product_id = await self._find_renamed(entry)
         return product_id, {item.sku for item in items if item.product_id != product_id}
+
+    async def _find_renamed(self, entry: Entry) -> int:
+        """Return the id of the product whose SKUs were made for this entry under another name, or 0."""
+        found = await self._store.range(prefix=ITEMS + entry.sku_prefix.encode(), limit=_SAME_ID_MAX)
+        for product_id in dict.fromkeys(decode_item(one.value).product_id for one in found.records):
+            owner = await self._catalogue.product(product_id)
+            if owner is not None and _looks_alike(entry, owner.product):
+                return product_id
+        return 0
 
     async def _stock_changes(self, entry: Entry, product: Merged) -> tuple[dict[str, int], list[kvstore.Compare]]:
         """Return what to add to the stock, by SKU, and comparisons that hold while this stock stays as it is."""
@@ -320,12 +341,13 @@ def _warn_of(problem: Problem, entry: Entry, row: int, source: str) -> None:
     entry.warn(row, "contended" if problem.code == "contended" else "value_left_out", source)
 
 
-def _is_valid(value: str, kind: object) -> bool:
-    try:
-        msgspec.convert(value, kind)
-    except msgspec.ValidationError:
-        return False
-    return True
+def _looks_alike(entry: Entry, product: Product) -> bool:
+    """Return whether both have a description or pictures, and these agree."""
+    description, sources = entry.fields.get("description"), {one.source for one in product.pictures}
+    signs = [description == product.description] if description and product.description else []
+    if sources and entry.pictures:
+        signs.append(not sources.isdisjoint(map(stored_source, entry.pictures)))
+    return bool(signs) and all(signs)
 
 
 def _next_batch(places: Iterator[tuple[int, Entry]]) -> list[tuple[int, Entry]]:

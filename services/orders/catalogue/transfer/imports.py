@@ -39,9 +39,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
 from services.shared.store.ids import Ids, now_ms, timestamp
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode, revision_of
-from services.shared.store.sealing import Personal
 from services.shared.web.tokens import TOKEN_TTL_S
 from services.shared.work import jobs
 
@@ -57,22 +55,16 @@ UNATTENDED_MS: Final = TOKEN_TTL_S * 1000 // 2
 _ATTEMPTS_MAX: Final = 16  # a running import writes its record a few times a second
 
 
-class Starter(Struct, frozen=True, tag_field="v", tag=1):
-    """The request that started an import, as JSON. It has a network address."""
-
-    request: Personal[str]
-
-
 class Import(Struct, frozen=True, tag_field="v", tag=1):
-    """An import. `starter` is an encrypted `Starter`. `place` is that of the last product that is in `report`.
-    `looked_ms` is when the session of the starter was last known to be alive."""
+    """An import. `starter` is the request that started it, until it ends. `place` is that of the last product
+    that is in `report`. `looked_ms` is when the session of the starter was last known to be alive."""
 
     id: int
     currency: str
     is_dry_run: bool
     created_ms: int
     user_id: int = 0
-    starter: bytes = b""
+    starter: StaffRequest | None = None
     looked_ms: int = 0
     state: ImportState = ImportState.RUNNING
     place: int = 0
@@ -104,7 +96,6 @@ class Imports:
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
         self._audit = AuditLog(store, Service.ORDERS)
-        self._personal = personal_data(store, Service.ORDERS)
         self._ids = Ids()
 
     async def latest(self) -> tuple[Import | None, int]:
@@ -126,7 +117,7 @@ class Imports:
         busy = Problem("import_running", "Wait until the other import has ended, or stop it")
         if latest is not None and latest.is_running:
             raise busy
-        new = await self._started(Import(self._ids.next(), currency, is_dry_run, now_ms()), by)
+        new = _started(Import(self._ids.next(), currency, is_dry_run, now_ms()), by)
         own, unchanged = _keys_of(_FILES, new.id), kvstore.unchanged(LATEST, revision)
         for at in range(0, len(content), _PART_BYTES):
             part = await asyncio.to_thread(zlib.compress, content[at : at + _PART_BYTES], 1)
@@ -147,7 +138,7 @@ class Imports:
                 found = Import(found.id, found.currency, False, now_ms())
             elif state is not ImportState.STOPPED:
                 return found
-            if await self._write(found := await self._started(found, by), revision, by):
+            if await self._write(found := _started(found, by), revision, by):
                 return found
         raise Problem("contended", "Somebody else kept changing the import: try again")
 
@@ -164,10 +155,6 @@ class Imports:
         prefix = _keys_of(_REMARKS, import_id)
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
             yield _decode_remarks(zlib.decompress(record.value))
-
-    async def _started(self, found: Import, by: StaffRequest) -> Import:
-        starter = await self._personal.encode(Starter(encode(by).decode()), SHOP)
-        return replace(found, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
 
     async def _write(self, new: Import, revision: int, by: StaffRequest) -> bool:
         """Write what staff have asked for. Return False if the record has changed meanwhile."""
@@ -196,8 +183,8 @@ class Imports:
                 unchanged = kvstore.unchanged(LATEST, revision)
                 await self._delete(_FILES, _keys_of(_FILES, found.id), unchanged)
                 await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), unchanged)
-            starter = await self._personal.decode(Starter, found.starter)
-            run = _Run(self._store, found, revision, msgspec.json.decode(starter.request, type=StaffRequest))
+            assert found.starter is not None, "it is running"
+            run = _Run(self._store, found, revision, found.starter)
             try:
                 await run.to_the_end()
             except _Stopped:
@@ -284,8 +271,14 @@ class _Run:
             self._import, self._revision = new, result.revision
 
 
+def _started(found: Import, by: StaffRequest) -> Import:
+    """A worker has no master key, so it gets no network address. The audit log has that with the start."""
+    starter = replace(by, origin=replace(by.origin, address="", user_agent=""))
+    return replace(found, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
+
+
 def _ended(found: Import, state: ImportState, failure: str = "") -> Import:
-    return replace(found, state=state, failure=failure, starter=b"")
+    return replace(found, state=state, failure=failure, starter=None)
 
 
 def _keys_of(prefix: bytes, import_id: int) -> bytes:

@@ -113,7 +113,7 @@ def _key(values: Mapping[str, str]) -> object:
 
 def _variant(entry: Entry, one: VariantEntry, old: dict[str, Any]) -> dict[str, Any]:
     """Return the fields of a variant. Until it has a price, it is not for sale. Raises `Refused`."""
-    fields = old | one.fields | {"options": one.options}
+    fields = {"is_counted": False} | old | one.fields | {"options": one.options}
     fields.pop("currency", None)
     if not old.get("price") and not ("price" in old and old["is_active"]):
         fields["is_active"] = "price" in one.fields and one.fields.get("is_active", True)

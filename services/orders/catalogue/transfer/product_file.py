@@ -17,8 +17,9 @@ from typing import BinaryIO, Final
 import msgspec
 
 from services.contracts.catalogue import SKU_CHARS_MAX, sku_start
+from services.orders.catalogue.inputs import Handle, handle_from
 from services.orders.catalogue.transfer import sheet, shopify, woocommerce
-from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, line
+from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, decimal_marks, is_valid, line
 from services.shared.problems import Problem
 
 _FILE_ROWS_MAX: Final = 1_000_000  # as in a spreadsheet
@@ -27,7 +28,9 @@ _CELL_CHARS_MAX: Final = 4096
 _LONG: Final = frozenset({"description", "summary", "pictures", "tags", "categories"})
 _ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 pictures
 _CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps their zeros in a spreadsheet
+_PRICES: Final = ("price", "sale_price", "former_price")
 _NOTHING: Final = frozenset({"", "0", "false", "FALSE"})
+_UNIT: Final = re.compile(r"[(（]")
 _NO_ROW: Final[list[str]] = []
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
 # `product` is the row that describes a row's product. A broken row has no cells. `seen` has the rows in which a handle,
@@ -88,7 +91,10 @@ def _by_position(cells: list[str], known: dict[int, str]) -> dict[int, str]:
     order = list(woocommerce.ORDER)
     if known.get(3) == "barcode":
         order.insert(3, "barcode")
-    if len(cells) < len(order) or not re.search(r"[(（]", cells[order.index("weight")]):
+    # The weight and the three measures have units in their names. Older versions have them one column earlier.
+    if [bool(_UNIT.search(cell)) for cell in cells[order.index("weight") - 1 :][:5:4]] == [True, False]:
+        del order[woocommerce.LOW_STOCK_AT + ("barcode" in order)]
+    if len(cells) < len(order) or not _UNIT.search(cells[order.index("weight")]):
         return known
     if any(order[at] != name for at, name in known.items() if at < len(order)):
         return known
@@ -120,6 +126,7 @@ class ProductFile:
         self.rows = 0
         self._currency, self._today = currency, today
         self._unread: set[int] = set()
+        self._decimal_marks: set[str] = set()
         self._database = sqlite3.connect("", check_same_thread=False)
         rows = sheet.read_rows(file, self.encoding)
         try:
@@ -141,13 +148,18 @@ class ProductFile:
         """The names of the columns that have values, and for which the catalogue has no place."""
         return [self.header.cells[at][:_CELL_CHARS_MAX] for at in sorted(self._unread)]
 
+    def has_handle(self, handle: str) -> bool:
+        """Return whether a row has this handle."""
+        return bool(self._first("handle", handle.casefold()))
+
     def entries(self, after: int = 0) -> Iterator[tuple[int, Entry]]:
         """Yield each product with its place in the file. With `after`, begin behind that place."""
         found = self._database.execute(
             "SELECT product, number, cells FROM rows WHERE product > ? ORDER BY product, number", (after,)
         )
+        mark = min(self._decimal_marks) if len(self._decimal_marks) == 1 else ""
         for place, group in groupby(found, key=lambda one: one[0]):
-            rows = [Row(number, _decode(cells)) for _, number, cells in islice(group, _ROWS_MAX)]
+            rows = [Row(number, _decode(cells), mark) for _, number, cells in islice(group, _ROWS_MAX)]
             entry = self._entry(rows)
             for _, number, _ in group:  # the rest
                 entry.rows.append(number)
@@ -169,10 +181,13 @@ class ProductFile:
                 continue
             is_regular = len(cells) >= width and (is_regular or self.rows == 1)
             row = self._row(number, cells[:width])
+            self._decimal_marks.update(mark for name in _PRICES for mark in decimal_marks(row[name]))
             if self.header.is_shopify:
                 handle = (row["handle"] or row["name"]).casefold()
                 product = self._first("handle", handle, number) if handle else product or number
                 self._insert(row, product)
+                if product == number and not is_valid(given := line(row["handle"] or row["name"]), Handle):
+                    self._first("made", handle_from(given), number)
             elif woocommerce.is_variation(row):
                 self._insert(row, number, row["parent"])
             else:
@@ -221,6 +236,10 @@ class ProductFile:
             return entry
         if self.header.is_shopify:
             entry = shopify.entry_of(rows, self._currency)
+            if not is_valid(entry.handle, Handle):  # "C Book" and "C++ Book" must not get the same one
+                made = handle_from(entry.handle)
+                is_taken = self.has_handle(made) or self._first("made", made) != rows[0].number
+                entry.handle = f"{made}-{_ending(entry.handle)}" if is_taken else made
         else:
             entry = woocommerce.entry_of(rows, self._currency, self.header.weight_unit, self._today)
         entry.currency = self._currency
@@ -233,9 +252,13 @@ class ProductFile:
 
 
 def made_up_sku(entry: Entry, variant: VariantEntry) -> str:
-    """Return a SKU for a variant that has none of its own. The same product and options always get the same one."""
+    """Return a SKU for a variant that has none of its own. The same product and options always get the same one.
+    It begins with `entry.sku_prefix`."""
     name = entry.handle or entry.fields.get("name", "")
-    known_as = msgspec.json.encode([name, entry.foreign_id, variant.options])
-    words = variant.sku or "-".join(re.findall(r"\w+", " ".join([name, *variant.options]).lower()))
-    ending = hashlib.blake2b(known_as, digest_size=3).hexdigest()
+    words = variant.sku or entry.sku_prefix + "-".join(re.findall(r"\w+", " ".join([name, *variant.options]).lower()))
+    ending = _ending([name, entry.foreign_id, variant.options])
     return f"{sku_start(words, SKU_CHARS_MAX // 2)}-{ending}".lstrip("-")
+
+
+def _ending(known_as: object) -> str:
+    return hashlib.blake2b(msgspec.json.encode(known_as), digest_size=3).hexdigest()

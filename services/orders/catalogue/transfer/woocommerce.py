@@ -48,7 +48,7 @@ COLUMNS: Final = {
     "sold_alone": "Sold individually?|单独出售|單獨銷售|Nur einzeln verkaufen?|Vendre individuellement ?"
     "|¿Vendido individualmente?",
     "weight": "Weight|重量|Gewicht|Poids|Peso",
-    "sale_price": "Sale price|促销价格|促销价|特價|Angebotspreis|Tarif promo|Precio rebajado",
+    "sale_price": "Sale price|促销价格|促销价|特價|促銷價|Angebotspreis|Tarif promo|Precio rebajado",
     "price": "Regular price|常规售价|常规价格|原价|原價|定價|Regulärer Preis"
     "|Tarif régulier|Precio normal|Price|价格|價格",
     "categories": "Categories|分类|分類|Kategorien|Catégories|Categorías",
@@ -68,6 +68,7 @@ ORDER: Final = (  # noqa: SIM905
     "stock - backorders sold_alone weight - - - - - sale_price price categories tags - pictures - - parent - - - - - "
     "position"
 ).split()
+LOW_STOCK_AT: Final = ORDER.index("stock") + 1  # older versions lack this column
 _UNITS: Final = {"kg": "kg|公斤|千克|кг", "lb": "lbs?|磅", "oz": "oz|盎司", "g": "g|克|公克|г"}
 _TAX_CLASSES: Final = {"": STANDARD_CLASS, "reduced-rate": "reduced", "zero-rate": UNTAXED_CLASS}
 _NOT_SOLD: Final[dict[str, RemarkCode]] = {
@@ -103,6 +104,7 @@ def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
     chosen = [_attributes(row) for row in variations]
     offered = {name: entries.names(values) for name, values in _attributes(parent).items()}
     entry.options = tuple(dict.fromkeys(name for one in chosen for name in one if one[name] or offered.get(name)))
+    _warn_of_the_rest(entry, parent, variations, offered)
     for row, values in zip(variations or [parent], chosen or [{}], strict=True):
         try:
             variant = _variant(entry, row, parent, currency, unit, today)
@@ -114,6 +116,18 @@ def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
     _share_stock(entry, parent, variations)
     _fill_any(entry, offered)
     return entry
+
+
+def _warn_of_the_rest(entry: Entry, parent: Row, variations: list[Row], offered: dict[str, tuple[str, ...]]) -> None:
+    """Name the values for which the catalogue has no place, although it reads their columns."""
+    if variations and parent["sku"]:
+        entry.warn(parent.number, "no_place", parent["sku"])
+    for name, values in offered.items():
+        if values and name not in entry.options:
+            entry.warn(parent.number, "no_place", f"{name}: {', '.join(values)}")
+    for row in variations:
+        if row["description"] not in ("", parent["description"]):
+            entry.warn(row.number, "no_place", row["description"])
 
 
 def _describe(entry: Entry, row: Row) -> None:
@@ -179,7 +193,7 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
     stock = None if row["stock"] == "parent" else entries.pieces(entry, row)
     if stock is None and not is_yes(row["in_stock"]):
         stock = 0
-    if "stock" in row.cells or "in_stock" in row.cells:
+    if "stock" in row.cells or stock is not None:
         fields["is_counted"] = stock is not None
     if stock is not None and row["backorders"] in ("1", "notify"):
         entry.warn(row.number, "no_backorders")
@@ -200,17 +214,20 @@ def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]
         return {}
     regular, sale = (entries.amount(entry, row, column, currency) for column in ("price", "sale_price"))
     starts, ends = _date(row["sale_starts"]), _date(row["sale_ends"])
-    has_sale = bool(row["sale_price"]) and (not row["price"] or (sale < regular and today <= (ends or today)))
-    if has_sale and (ends or starts > today):
+    has_sale = bool(row["sale_price"]) and (not row["price"] or sale < regular) and today <= (ends or today)
+    is_unknown = bool(row["sale_starts"] and not starts) or bool(row["sale_ends"] and not ends)
+    if has_sale and is_unknown:
+        entry.warn(row.number, "value_left_out", f"{row['sale_price']} ({row['sale_starts']} … {row['sale_ends']})")
+    elif has_sale and (ends or starts > today):
         entry.warn(row.number, "sale_dates", f"{row['sale_starts']} … {row['sale_ends']}")
-    if has_sale and (starts <= today or not row["price"]):
+    if has_sale and starts <= today and not is_unknown:
         return {"price": sale, "former_price": regular, "currency": currency}
-    return {"price": regular, "former_price": 0, "currency": currency}
+    return {"price": regular, "former_price": 0, "currency": currency} if row["price"] else {}
 
 
 def _date(cell: str) -> str:
     """Return a date as 2026-01-31, or an empty text. A spreadsheet may have rewritten it."""
-    found = re.match(r"(\d{1,4})([-/.])(\d{1,2})\2(\d{1,4})", cell)
+    found = re.match(r"(\d{1,4})([-/.])(\d{1,2})\2(\d{1,4})", re.sub("[年月]", "-", cell))
     if found is None:
         return ""
     year, month, day = int(found[1]), int(found[3]), int(found[4])

@@ -209,3 +209,40 @@ async def test_a_variation_for_any_size_is_never_sold_without_one(store: kvstore
     assert {one.item.name: one.on_hand for one in levels.values()} == {"hat (S)": 3, "hat (M)": 2}
     assert [one.is_active for one in found["ring"].variants] == [False]
     assert "茶" * 60 in found  # the SKU that is made from this name is short enough
+
+
+async def test_no_product_is_overwritten_by_another(store: kvstore.Client) -> None:
+    for _ in range(2):
+        await imported(store, "Title,Price\nC Book,1\nC++ Book,2\n")
+        assert sorted(one.name for one in (await products(store)).values()) == ["C Book", "C++ Book"]
+
+    # A copy has the name and the SKU of its original, and comes first in the next export.
+    header = "Handle,Title,Variant SKU,Variant Price\n"
+    await imported(store, header + "vase,Vase,v,1\n")
+    await imported(store, header + "vase-copy,Vase,v,2\nvase,Vase,v,1\n")
+    found = await products(store)
+    assert (found["vase"].variants[0].sku, found["vase-copy"].variants[0].price) == ("v", 200)
+
+    # A price list names single variants.
+    await imported(store, SHOPIFY)
+    await imported(store, "SKU,Name,Regular price\n0012,Tee - S,7\n")
+    tee = (await products(store))["tee"]
+    assert (tee.name, tee.variants[0].price) == ("Men's Tee", 700)
+
+
+async def test_a_renamed_product_without_a_sku_is_found_by_its_id(store: kvstore.Client) -> None:
+    file = "ID,Name,Description,Regular price,Stock\n7,{},{},1,5\n".format
+    await imported(store, file("Cup", "Of clay"))
+    for _ in range(2):
+        await imported(store, file("Mug", "Of clay"))
+        assert [one.name for one in (await products(store)).values()] == ["Mug"]
+    await imported(store, file("Hat", "Of another shop"))
+    assert {one.name for one in (await products(store)).values()} == {"Mug", "Hat"}
+
+
+async def test_a_file_without_stock_does_not_decide_whether_stock_is_counted(store: kvstore.Client) -> None:
+    await imported(store, "SKU,Name,Regular price,Stock\ncup,Cup,1,5\n")
+    await imported(store, "SKU,Name,Regular price,In stock?\ncup,Cup,1,1\n")
+    await imported(store, "SKU,Name,Regular price\nhat,Hat,1\n")
+    counted = {handle: one.variants[0].is_counted for handle, one in (await products(store)).items()}
+    assert counted == {"cup": True, "hat": False}

@@ -30,7 +30,8 @@ def test_chinese_headers_in_each_encoding(text: str, encodings: str) -> None:
     for encoding in encodings.split():
         [entry] = read(text.encode(encoding))
         [one] = entry.variants
-        assert (entry.fields["name"][:3], entry.remarks) == ("紫砂茶", []), encoding
+        assert entry.fields["name"][:3] == "紫砂茶", encoding
+        assert [one.value for one in entry.remarks] == ["茶"] * (text == SIMPLIFIED)  # the SKU of the parent
         assert (one.sku, one.stock, one.fields["price"], one.fields["weight_g"]) == ("茶 大", 5, 8800, 400)
 
 
@@ -81,3 +82,42 @@ def test_what_is_no_product_file() -> None:
 
 def test_each_remark_has_a_reason() -> None:
     assert set(get_args(RemarkCode)) == set(REASONS)
+
+
+@pytest.mark.parametrize(
+    ("other", "cell", "cents", "codes"),
+    [
+        ("9,90", "8,403", 840, ["price_rounded"]), ("9,90", "1.299", 129_900, []), ("9.90", "1,299", 129_900, []),
+        ("9", "1,299", 129_900, ["price_unclear"]), ("9", "Rs.500", 50_000, []), ("9", "S/.25", 2500, []),
+        ("9", "1.2万", None, ["invalid_number"]), ("9", "99¢", None, ["invalid_number"]),
+    ],
+)  # fmt: skip
+def test_a_price_is_never_guessed_silently(other: str, cell: str, cents: int | None, codes: list[str]) -> None:
+    entry, _ = read(f"SKU;Name;Regular price\na;A;{cell}\nb;B;{other}\n".encode())
+    assert [one.fields["price"] for one in entry.variants] == ([cents] if cents else [])
+    assert [one.code for one in entry.remarks] == codes
+
+
+@pytest.mark.parametrize(
+    ("ends", "regular", "cents"),
+    [("2020年1月5日", "9", 900), ("43831", "9", 900), ("2020-01-05", "", None), ("2030年1月5日", "9", 500)],
+)
+def test_a_sale_counts_only_if_it_is_known_to_last(ends: str, regular: str, cents: int | None) -> None:
+    [entry] = read(f"SKU,Sale price,Regular price,Date sale price ends\na,5,{regular},{ends}\n".encode())
+    assert entry.variants[0].fields.get("price") == cents
+
+
+def test_an_older_export_with_another_wording_keeps_its_sale_prices() -> None:
+    order = [name for at, name in enumerate(woocommerce.ORDER) if at != woocommerce.LOW_STOCK_AT]
+    header = [{"name": "名稱", "price": "原價", "weight": "重量 (kg)"}.get(name, "某") for name in order]
+    row = [{"name": "茶", "sale_price": "5", "price": "9"}.get(name, "") for name in order]
+    [entry] = read(f"{','.join(header)}\n{','.join(row)}\n".encode())
+    assert entry.variants[0].fields["price"] == 500
+
+
+def test_what_has_no_place_is_reported() -> None:
+    [entry] = read(
+        b"Type,SKU,Name,Description,Regular price,Parent,Attribute 1 name,Attribute 1 value(s),Attribute 2 name,"
+        b"Attribute 2 value(s)\nvariable,hat,Hat,,,,Size,S,Cloth,Wool\nvariation,hat-s,,Tight,3,hat,Size,S,,\n"
+    )
+    assert [(one.row, one.value) for one in entry.remarks] == [(2, "hat"), (2, "Cloth: Wool"), (3, "Tight")]
