@@ -17,6 +17,7 @@ from services.shared.store.ids import ID_MAX, Id
 ACCOUNT_CREATED: Final = "account.created"
 ACCOUNT_UPDATED: Final = "account.updated"
 ACCOUNT_ERASED: Final = "account.erased"
+GUEST_ERASED: Final = "guest.erased"
 ROLE_CHANGED: Final = "account.role_changed"
 ACCOUNT_BLOCKED: Final = "account.blocked"
 ACCOUNT_UNBLOCKED: Final = "account.unblocked"
@@ -28,7 +29,7 @@ ALL_SESSIONS_ENDED: Final = "session.all_ended"
 
 USER_TYPES: Final = (
     ACCOUNT_CREATED, ACCOUNT_UPDATED, ACCOUNT_ERASED, ROLE_CHANGED, ACCOUNT_BLOCKED, ACCOUNT_UNBLOCKED, ADDRESS_ADDED,
-    ADDRESS_CHANGED, ADDRESS_DELETED, SESSION_ENDED, ALL_SESSIONS_ENDED,
+    ADDRESS_CHANGED, ADDRESS_DELETED, SESSION_ENDED, ALL_SESSIONS_ENDED, GUEST_ERASED,
 )  # fmt: skip
 
 ORDER_PLACED: Final = "order.placed"
@@ -76,6 +77,14 @@ class AccountErased(Struct, frozen=True):
 
     user_id: Id
     tokens_gone_ms: _Moment
+    addresses_until_ms: _Moment
+
+
+class GuestErased(Struct, frozen=True):
+    """The data of `guest.erased`, for one order of the guest. If the order is unfinished, it may keep its delivery
+    address until `addresses_until_ms`."""
+
+    order_id: Id
     addresses_until_ms: _Moment
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
@@ -84,6 +86,10 @@ class SessionList(Struct, frozen=True):
     data: list[SessionItem]
     has_more: bool = False
     next_cursor: str | None = None
+
+
+# The most orders in one erasure of a guest. Each needs two writes, and a transaction may have 1,024.
+GUEST_ORDERS_MAX: Final = 100
 
 
 class ErasureBody(Struct, frozen=True):

@@ -1,5 +1,5 @@
 """Erasure: removes a person's data from the orders when their account is erased. The event of the user service starts
-this job (`user_events.py`).
+this job (`user_events.py`). If an admin erases a guest, a job does the same for each of the guest's orders.
 
 The orders stay. Their delivery addresses and the notes of staff are deleted, and so are the person's carts. If the
 person was staff, the audit log keeps their work, but not their network addresses.
@@ -28,7 +28,7 @@ from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
 from services.orders.invoices.issuing import FORGET_BUYER
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import decode_order, order_key, user_orders_of
+from services.orders.order.records import Order, decode_order, order_key, user_orders_of
 from services.orders.staff.notes import forget_notes
 from services.shared.problems import Problem
 from services.shared.store.ids import ID_MAX, now_ms
@@ -40,6 +40,7 @@ from services.shared.work import jobs
 # The subject of this job is the id of the user. An order that is still under way keeps its address until it ends, or
 # until the moment `by_ms` (an argument) at the latest.
 FORGET_CUSTOMER: Final = "forget-customer"
+FORGET_GUEST: Final = "forget-guest"  # the same, but the subject is the id of an order
 
 # Each order or cart needs at most three writes, so this is well within the 1,024 operations of a transaction. The
 # largest orders have some 270 KB, so a batch takes at most 27 MB of memory.
@@ -62,6 +63,22 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
         await run.finish(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
     else:
         await run.finish()
+
+
+async def forget_guests_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
+    """The handler of `FORGET_GUEST`. It may safely run twice. It does nothing to the order of an account, because the
+    user service cannot check the ids that it is given."""
+    by_ms = int(run.job.arguments["by_ms"])
+    is_last = now_ms() >= by_ms
+    found = await read_values(store, [order_key(int(run.job.subject))], decode_order)
+    if found and is_guest(found[0].user_id):
+        is_left = await _mark(store, orders, found, by_ms, is_last=is_last)
+        await forget_notes(store, [found[0].id])
+        if is_left and not is_last:
+            again = jobs.put(Service.ORDERS, FORGET_GUEST, run.job.subject, due_ms=by_ms, by_ms=by_ms)
+            await run.finish(success=[again])
+            return
+    await run.finish()
 
 
 def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
@@ -96,20 +113,27 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
         if not ids:
             return some_left
         await forget_notes(store, ids)
-        writes: list[kvstore.Operation] = []
         found = await read_values(store, map(order_key, ids), decode_order)
-        for order in found:
-            if order.is_invoiced:  # an order that has not ended may still get its first invoice
-                due_ms = now_ms() if order.state in _ENDED else by_ms
-                writes.append(jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms))
-            some_left |= order.state not in _ENDED
-            if order.state not in _ENDED or not order.forget_by_ms:
-                await orders.apply(order.id, partial(forget, by_ms=by_ms, is_last=is_last))
-        if writes:
-            await store.txn(success=writes)
+        some_left |= await _mark(store, orders, found, by_ms, is_last=is_last)
         if len(ids) < _BATCH:
             return some_left
         after = page.records[-1].key[len(index) :] + b"\0"
+
+
+async def _mark(store: kvstore.Client, orders: OrderStore, found: list[Order], by_ms: int, *, is_last: bool) -> bool:
+    """Apply `forget` to these orders, and plan the end of their invoices' buyer. Return whether some have not ended."""
+    some_left = False
+    writes: list[kvstore.Operation] = []
+    for order in found:
+        if order.is_invoiced:  # an order that has not ended may still get its first invoice
+            due_ms = now_ms() if order.state in _ENDED else by_ms
+            writes.append(jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms))
+        some_left |= order.state not in _ENDED
+        if order.state not in _ENDED or not order.forget_by_ms:
+            await orders.apply(order.id, partial(forget, by_ms=by_ms, is_last=is_last))
+    if writes:
+        await store.txn(success=writes)
+    return some_left
 
 
 async def _forget_carts(store: kvstore.Client, user_id: int) -> None:

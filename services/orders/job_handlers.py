@@ -30,7 +30,7 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.catalogue.transfer.imports import IMPORT_JOB, Imports
-from services.orders.erasure import FORGET_CUSTOMER, forget_customer
+from services.orders.erasure import FORGET_CUSTOMER, FORGET_GUEST, forget_customer, forget_guests_order
 from services.orders.invoices.issuing import FORGET_BUYER, forget_buyer, issue_documents
 from services.orders.invoices.records import ISSUE_JOB
 from services.orders.order import cancellation_rules
@@ -136,6 +136,7 @@ class OrderJobs:
             IMPORT_JOB: Imports(store).run,
             CHANGES_JOB: self.do_changes,
             FORGET_CUSTOMER: partial(forget_customer, store, self._orders),
+            FORGET_GUEST: partial(forget_guests_order, store, self._orders),
         }
 
     async def also_parked(self, job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:

@@ -12,7 +12,7 @@ from services.shared.web.endpoints import Access, Call, delete, get, post, put
 from services.shared.web.etags import tagged_response
 from services.shared.web.paging import Page, PageQuery
 from services.users.administration import UsersQuery
-from services.users.bodies import AdminsPassword, BlockInput, EndedBody, RoleInput
+from services.users.bodies import AdminsPassword, BlockInput, EndedBody, GuestErasureInput, RoleInput
 from services.users.credentials import no_account
 from services.users.erasure import ExportBody
 from services.users.records import User, encode
@@ -119,6 +119,17 @@ class AdminApi:
         check = await self._administration.confirmed(call.staff, body.password)
         erased = await self._erasure.erase_for(id, call.staff, check)
         return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
+
+    @post("/v1/guest-erasures", {204: None}, access=Access.ADMIN, problems=("wrong_password", "sign_in_throttled"))
+    async def erase_guest(self, call: Call, body: GuestErasureInput) -> web.Response:
+        """Erase the personal data in the orders of a guest
+
+        This cannot be undone, not even by a restore. The order service does it in the background, as for an erased
+        account. It ignores an id that is not that of a guest's order. It does no harm to repeat the request.
+        """
+        check = await self._administration.confirmed(call.staff, body.password)
+        await self._erasure.erase_guest(body.order_ids, call.staff, check)
+        return web.Response(status=204)
 
     @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)
     async def read_erasure(self, call: Call, id: Id) -> web.Response:

@@ -7,6 +7,8 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta, Struct
 
 from services.contracts.emails import EMAIL_SCHEMA
+from services.contracts.users import GUEST_ORDERS_MAX
+from services.shared.store.ids import Id
 from services.shared.web.bodies import Name, RequestBody, Text
 from services.shared.web.tokens import Role
 from services.users.mail_jobs import TOKEN_CHARS_MAX
@@ -112,6 +114,13 @@ class EmailConfirmation(RequestBody, frozen=True):
 
 class ErasureInput(RequestBody, frozen=True):
     password: GivenPassword
+
+
+class GuestErasureInput(RequestBody, frozen=True):
+    """`password` is your own."""
+
+    password: GivenPassword
+    order_ids: Annotated[list[Id], Meta(min_length=1, max_length=GUEST_ORDERS_MAX)]
 
 
 class AdminsPassword(RequestBody, frozen=True):

@@ -1,8 +1,8 @@
 """The list of erased accounts outside of the store. So a restore of an old backup does not bring an erased customer
 back.
 
-The list is a file on each machine with the user service. It has only ids of users. Every process copies new erasures
-from the store to the file, every `EVERY_S`.
+The list is a file on each machine with the user service. It has only ids: of users, and of the orders of guests whom an
+admin has erased. Every process copies new erasures from the store to the file, every `EVERY_S`.
 
 After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
 user service with a list ends all sessions, erases the accounts in the list again, and then unlocks the keys. If the
@@ -33,6 +33,7 @@ from services.shared.store.leases import forget_lost
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.users.erasure import Erasure
+from services.users.records import ERASED_ORDERS
 from services.users.sessions import Sessions
 
 ERASED: Final = b"users/erased-user/"
@@ -43,11 +44,16 @@ _UNLOCK_EVERY_S: Final = 24 * 3600.0
 log = structlog.get_logger("services.users")
 
 
-class _Line(Struct, frozen=True):
+class _Line(Struct, frozen=True, omit_defaults=True):
     """A line of the file. If the machine fails while a line is written, its rest is not valid JSON, and is ignored.
     So is a number that is not an id: the order service would refuse its event, and get no later one."""
 
-    erased: Id
+    erased: Id | None = None
+    erased_order: Id | None = None
+
+
+def _by_id(line: _Line) -> tuple[int, int]:
+    return line.erased_order or 0, line.erased or 0
 
 
 class ErasedList:
@@ -99,24 +105,29 @@ class ErasedList:
                 path=str(self._path),
             )
             return
-        stored = {
-            int(record.key.removeprefix(ERASED)) async for record in self._store.scan(prefix=ERASED, keys_only=True)
-        }
-        back = sorted((listed or set()) - stored)
+        stored = {_Line(erased=one) for one in await self._ids(ERASED)}
+        stored |= {_Line(erased_order=one) for one in await self._ids(ERASED_ORDERS)}
+        back = sorted((listed or set()) - stored, key=_by_id)
         unlocked = PersonalData(self._store, Service.USERS, ignores_lock=True)
-        for user_id in back:
-            await self._erasure.erase_again(user_id, unlocked)
+        for line in back:
+            if line.erased is not None:
+                await self._erasure.erase_again(line.erased, unlocked)
+            if line.erased_order is not None:
+                await self._erasure.erase_guest_again(line.erased_order)
         if back:
-            log.warning("accounts were erased again, because a restore had brought them back", accounts=len(back))
+            log.warning("customers were erased again, because a restore had brought them back", erasures=len(back))
         if was_restored or (not personal.are_locked and time.monotonic() > self._unlock_at_s):
             await personal.unlock()
             self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
         new = stored - (listed or set())
         if new or listed is None:
-            await asyncio.to_thread(self._add, sorted(new))
+            await asyncio.to_thread(self._add, sorted(new, key=_by_id))
 
-    def _read(self) -> set[int] | None:
-        """Return the ids in the file, or None if there is no file."""
+    async def _ids(self, prefix: bytes) -> list[int]:
+        return [int(one.key.removeprefix(prefix)) async for one in self._store.scan(prefix=prefix, keys_only=True)]
+
+    def _read(self) -> set[_Line] | None:
+        """Return the lines of the file, or None if there is no file."""
         try:
             lines = self._path.read_bytes().splitlines()
         except FileNotFoundError:
@@ -124,15 +135,15 @@ class ErasedList:
         found = set()
         for line in lines:
             try:
-                found.add(msgspec.json.decode(line, type=_Line).erased)
+                found.add(msgspec.json.decode(line, type=_Line))
             except msgspec.DecodeError:
                 continue
-        return found
+        return found - {_Line()}
 
-    def _add(self, user_ids: list[int]) -> None:
+    def _add(self, lines: list[_Line]) -> None:
         make_private_directory(self._path.parent)
         with open(self._path, "ab", opener=private) as file:
             # An interrupted write may have left a line without an end.
-            file.write(b"".join(b"\n" + msgspec.json.encode(_Line(user_id)) for user_id in user_ids) + b"\n")
+            file.write(b"".join(b"\n" + msgspec.json.encode(line) for line in lines) + b"\n")
             file.flush()
             sync_file(file.fileno())

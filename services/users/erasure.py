@@ -12,7 +12,10 @@ Erasure
 
 The ledger of store credit stays, because it is bookkeeping and names the person by id only (`credit.py`).
 
-After a restore, the accounts that were erased since the backup are erased again: see `erased_list.py`.
+A guest has no account. If an admin erases one, this service notes only the ids of the orders, and writes the event
+`guest.erased` for each.
+
+After a restore, the accounts and guests that were erased since the backup are erased again: see `erased_list.py`.
 
 Two things disappear a little later. Counters of attempts name the account by a hash of its email, and live for up to
 four hours. If the mailer fails, a former email stays for up to a week, but nobody can decrypt it.
@@ -24,7 +27,7 @@ and a second date for the addresses of unfinished orders.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
 import msgspec
@@ -37,7 +40,7 @@ from services.contracts.credit import BalanceBody
 from services.contracts.emails import normalise_email
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
-from services.shared.store.audit_log import AuditLog, Origin, StaffRequest
+from services.shared.store.audit_log import AuditLog, Change, Origin, StaffRequest
 from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key, personal_data
@@ -51,6 +54,7 @@ from services.users.credentials import Credentials, read_user, wrong_password
 from services.users.credit import CreditLedger
 from services.users.email_index import email_key, remove_email
 from services.users.records import (
+    ERASED_ORDERS,
     EVENTS,
     Address,
     EmailChange,
@@ -235,6 +239,30 @@ class Erasure:
             return await self._erase(txn, await unlocked.decode(User, record.value), OPERATOR)
 
         await self._erased(await self._store.run_transaction(body))
+
+    async def erase_guest(self, order_ids: Sequence[int], by: StaffRequest, check: Check) -> None:
+        """Erase the guest of these orders as an admin. `check` is that of `erase_for`. Raises what it raises."""
+        ids = sorted(set(order_ids))
+
+        async def body(txn: kvstore.Transaction) -> None:
+            await check(txn)
+            write(txn, await self._audit.puts_by(by, Change(after={"order_ids": ids})))
+            for order_id in ids:
+                await self._announce_guest(txn, order_id)
+
+        await self._store.run_transaction(body)
+
+    async def erase_guest_again(self, order_id: int) -> None:
+        """Repeat the erasure of a guest's order that a restore has undone."""
+        await self._store.run_transaction(lambda txn: self._announce_guest(txn, order_id))
+
+    async def _announce_guest(self, txn: kvstore.Transaction, order_id: int) -> None:
+        """Write the mark and the event for an order of an erased guest within `txn`, unless the mark exists."""
+        mark = b"%b%d" % (ERASED_ORDERS, order_id)
+        if await txn.get(mark) is None:
+            txn.put(mark, b"")
+            data = events.GuestErased(order_id, self._clock_ms() + self._retention.orders_s * 1000)
+            EVENTS.emit(txn, events.GUEST_ERASED, events.order(order_id), msgspec.to_builtins(data))
 
     async def _erase(
         self, txn: kvstore.Transaction, user: User, origin: Origin, by: StaffRequest | None = None

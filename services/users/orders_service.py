@@ -21,7 +21,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, read_values
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of
-from services.users.records import EVENTS, decode_erased, erased_key
+from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 
 ORDERS: Final = Service.ORDERS.value
 # A delivery takes some 50 ms. The pages wait longer than this for an answer.
@@ -37,13 +37,13 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
         name=ORDERS,
         url=url.rstrip("/") + events.INBOX_PATH,
         secrets=secrets,
-        types=(events.SESSION_ENDED, events.ALL_SESSIONS_ENDED, events.ACCOUNT_ERASED),
+        types=(events.SESSION_ENDED, events.ALL_SESSIONS_ENDED, *ERASURES),
         is_outdated=_is_outdated,
     )
 
 
 def _is_outdated(event: Event) -> bool:
-    return event.type != events.ACCOUNT_ERASED and now_ms() - moment_ms(event) > _SESSIONS_MATTER_MS
+    return event.type not in ERASURES and now_ms() - moment_ms(event) > _SESSIONS_MATTER_MS
 
 
 class OrdersService:

@@ -20,6 +20,7 @@
 | `enrolment/{user}` | `SecondFactor` that is not confirmed yet | when the account is secured |
 | `signing-keys` | `KeyRing`: see `signing_keys.py` | never |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
+| `erased-order/{id}` | empty. An admin has erased the guest of this order | never |
 | `ended-session/…`, `signed-out…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
 | `credit…` | store credit: see `credit.py` | never |
@@ -43,7 +44,7 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.events import ACCOUNT_ERASED
+from services.contracts.events import ACCOUNT_ERASED, GUEST_ERASED
 from services.shared.events.log import EventLog
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service
@@ -53,9 +54,11 @@ from services.shared.web.tokens import Role
 
 NOBODY: Final = 0
 
-EVENTS: Final = EventLog(Service.USERS, lasting=(ACCOUNT_ERASED,))
+ERASURES: Final = (ACCOUNT_ERASED, GUEST_ERASED)
+EVENTS: Final = EventLog(Service.USERS, lasting=ERASURES)
 
 USERS: Final = b"users/user/"
+ERASED_ORDERS: Final = b"users/erased-order/"
 NEWEST: Final = b"users/user-newest/"
 ROLES: Final = b"users/user-role/"
 SESSIONS: Final = b"users/session/"

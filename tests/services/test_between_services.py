@@ -6,6 +6,7 @@ import asyncio
 import shutil
 import socket
 import time
+import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
@@ -23,7 +24,9 @@ from kvstore.cli.main import run
 from kvstore.protocol.limits import EMBEDDED_NODE
 from services.contracts import events
 from services.orders.app import Settings, create_app
-from services.orders.erasure import FORGET_CUSTOMER
+from services.orders.erasure import FORGET_CUSTOMER, FORGET_GUEST, forget_guests_order
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import address_key
 from services.orders.user_events import POSITION
 from services.shared import private_files
 from services.shared.events import delivery, log, rounds
@@ -39,12 +42,13 @@ from services.shared.store.sessions import signed_out_key
 from services.shared.web import ended_sessions
 from services.shared.web.tokens import Role
 from services.shared.work import jobs
+from services.tools.audit.run import audit
 from services.users import orders_service
 from services.users.records import EVENTS, SESSIONS
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
-from tests.services.helpers.job_runs import decode_job
-from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.job_runs import decode_job, run_of
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import PASSWORD, Clock, Person, Shop, compare_erased, problem, signed
 from tests.services.shared.events.test_delivery import running as delivering
 from tests.services.users.test_administration import block, give
@@ -98,6 +102,11 @@ async def jobs_to_forget(store: kvstore.Client) -> list[str]:
         decode_job(one.value) for one in (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
     )
     return [job.subject for job in found if job.kind == FORGET_CUSTOMER]
+
+
+async def jobs_of_guests(store: kvstore.Client) -> list[kvstore.Record]:
+    found = await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
+    return [one for one in found.records if decode_job(one.value).kind == FORGET_GUEST]
 
 
 async def revision_of(store: kvstore.Client) -> int:
@@ -353,6 +362,57 @@ async def test_a_restored_order_service_gets_its_events_again(
             assert sorted(await jobs_to_forget(new)) == sorted((str(ada.id), str(bob.id)))
             if not age_s:
                 await soon(lambda: new.get(signed_out_key(Service.ORDERS, _session_of(sam))))
+
+
+@pytest.mark.parametrize("is_shared", [False, True], ids=["two clusters", "one cluster"])
+async def test_a_restore_does_not_bring_an_erased_guest_back(
+    second_store: kvstore.Client, tmp_path: Path, cheap_hashes: None, is_shared: bool
+) -> None:
+    listed = tmp_path / "erased"
+    async with embedded_store(tmp_path / "orders") as store:
+        of_users = store if is_shared else second_store
+        async with Shop(store, store_of_users=of_users) as shop:
+            admin, ada = await shop.register(Role.ADMIN), await shop.register()
+            await shop.stock(admin, "cup", 9)
+            own = await (await shop.order(ada, {"cup": 1}, ship_to=ADDRESS)).json()
+            ids = [own["id"]]
+            for email in ("ended@example.com", "open@example.com", "other@example.com"):
+                body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": email}}
+                key = {"Idempotency-Key": uuid.uuid4().hex}
+                placed = await shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=key)
+                ids.append((await placed.json())["order"]["id"])
+            _, ended, still_open, _ = ids
+            await shop.orders.post(f"/v1/orders/{ended}/cancel", json={"reason": "x"}, headers=admin.once())
+        await store.backup(tmp_path / "backup")  # now it has no lease of a worker, for which the test would wait
+        async with Shop(store, store_of_users=of_users) as shop:
+            erasure = {"password": PASSWORD, "order_ids": [*ids[:3], 7]}  # also an account's order, and an unknown one
+            await problem(
+                await shop.users.post("/v1/guest-erasures", json=erasure, headers=ada.at_users), 403, "forbidden"
+            )
+            assert (await shop.users.post("/v1/guest-erasures", json=erasure, headers=admin.at_users)).status == 204
+            await shop.told_orders()
+            await compare_erased(shop.store_of_users, listed)
+            assert (await audit(store, store_of_users=shop.store_of_users)).violations == []
+    await EVENTS.sweep(second_store, now_ms() + 2 * log.KEPT_S * 1000)
+
+    async with (
+        embedded_store(await restored(tmp_path / "backup")) as store,
+        Shop(store, store_of_users=store if is_shared else second_store) as shop,
+    ):
+        await compare_erased(shop.store_of_users, listed)
+
+        async def have_arrived() -> bool:
+            return len(await jobs_of_guests(store)) == 4
+
+        await soon(have_arrived)
+        assert await store.get(address_key(ended)) is not None
+        for record in await jobs_of_guests(store):
+            await forget_guests_order(store, OrderStore(store), run_of(store, Service.ORDERS, record))
+        assert [await store.get(address_key(one)) is not None for one in ids] == [True, False, True, True]
+        assert [decode_job(one.value).subject for one in await jobs_of_guests(store)] == [str(still_open)]
+        staff = await shop.register(Role.STAFF)
+        await shop.orders.post(f"/v1/orders/{still_open}/cancel", json={"reason": "x"}, headers=staff.once())
+        assert await store.get(address_key(still_open)) is None
 
 
 def _session_of(person: Person) -> str:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from services.contracts.credit import CreditBody
 from services.contracts.orders import OrderBody
-from services.contracts.users import AccountForStaffBody, ErasureBody
+from services.contracts.users import GUEST_ORDERS_MAX, AccountForStaffBody, ErasureBody
 from services.pages.backend import Refusal, Reply, wrong_field
 from services.pages.data_export import export_account, export_guest, guest_orders
 from services.pages.rendering import View
@@ -122,10 +122,9 @@ async def erase(visit: Visit) -> str:
     moment = visit.reader.moment(reply.decoded(ErasureBody).free_by)
     visit.say(N_("The account is erased. By %(time)s it is also gone from the backups."), time=moment)
     try:
-        is_complete = not email or not (await _erase_orders(visit, email))[1]
+        if email:
+            await _erase_orders(visit, email)
     except Refusal:  # the account is gone, so its form cannot be sent again
-        is_complete = False
-    if not is_complete:
         message = N_("%(done)s Some orders as a guest may be left. Erase them later by their email: %(email)s")
         visit.say(message, done=visit.memory.notice, email=email)
     return "/staff/customers"
@@ -147,13 +146,17 @@ async def export_of_guest(visit: Visit) -> web.Response:
 
 
 async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
-    """Erase the personal data of all orders of a guest that have ended. Return how many are erased, and how many are
-    still open. It does no harm to repeat this. Raises `Refusal`."""
+    """Erase the personal data of all orders of a guest. Return how many are erased now, and how many are still open,
+    and will be erased when they end. It does no harm to repeat this. Raises `Refusal`."""
+    ids = [msgspec.json.decode(one, type=_GuestOrder).order.id async for one in await guest_orders(visit, email)]
+    # The user service comes first: an order that is erased can no longer be found by its email.
+    for start in range(0, len(ids), GUEST_ORDERS_MAX):
+        body = {"password": visit.password(), "order_ids": ids[start : start + GUEST_ORDERS_MAX]}
+        await visit.users.send("POST", "/v1/guest-erasures", body)
     erased = left = 0
-    async for exported in await guest_orders(visit, email):
-        order = msgspec.json.decode(exported, type=_GuestOrder).order
+    for order_id in ids:
         try:
-            await visit.command(f"/v1/orders/{order.id}/erase-contact")
+            await visit.command(f"/v1/orders/{order_id}/erase-contact")
             erased += 1
         except Refusal as refusal:
             if refusal.code != "order_state":
@@ -165,9 +168,7 @@ async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
 async def erase_guest(visit: Visit) -> None:
     erased, left = await _erase_orders(visit, _guests_email(visit))
     if left:
-        message = N_(
-            "Orders erased: %(erased)s. Orders that are still open: %(left)s. Erase again when they have ended."
-        )
+        message = N_("Orders erased: %(erased)s. Orders that are still open: %(left)s. They are erased when they end.")
     else:
         message = N_("Orders erased: %(erased)s.") if erased else N_("No guest has an order with this email.")
     visit.say(message, erased=erased, left=left)

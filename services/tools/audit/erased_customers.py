@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from services.orders.erasure import FORGET_CUSTOMER
+from services.contracts.orders import is_guest
+from services.orders.erasure import FORGET_CUSTOMER, FORGET_GUEST
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 
@@ -16,7 +17,8 @@ def erased_address(case: Case) -> Iterator[Difference]:
     order = case.order
     if not (order.forget_by_ms and (case.has_address or order.text_key)):
         return
+    kind, subject = (FORGET_GUEST, order.id) if is_guest(order.user_id) else (FORGET_CUSTOMER, order.user_id)
     if not order.is_under_way:
         yield Difference(case.key, "no address and no texts", f"one of them, although the order is {order.state}")
-    elif not case.jobs.has(FORGET_CUSTOMER, str(order.user_id)):
-        yield Difference(case.key, f"a job {FORGET_CUSTOMER}/{order.user_id}", "none")
+    elif not case.jobs.has(kind, str(subject)):
+        yield Difference(case.key, f"a job {kind}/{subject}", "none")

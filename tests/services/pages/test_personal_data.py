@@ -18,7 +18,7 @@ from services.shared.store.personal_data import personal_data
 from services.shared.web.endpoints import Endpoint
 from services.shared.web.tokens import Role
 from services.shared.work import jobs
-from services.users.records import User, user_key
+from services.users.records import ERASED_ORDERS, User, user_key
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import ADDRESS
@@ -127,7 +127,12 @@ async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: py
         return [one["order"]["cancel_reason"] for one in json.loads(admin.html)["orders"]]
 
     assert await reasons("ADA@example.com") == [MARK, None]
-    await (await admin.open("/staff/customers")).submit("erase-guest", {"email": "ada@example.com"})
+    await admin.open("/staff/customers")
+    await admin.submit("erase-guest", {"email": "ada@example.com", "password": "x"}, 403)
+    assert await reasons("ada@example.com") == [MARK, None]
+    await admin.open("/staff/customers")
+    await admin.submit("erase-guest", {"email": "ada@example.com", "password": PASSWORD})
+    assert len((await pages.store.range(prefix=ERASED_ORDERS)).records) == 2
     assert "Orders erased: 1. Orders that are still open: 1." in admin.text()
     assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARK})).status == 409
     assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])
