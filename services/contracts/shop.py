@@ -82,7 +82,8 @@ class TestMailBody(Struct, frozen=True):
 class SetupBody(Struct, frozen=True):
     """The state of the first steps of a shop.
 
-    - `has_tax`: there are tax rates, or the seller's details say why no tax is due.
+    - `has_tax`: each country with shipping costs has a tax rate, or is listed for export. Or there are no rates, and
+      the seller's details say why no tax is due.
     - `providers`: the names of the ways to pay. With `test_providers`, anybody can order without real money.
     - `test_mail`: the newest test mail through the present server and sender, or null.
     - `shop_url`: where the links in mails lead.

@@ -32,6 +32,7 @@ class Facts(Struct, frozen=True):
     - `answers`: what the order service has answered the admin, by path. None of them changes with time.
     - `own_answers`: what the user service has answered the customer.
     - `redis`: commands, each with its reply.
+    - `second_factors`: the secret of the authenticator app, by the email of staff who have one.
     """
 
     secrets: dict[str, str]
@@ -43,6 +44,7 @@ class Facts(Struct, frozen=True):
     answers: dict[str, Any]
     own_answers: dict[str, Any]
     redis: dict[str, str]
+    second_factors: dict[str, str] = {}
 
 
 def pack(directory: Path, facts: Facts, archive: Path) -> None:

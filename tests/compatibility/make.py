@@ -11,6 +11,7 @@ from random import Random
 from typing import Any, Final
 
 import click
+import pyotp
 import time_machine
 import uvloop
 
@@ -80,6 +81,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         paths = await _set_up(paid)
         orders |= await _sell(paid)
         erased, orders["erased"] = await _erase_somebody(paid)
+        factors = await _enrol_somebody(paid)
         await paid.stop_workers()
         await issue_all(store)
         assert await OrderIndex(store).catch_up()
@@ -98,7 +100,8 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         report = await audit(store, paid.books)
         assert report.is_clean, report.violations
         await store.backup(directory / "shop.backup")
-        return Facts(keys, PASSWORD, paid.staff.email, paid.buyer.email, erased, orders, answers, own_answers, replies)
+        emails = (paid.staff.email, paid.buyer.email, erased)
+        return Facts(keys, PASSWORD, *emails, orders, answers, own_answers, replies, factors)
 
 
 async def _set_up(paid: PaidShop) -> list[str]:
@@ -184,6 +187,15 @@ async def _erase_somebody(paid: PaidShop) -> tuple[str, int]:
     await paid.shop.store.txn(success=[job])
     await _until(paid, f"{path}/details", "ship_to", None)
     return person.email, order["id"]
+
+
+async def _enrol_somebody(paid: PaidShop) -> dict[str, str]:
+    """Add staff with a second factor. Return its secret by the email."""
+    person, path = await paid.shop.register(Role.STAFF), "/v1/users/me/second-factor"
+    secret = (await _at_users(paid, person, "POST", path, {"password": PASSWORD}))["secret"]
+    await _at_users(paid, person, "POST", f"{path}/confirmation", {"code": pyotp.TOTP(secret).now()})
+    await paid.shop.told_orders()
+    return {person.email: secret}
 
 
 async def _until(paid: PaidShop, path: str, field: str, value: object) -> None:

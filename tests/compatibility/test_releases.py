@@ -8,10 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
 
+import msgspec
+import pyotp
 import pytest
 from click.testing import CliRunner
 
@@ -58,12 +61,32 @@ async def test_the_shop_of_a_release_goes_on(
         with OwnGateway(store, Random(1)).connected() as redis:
             assert {read: repr(*await redis.run(read.encode().split())) for read in facts.redis} == facts.redis
         assert (await audit(store)).violations == []
+        assert await _with_unknown_fields(store) == {}
         await compare_erased(store, tmp_path / "erased-accounts")
         async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
             await _has_all_data(paid, facts)
             paid.start_patient_worker()
             await _sells(paid, facts)
             assert (await audit(store, paid.books)).violations == []
+
+
+async def _with_unknown_fields(store: kvstore.Client) -> dict[bytes, list[str]]:
+    """Return the records whose fields no type of record has any more, each with these fields. A decoder would not
+    notice: it skips a field that was renamed, and takes the default for the new name."""
+    known = [{"v", *one.__struct_encode_fields__} for one in _below(msgspec.Struct) if one.__struct_config__.tag_field]
+    found = {}
+    async for record in store.scan(b"orders/", kvstore.prefix_end(b"users/")):
+        if record.value.startswith(b'{"v":'):
+            fields = msgspec.json.decode(record.value).keys() - {"sealed"}  # it has the encrypted fields
+            if unknown := min((fields - one for one in known), key=len):
+                found[record.key] = sorted(unknown)
+    return found
+
+
+def _below(base: type[msgspec.Struct]) -> Iterator[type[msgspec.Struct]]:
+    for one in base.__subclasses__():
+        yield one
+        yield from _below(one)
 
 
 async def _has_all_data(paid: PaidShop, facts: Facts) -> None:
@@ -73,6 +96,13 @@ async def _has_all_data(paid: PaidShop, facts: Facts) -> None:
         assert _as_then(await paid.get(path, paid.staff), then) == then, path
     for path, then in facts.own_answers.items():
         assert _as_then(await (await shop.users.get(path, headers=paid.buyer.at_users)).json(), then) == then, path
+    for email, secret in facts.second_factors.items():
+        body = {"email": email, "password": facts.password}
+        await problem(await shop.users.post("/v1/sessions", json=body), 403, "code_required")
+        assert (await shop.users.post("/v1/sessions", json={**body, "code": pyotp.TOTP(secret).now()})).ok
+    for path, email in (("/v1/users?role=admin", facts.admin), ("/v1/users", facts.customer)):
+        assert email in await (await shop.users.get(path, headers=paid.staff.at_users)).text(), path
+    assert (await paid.get("/v1/imports/latest", paid.staff))["state"] == "done"
     (shirt,) = (await paid.get("/v1/products?q=linen"))["data"]
     shirt = await paid.get(f"/v1/catalogue/products/{shirt['id']}")
     for path in ("/v1/shop/logo", f"/v1/pictures/{shirt['pictures'][0]['hash']}/small"):

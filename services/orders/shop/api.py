@@ -217,7 +217,7 @@ class ShopApi:
         body = SetupBody(
             has_name=bool(shop_in(identity).name),
             has_shipping=bool(tables.shipping_rates),
-            has_tax=bool(tables.tax_rates or (invoices and invoices.seller.exemption)),
+            has_tax=_taxes_all(tables) if tables.tax_rates else bool(invoices and invoices.seller.exemption),
             writes_invoices=invoices is not None and invoices.is_on,
             providers=tuple(providers),
             test_providers=tuple(name for name, one in providers.items() if one.method.is_test),
@@ -279,6 +279,12 @@ class ShopApi:
                 return old, result.revision
             by.check(result.ranges)
         raise Problem("contended", "Somebody else kept changing this: try again")
+
+
+def _taxes_all(tables: StoredTables) -> bool:
+    """Return whether each country with shipping costs has a tax rate, or is listed for export."""
+    taxed = {country for row in tables.tax_rates for country in row.countries}.union(tables.export_countries)
+    return all(taxed.issuperset(row.countries) for row in tables.shipping_rates)
 
 
 def _logo_of(upload: bytes) -> bytes:

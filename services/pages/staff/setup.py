@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, NamedTuple
 
+from services.contracts import credit
 from services.contracts.shop import (
     NAME_CHARS_MAX,
     TEXT_CHARS_MAX,
@@ -43,13 +44,14 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
         visit.orders.page("/v1/products", paging.Page[Any], 1, is_active="true"),
     )
     has_mail = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
+    takes_money = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
     steps = (
         Step("name", N_("Name and logo"), "/staff/setup#step-name", setup.has_name),
         Step("products", N_("Products"), "/staff/setup#step-products", bool(products.data)),
         Step("shipping", N_("Shipping costs"), "/staff/prices", setup.has_shipping),
         Step("tax", N_("Tax rates"), "/staff/prices", setup.has_tax),
         Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),
-        Step("payment", N_("Payment"), "/staff/setup#step-payment", bool(setup.providers) and not setup.test_providers),
+        Step("payment", N_("Payment"), "/staff/setup#step-payment", takes_money),
         Step("mail", N_("Mail"), "/staff/setup#step-mail", has_mail),
         Step("texts", N_("Legal pages"), "/staff/setup#step-texts", len(setup.texts) == len(TextName)),
     )

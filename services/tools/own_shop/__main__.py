@@ -16,6 +16,7 @@ import socket
 import sys
 from pathlib import Path
 from typing import Final
+from urllib.parse import urlsplit
 
 import click
 
@@ -23,6 +24,7 @@ import kvstore
 from services.contracts.emails import email_or_none
 from services.shared.local_shop import FIRST, LocalStore
 from services.shared.private_files import ADMIN, access_key, make_private_directory, new_file
+from services.shared.web.serve import is_loopback
 from services.tools.supervisor import supervise
 
 _SETTINGS: Final = Path("settings.env")
@@ -41,7 +43,7 @@ _NEW_SETTINGS: Final = """\
 
 # The mail server, and the address at which customers reach the shop. Without them, mails become files in data/mail.
 #MAIL_URL='smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>'
-#SHOP_URL='https://lamps.example'
+#SHOP_URL='http://127.0.0.1:8000'
 
 # The language of your products' texts. The search ignores the endings of its words.
 #SHOP_LANGUAGE='en'
@@ -70,8 +72,9 @@ def main(email: str, directory: Path, port: int, store_port: int) -> None:
         make_private_directory(directory)
         os.chdir(directory)
         variables = {**os.environ, **read_settings(_SETTINGS)}
+        check_payments(variables)
         processes = _processes(variables, email, port, store_port)
-    except (OSError, kvstore.StartupError) as error:
+    except (OSError, ValueError, kvstore.StartupError) as error:
         sys.exit(f"Cannot start the shop in {directory}: {error}")
     click.echo(f"Starting your shop. Its settings are in {directory / _SETTINGS}. Ctrl-C stops it.")
     defaults = {
@@ -104,13 +107,28 @@ def read_settings(path: Path) -> dict[str, str]:
     return settings
 
 
+def check_payments(variables: dict[str, str]) -> None:
+    """Raise `kvstore.StartupError` if a shop with a public address would take the sandbox's test cards. Raises
+    ValueError if that address is malformed."""
+    host = urlsplit(variables.get("SHOP_URL", "")).hostname
+    if host and not is_loopback(host) and _has_sandbox(variables):
+        raise kvstore.StartupError(
+            f"it takes test cards, so anybody could order at {host} for nothing."
+            f" In {_SETTINGS}, set PAYMENT_PROVIDERS without the sandbox, or SHOP_URL='http://127.0.0.1:8000'"
+        )
+
+
+def _has_sandbox(variables: dict[str, str]) -> bool:
+    providers = variables.get("PAYMENT_PROVIDERS", "").split() or ["sandbox"]
+    return any(name.partition("_")[0] == "sandbox" for name in providers)
+
+
 def _processes(variables: dict[str, str], email: str, port: int, store_port: int) -> dict[str, str]:
     """Return the shell command of each process, and make the files of their access keys."""
     store = LocalStore(FIRST.directory, f"127.0.0.1:{store_port + _CLIENT_PORT_ABOVE}")
     access_key(store.access, ADMIN)  # the store begins with this key
     pages, users, orders = (f"http://127.0.0.1:{port + offset}" for offset in range(3))
-    providers = variables.get("PAYMENT_PROVIDERS", "").split() or ["sandbox"]
-    credit = "--store-credit" if "store_credit" in providers else ""
+    credit = "--store-credit" if "store_credit" in variables.get("PAYMENT_PROVIDERS", "").split() else ""
     proxy = "--trusted-proxy 127.0.0.1"
     arguments = {
         "users": f"--port {port + 1} --orders-url {orders} {proxy} {credit}",
@@ -131,7 +149,7 @@ def _processes(variables: dict[str, str], email: str, port: int, store_port: int
             ["services.tools.own_shop.welcome", store.endpoints, email, str(_FIRST_ADMIN), pages, users, orders]
         ),
     }
-    if any(name.partition("_")[0] == "sandbox" for name in providers):
+    if _has_sandbox(variables):
         commands["psp"] = f"services sandbox-psp --port {port + 3} --webhook-url {orders}/v1/webhooks/sandbox"
     return {name: f"{shlex.quote(sys.executable)} -m {command}" for name, command in commands.items()}
 

@@ -67,3 +67,15 @@ async def test_a_test_mail_counts_only_for_the_server_that_took_it(store: kvstor
         other = Settings(mailer=SmtpMailer(server.url.replace("shop@", "other@")))
         async with Shop(store, orders_settings=other) as restarted:
             assert await newest(restarted) is None
+
+
+async def test_tax_is_not_done_while_a_country_cannot_order(pages: Pages) -> None:
+    orders, staff = pages.paid.shop.orders, (await pages.paid.shop.admin()).headers
+    tables = {
+        "home": "DE",
+        "tax_rates": [{"countries": ["DE"], "tax_class": "standard", "rate": 19_000}],
+        "shipping_rates": [{"countries": ["DE", "CH"], "currency": "EUR", "price": 490}],
+    }
+    for exports in ([], ["CH"]):
+        assert (await orders.put("/v1/price-tables", json={**tables, "export_countries": exports}, headers=staff)).ok
+        assert (await (await orders.get("/v1/shop/setup", headers=staff)).json())["has_tax"] is bool(exports)

@@ -18,7 +18,7 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 import kvstore
-from services.tools.own_shop.__main__ import read_settings
+from services.tools.own_shop.__main__ import check_payments, read_settings
 from tests.browser import NO_CHROMIUM, QUIET, WIDE, chromium
 from tests.cluster.harness import ROOT, free_ports
 from tests.patience import PATIENCE_S, block_until
@@ -118,7 +118,7 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
         invoice = customer.page.locator("#document")
         for words in ("Tea & Linen", "DE123456789", "Gartenweg 12", "SHIRT M", "19 %", "€46.90"):
             expect(invoice).to_contain_text(words)
-        expect(invoice.locator("img")).not_to_have_js_property("naturalWidth", 0)
+        expect(customer.page.locator(".brand img")).not_to_have_js_property("naturalWidth", 0)
         block_until(lambda: any("DHL" in str(mail) for _, mail in mails.mails))
         assert "A test mail from Tea & Linen" in [mail["Subject"] for _, mail in mails.mails]
         assert list(faults_in(window(browser, url), seen)) == []
@@ -226,3 +226,12 @@ def test_a_mistake_in_the_settings_is_named_without_its_secret(tmp_path: Path) -
     with pytest.raises(kvstore.StartupError, match="at or after MAIL_URL") as raised:
         read_settings(path)
     assert "secret" not in str(raised.value)
+
+
+def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
+    public = {"SHOP_URL": "https://lamps.example"}
+    for providers in ("", "bank_transfer sandbox"):
+        with pytest.raises(kvstore.StartupError, match="for nothing"):
+            check_payments({**public, "PAYMENT_PROVIDERS": providers})
+    for variables in ({}, {"SHOP_URL": "http://localhost:8000"}, {**public, "PAYMENT_PROVIDERS": "bank_transfer"}):
+        check_payments(variables)
