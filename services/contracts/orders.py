@@ -181,7 +181,7 @@ class WaitsFor(StrEnum):
 
     - `transfer`: the customer has chosen a bank transfer, and staff have not marked it as paid.
     - `capture`: it is confirmed, and less is captured than is owed.
-    - `shipment`: it is confirmed, is paid or paid on delivery, and has pieces that are still to be shipped.
+    - `shipment`: it is confirmed, is paid or paid on delivery, and has pieces to ship that no refund holds back.
     - `delivery`: it has shipped pieces that are not delivered.
     - `return_decision`: it has a return that is requested.
     - `return_goods`: it has a return that is approved or partially received.
@@ -207,13 +207,15 @@ class ListedOrderBody(Struct, frozen=True):
 
 class OrderListBody(Struct, frozen=True):
     """One page of orders for staff. `counts` has the number of all orders of the shop that wait for each kind of work.
-    If `is_complete` is false, the index is still being built: orders may be missing, and counts may be wrong."""
+    If `is_complete` is false, the index is still being built: orders may be missing, and counts may be wrong.
+    If `is_approximate` is true, no order has all of `q`, and these have most of its words."""
 
     data: list[ListedOrderBody]
     has_more: bool
     next_cursor: str | None
     counts: dict[WaitsFor, int]
     is_complete: bool
+    is_approximate: bool
 
 
 class PackingSlipBody(Struct, frozen=True):

@@ -13,6 +13,9 @@ Invoices keep the buyer's name and billing address, for as long as the shop must
 
 An order keeps the user's id, which names nobody any more. The texts that people typed about it become unreadable when
 its address goes (`order/texts.py`). An order that has ended gets the mark too, so that a later text is not kept.
+
+An account's order with a damaged record loses its address at once. The job does all its other work, and then
+fails, so that staff see it and can retry it after the repair.
 """
 
 from __future__ import annotations
@@ -20,20 +23,24 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+import msgspec
+
 import kvstore
 from kvstore import JobRun
+from services.contracts import events
 from services.contracts.orders import is_guest
 from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
 from services.orders.invoices.issuing import FORGET_BUYER
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import Order, decode_order, order_key, user_orders_of
+from services.orders.order.public_events import EVENT_LOG
+from services.orders.order.records import Order, address_key, decode_order, order_key, user_orders_of
 from services.orders.staff.notes import forget_notes
 from services.shared.problems import Problem
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import read_values
+from services.shared.store.records import read_keys, read_values
 from services.shared.web.audit_api import AuditPages
 from services.shared.work import jobs
 
@@ -56,9 +63,9 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
     user_id = int(run.job.subject)
     by_ms = int(run.job.arguments["by_ms"])
     is_last = now_ms() >= by_ms
-    some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
     await _forget_carts(store, user_id)
     await AuditPages(store, Service.ORDERS).forget_origins(user_id)
+    some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
     if some_left and not is_last:
         await run.finish(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
     else:
@@ -72,7 +79,7 @@ async def forget_guests_order(store: kvstore.Client, orders: OrderStore, run: Jo
     is_last = now_ms() >= by_ms
     found = await read_values(store, [order_key(int(run.job.subject))], decode_order)
     if found and is_guest(found[0].user_id):
-        is_left = await _mark(store, orders, found, by_ms, is_last=is_last)
+        is_left = await _mark(store, orders, found[0], by_ms, is_last=is_last)
         await forget_notes(store, [found[0].id])
         if is_left and not is_last:
             again = jobs.put(Service.ORDERS, FORGET_GUEST, run.job.subject, due_ms=by_ms, by_ms=by_ms)
@@ -104,36 +111,47 @@ def forget_guest(draft: Draft) -> None:
 
 async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool) -> bool:
     """Delete the notes on all orders of the user, and mark the orders. That deletes the personal data of those that
-    are no longer under way. Return whether some have not ended."""
+    are no longer under way. Return whether some have not ended. Raises `DecodeError` at the end if one is damaged."""
     some_left = False
+    damage: msgspec.DecodeError | None = None
     index, after = user_orders_of(user_id), b""
     while True:
         page = await store.range(index + after, kvstore.prefix_end(index), limit=_BATCH, keys_only=True)
         ids = [int(record.key.rpartition(b"/")[2]) for record in page.records]
         if not ids:
-            return some_left
+            break
         await forget_notes(store, ids)
-        found = await read_values(store, map(order_key, ids), decode_order)
-        some_left |= await _mark(store, orders, found, by_ms, is_last=is_last)
+        for order_id, record in zip(ids, await read_keys(store, map(order_key, ids)), strict=True):
+            try:
+                if record is not None:
+                    some_left |= await _mark(store, orders, decode_order(record.value), by_ms, is_last=is_last)
+            except msgspec.DecodeError as error:
+                damage = error
+                await _forget_damaged(store, order_id, user_id)
         if len(ids) < _BATCH:
-            return some_left
+            break
         after = page.records[-1].key[len(index) :] + b"\0"
-
-
-async def _mark(store: kvstore.Client, orders: OrderStore, found: list[Order], by_ms: int, *, is_last: bool) -> bool:
-    """Apply `forget` to these orders, and plan the end of their invoices' buyer. Return whether some have not ended."""
-    some_left = False
-    writes: list[kvstore.Operation] = []
-    for order in found:
-        if order.is_invoiced:  # an order that has not ended may still get its first invoice
-            due_ms = now_ms() if order.state in _ENDED else by_ms
-            writes.append(jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms))
-        some_left |= order.state not in _ENDED
-        if order.state not in _ENDED or not order.forget_by_ms:
-            await orders.apply(order.id, partial(forget, by_ms=by_ms, is_last=is_last))
-    if writes:
-        await store.txn(success=writes)
+    if damage is not None:
+        raise damage
     return some_left
+
+
+async def _forget_damaged(store: kvstore.Client, order_id: int, user_id: int) -> None:
+    """Delete the address of an order that no rule can change. The event takes the person out of the index for staff."""
+    key = address_key(order_id)
+    event = EVENT_LOG.append(("order.updated", events.order(order_id), {"order_id": order_id, "user_id": user_id}))
+    await store.txn([kvstore.absent(key)], failure=[kvstore.Delete(key), event])
+
+
+async def _mark(store: kvstore.Client, orders: OrderStore, order: Order, by_ms: int, *, is_last: bool) -> bool:
+    """Apply `forget` to an order, and plan the end of its invoices' buyer. Return whether it has not ended."""
+    is_left = order.state not in _ENDED
+    if is_left or not order.forget_by_ms:
+        await orders.apply(order.id, partial(forget, by_ms=by_ms, is_last=is_last))
+    if order.is_invoiced:  # an order that has not ended may still get its first invoice
+        due_ms = by_ms if is_left else now_ms()
+        await store.txn(success=[jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms)])
+    return is_left
 
 
 async def _forget_carts(store: kvstore.Client, user_id: int) -> None:

@@ -31,6 +31,7 @@ from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.catalogue.transfer.imports import IMPORT_JOB, Imports
 from services.orders.erasure import FORGET_CUSTOMER, FORGET_GUEST, forget_customer, forget_guests_order
+from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
 from services.orders.invoices.issuing import FORGET_BUYER, forget_buyer, issue_documents
 from services.orders.invoices.records import ISSUE_JOB
 from services.orders.order import cancellation_rules
@@ -131,6 +132,7 @@ class OrderJobs:
             REFUND_JOB: self.do_refund,
             EXPIRY_JOB: self.do_expiry,
             RECONCILE_JOB: partial(reconcile_page, store),
+            OLD_PARCELS_JOB: partial(deliver_old_parcels, self._orders),
             ISSUE_JOB: partial(issue_documents, store),
             FORGET_BUYER: partial(forget_buyer, store),
             IMPORT_JOB: Imports(store).run,

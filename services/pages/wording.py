@@ -113,6 +113,7 @@ JOB_KINDS: Final = {
     "payment": N_("Send a payment to the provider"),
     "refund": N_("Send a refund to the provider"),
     "expire": N_("End an unpaid order"),
+    "old-parcels": N_("Mark old parcels as delivered"),
     "forget-guest": N_("Remove an erased customer from the orders"),
     "forget-customer": N_("Remove an erased customer from the orders"),
     "reconcile": N_("Compare payments with the provider's books"),

@@ -10,6 +10,8 @@ a short pause, or at the end of a round, an hour after the round began.
 
 So the number of requests to the provider has a limit, however many orders there are. With more orders, a round only
 takes longer. A provider that lists its events does not depend on that: see `changes.py`.
+
+The same rounds find the parcels that were shipped long ago (`fulfilment/old_parcels.py`).
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from typing import Final
 import kvstore
 from kvstore import JobRun
 from services.contracts.states import OrderState
+from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, may_have_old_parcels
 from services.orders.order.draft import PAYMENT_JOB, payment_subject
 from services.orders.order.records import STATE_INDEX, decode_order, order_key
 from services.shared.store.ids import ID_MAX, now_ms
@@ -72,6 +75,11 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
         jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, order.live_payment), once=True, is_regular=True)
         for order in recent
         if order.live_payment
+    ]
+    asked += [
+        jobs.put(Service.ORDERS, OLD_PARCELS_JOB, str(order.id), once=True)
+        for order in recent
+        if may_have_old_parcels(order, now)
     ]
     if page.more and len(recent) == len(read):  # the newest orders come first, so the next page may have recent ones
         after, due_ms = places[-1].decode() + "\0", now + PAUSE_MS

@@ -15,7 +15,8 @@ Rules
 5. A process that searches keeps the blocks in its memory, and reads only those that have changed. It does so at least
    once in `KEPT_S`, so erased data leaves the memory too.
 6. If the position is missing, or if events were lost, all entries are made again. Meanwhile the old ones serve.
-7. A damaged record spoils only the entry of its own order. The log names it, and the auditor reports it.
+7. A damaged record spoils only the entry of its own order: it becomes empty, so it keeps no personal data. The log
+   names the order, and the auditor reports it.
 """
 
 from __future__ import annotations
@@ -36,22 +37,28 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.orders import PaymentFlow, WaitsFor
 from services.contracts.states import OrderState, PaymentState
+from services.orders.order.draft import Draft, FullOrder
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.order.records import (
     Order,
+    Refund,
     ReturnWait,
     ShipTo,
     address_key,
     decode_order,
     decode_payment,
+    decode_refund,
     decode_shipment,
     open_return_key,
     order_key,
     part_key,
 )
 from services.orders.order.texts import open_texts
-from services.orders.staff.terms import FORM, Terms, line_of
+from services.orders.payments.reconciliation_rules import BLOCKS_SHIPPING
+from services.orders.payments.refund_parts import Refunded
+from services.orders.staff.terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
+from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import KEPT_S, SHOP, personal_data
 from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
@@ -168,6 +175,26 @@ class Snapshot(NamedTuple):
                 await asyncio.sleep(0)
                 began_s = time.perf_counter()
         return found[:limit]
+
+    async def has(self, typed: str) -> bool:
+        """Return whether any order has the typed terms."""
+        return bool(await self.find(typed, None, range(ID_MAX + 1), 1, oldest_first=False))
+
+    async def nearest(self, typed: str) -> list[str]:
+        """Return the texts to search for if no order has all of `typed`: "Mrs Smith" gives "smith".
+
+        Words that no order has are left out. If no order has all the others, each text lacks one more word."""
+        known: list[str] = []
+        for forms in forms_of_words(typed):
+            longest = ""
+            for form in forms:
+                if not await self.has(form):
+                    break
+                longest = form
+            known += filter(None, [longest])
+        if len(known) == 1 or (known and await self.has(" ".join(known))):
+            return [" ".join(known)]
+        return [" ".join(known[:place] + known[place + 1 :]) for place in range(len(known))]
 
 
 class OrderIndex:
@@ -325,20 +352,26 @@ class OrderIndex:
         return steps
 
     async def _readable_entries(self, ids: Sequence[int]) -> dict[int, _Entry]:
-        """Return the entries of those of these orders that have no damaged record."""
+        """Return the entries of these orders. That of an order with a damaged record is empty."""
         try:
             return await self._entries(ids)
         except (msgspec.DecodeError, Unreadable):
             if half := len(ids) // 2:
                 return await self._readable_entries(ids[:half]) | await self._readable_entries(ids[half:])
             log.error("a damaged record keeps an order out of the index", order=ids[0])
-            return {}
+            return {ids[0]: (0, "")}
 
     async def _entries(self, ids: Collection[int]) -> dict[int, _Entry]:
         """Return the entries of these orders. If an order changes meanwhile, a later event names it again."""
         orders = await read_values(self._store, map(order_key, ids), decode_order)
         addresses = await read_keys(self._store, [address_key(order.id) for order in orders])
         marks = {order.id: sum(BITS[work] for work in _work_of(order)) for order in orders}
+
+        for order in orders:
+            if order.refunds and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
+                keys = [part_key("refund", order.id, number + 1) for number in range(order.refunds)]
+                if is_held_by_refunds(order, await read_values(self._store, keys, decode_refund)):
+                    marks[order.id] -= BITS[WaitsFor.SHIPMENT]
 
         paying = [order for order in orders if order.state is OrderState.PENDING_PAYMENT and order.live_payment]
         keys = [part_key("payment", order.id, order.live_payment) for order in paying]
@@ -379,6 +412,12 @@ def _work_of(order: Order) -> Iterable[WaitsFor]:
         yield WaitsFor.SHIPMENT
     if order.shipments and any(line.shipped > line.delivered for line in order.lines):
         yield WaitsFor.DELIVERY
+
+
+def is_held_by_refunds(order: Order, refunds: Iterable[Refund]) -> bool:
+    """Return whether no piece of the order may be shipped, because money has gone back."""
+    refunded = Refunded(Draft(FullOrder(order, 0, {}, {one.number: one for one in refunds}, {}, {}, False), 0))
+    return not BLOCKS_SHIPPING.isdisjoint(order.attention_codes) or not any(map(refunded.shippable, order.lines))
 
 
 def _place_of(event: kvstore.Record) -> str:

@@ -117,11 +117,12 @@ _Condition = Literal["state", "user_id", "sku", "placed", "needs_attention", "at
 
 class _Candidates(Struct, frozen=True):
     """Candidates in their order. `places` are their keys in the index without the prefix, and `ids` the ids of the
-    orders. `more` is true if others follow."""
+    orders. `more` is true if others follow. `is_approximate`: they have only a part of the typed text."""
 
     places: list[bytes]
     ids: list[int]
     more: bool
+    is_approximate: bool = False
 
 
 _NOTHING: Final = _Candidates([], [], False)
@@ -221,13 +222,14 @@ class OrderSearch:
         index = _NO_INDEX if query.waits_for is None else await self._index.snapshot()
         if not index.is_complete:
             raise Problem("store_unavailable", "The index of orders is being built. Try again in a minute")
-        page = await self._orders(wanted, index)
+        page = await self._orders(wanted, index, await self._candidates(wanted, index))
         return page.showing(map(order_of, page.data))
 
     async def with_contacts(self, query: StaffQuery, staff: StaffRequest) -> OrderListBody:
         """Return a page of orders with their contacts. Raises `Problem`: `invalid_parameter`, `invalid_token`."""
         wanted, index = _criteria(query), await self._index.snapshot()
-        page = await self._orders(wanted, index)
+        found = await self._candidates(wanted, index)
+        page = await self._orders(wanted, index, found)
         contacts = await read_contacts(self._store, [order.id for order in page.data])
         customers = {order.user_id for order in page.data} | ({query.user_id} if query.user_id else set())
         if customers or query.q is not None:
@@ -236,11 +238,12 @@ class OrderSearch:
             ListedOrderBody(order_of(order), contacts.get(order.id), order.attention_codes, order.version)
             for order in page.data
         ]
-        return OrderListBody(listed, page.has_more, page.next_cursor, index.counts(), index.is_complete)
+        return OrderListBody(
+            listed, page.has_more, page.next_cursor, index.counts(), index.is_complete, found.is_approximate
+        )
 
-    async def _orders(self, wanted: _Criteria, index: Snapshot) -> Page[Order]:
+    async def _orders(self, wanted: _Criteria, index: Snapshot, found: _Candidates) -> Page[Order]:
         query = wanted.query
-        found = await self._candidates(wanted, index)
         chosen: list[Order] = []
         looked_at = lines_scanned = lines_shown = 0
         is_full = False
@@ -291,16 +294,28 @@ class OrderSearch:
 
     async def _from_index(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
         query, among, scan_limit = wanted.query, wanted.ids(), wanted.scan_limit("waits_for")
-        ids = await index.find(query.q, query.waits_for, among, scan_limit + 1, oldest_first=query.oldest_first)
-        named = [one for one in await self._named(query) if one in among]
-        ids = sorted({*ids, *named}, reverse=not query.oldest_first)
-        return _Candidates([inverted(one) for one in ids[:scan_limit]], ids[:scan_limit], len(ids) > scan_limit)
+
+        async def find(typed: str | None) -> list[int]:
+            return await index.find(typed, query.waits_for, among, scan_limit + 1, oldest_first=query.oldest_first)
+
+        ids, named, nearest = await find(query.q), await self._named(query), []
+        # All orders decide whether the text is found, so that a cursor or a filter does not change its meaning.
+        is_narrowed = query.waits_for is not None or among != range(ID_MAX + 1)
+        if query.q is not None and not ids and not named and not (is_narrowed and await index.has(query.q)):
+            nearest = await index.nearest(query.q)
+        for typed in nearest:
+            ids += await find(typed)
+        ids = sorted({*ids, *(one for one in named if one in among)}, reverse=not query.oldest_first)
+        page = ids[:scan_limit]
+        return _Candidates([inverted(one) for one in page], page, len(ids) > scan_limit, bool(nearest and page))
 
     async def _named(self, query: StaffQuery) -> list[int]:
         """Return the orders that the typed text names by their number, by that of an invoice, or by their account."""
         if query.q is None:
             return []
         ids = [*filter(None, [parse_order_number(query.q)])]
+        if ids and await self._store.get(order_key(ids[0])) is None:  # "Mrs Schmidtke" has the form of a number
+            ids = []
         if invoice := _INVOICE.fullmatch(query.q.strip()):
             key = summary_key(int(invoice[1].replace("-", "")))
             ids += [summary.order_id for summary in await read_values(self._store, [key], decode_summary)]

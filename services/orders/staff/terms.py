@@ -17,7 +17,7 @@ A line has only letters and digits, without capitals and accents. Signs between 
 
      ada lovelace wc2a 2jr wc2a2jr;442079460018;0a2c4e6g8hjk#=mug1=| alovelace@examplecom
 
-If you change the lines, raise `FORM`. Then the index is built again.
+If you change the lines or the marks of the index, raise `FORM`. Then the index is built again.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from anyascii import anyascii
 
 from services.orders.order.records import Order, ShipTo
 
-FORM: Final = 1
+FORM: Final = 2
 # A usual line has 120 bytes. This is enough for 20 parcels and 100 SKUs. Further SKUs are left out.
 LINE_BYTES_MAX: Final = 2000
 _WORDS_BYTES_MAX: Final = 300  # of all spellings of one name. So a line has room for the order's number
@@ -41,6 +41,7 @@ _SCANNED_BYTES_PER_LINE: Final = 4000  # scanning 4,000 bytes for a text costs a
 _PART_CHARS_MIN: Final = 3  # a shorter end of a number, or part of an email, would find too many orders
 # The last digits of a phone number are the same in all its forms. Before them come the codes that people vary.
 _PHONE_DIGITS: Final = range(6, 10)
+_NAME_CHARS_MAX: Final = 6  # of a name in a script without blanks. Few are longer
 
 # Thai to Burmese, Khmer, Japanese and Chinese, Korean. In these scripts a word may begin at any character.
 _NO_BLANKS: Final = "\u0e00-\u109f\u1780-\u17ff\u3041-\u30fa\u30fc-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
@@ -136,11 +137,32 @@ def _sure_part(term: bytes) -> bytes:
     return term if term.isalpha() else max(re.split(b"[oil]", term), key=len)
 
 
+def _prepared(typed: str) -> str:
+    """Return the typed text folded, and with each phone number as one word."""
+    return _PHONE_IN_GROUPS.sub(lambda found: _joined(found[0]), _folded(typed).replace("(0)", ""))
+
+
+def forms_of_words(typed: str) -> list[list[str]]:
+    """Return for each typed word the parts that may stand for it, the shortest first.
+
+    In a script without blanks these are its beginnings, because a title follows the name: "张先生". For a phone number
+    it is its end, because some countries dial other digits before it at home than from abroad."""
+    forms = []
+    for word in _RUN_WITHOUT_BLANKS.sub(r" \1 ", _prepared(typed)).split():
+        if _RUN_WITHOUT_BLANKS.match(word):
+            forms.append([word[: end + 1] for end in range(min(len(word), _NAME_CHARS_MAX))])
+        elif (joined := _joined(word)).isdigit() and len(joined) > _PHONE_DIGITS[0]:
+            forms.append([joined[-_PHONE_DIGITS[0] :], joined])
+        elif joined:
+            forms.append([word])
+    return forms[:_TERMS_MAX]
+
+
 class Terms:
     """The text that somebody has typed. `sample` are some lines: they tell which term is the rarest."""
 
     def __init__(self, typed: str, sample: Sequence[bytes] = ()) -> None:
-        text = _PHONE_IN_GROUPS.sub(lambda found: _joined(found[0]), _folded(typed).replace("(0)", ""))
+        text = _prepared(typed)
         words = [word for one in text.split() for word in ([_joined(one)] if "@" in one else _WORD.findall(one))]
         terms = [word.encode() for word in words]
         terms[_TERMS_MAX - 1 :] = filter(None, [b"".join(terms[_TERMS_MAX - 1 :])])

@@ -70,7 +70,7 @@ async def show_orders(visit: Visit) -> View:
     except Refusal as refusal:
         if refusal.code != "invalid_parameter":
             raise
-        visit.refusal, page = refusal, OrderListBody([], False, None, {}, True)
+        visit.refusal, page = refusal, OrderListBody([], False, None, {}, True, False)
     text = visit.reader.text
     return View(
         "staff/orders.html",

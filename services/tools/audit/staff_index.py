@@ -9,8 +9,8 @@ from functools import partial
 from typing import Final
 
 from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import Order, address_key, decode_order
-from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, decode_position
+from services.orders.order.records import Order, address_key, decode_order, decode_refund, part_prefix
+from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, decode_position, is_held_by_refunds
 from services.shared.store.sealing import outline
 from services.tools.audit.findings import declare
 from services.tools.audit.view import READS_AT_ONCE, View, batched
@@ -40,6 +40,10 @@ async def check_staff_index(view: View) -> int:
         for order, address in zip(orders, addresses, strict=True):
             mark = marks.pop(order.id, None)
             expected = _facts(order, has_address=address is not None)
+            if order.refunds and "shipment" in expected:
+                refunds = [view.decode(decode_refund, one) async for one in view.scan(part_prefix("refund", order.id))]
+                if is_held_by_refunds(order, filter(None, refunds)):
+                    expected.remove("shipment")
             found = "no entry" if mark is None else [name for name, bit in _BITS.items() if mark & bit]
             if order.id not in changed and found != expected:
                 view.findings.add(STAFF_INDEX, BLOCKS, f"order {order.id} with {expected}", found)

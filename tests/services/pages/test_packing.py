@@ -31,3 +31,6 @@ async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages
     assert "A parcel is on its way." in staff.text("#waits")
     await staff.submit("tracking-1", {"carrier": "Post", "tracking": "RM 1234 GB"})
     assert "Zoë Quill" in (await staff.open("/staff/orders?q=rm1234gb")).text("table")
+    assert "No order has all" not in staff.text()
+    assert "Zoë Quill" in (await staff.open("/staff/orders?q=Mrs+Quill")).text("table")
+    assert "No order has all" in staff.text()

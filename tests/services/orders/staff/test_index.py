@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import re
+from functools import partial
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
+import msgspec
 import pytest
 from aiohttp.test_utils import TestServer
 
@@ -14,7 +17,9 @@ import kvstore
 from services.contracts.orders import WaitsFor
 from services.contracts.states import OrderState
 from services.orders.app import Settings, create_app
+from services.orders.erasure import FORGET_CUSTOMER, forget_customer
 from services.orders.order.draft import creation
+from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.order.records import Order, OrderLine, ShipTo, address_key, order_key
 from services.orders.staff import index
@@ -23,10 +28,12 @@ from services.shared.store.audit_log import entries_of
 from services.shared.store.ids import ID_MAX, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.work import jobs
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import problem
+from tests.services.orders.invoices.test_invoices import run_job
 from tests.services.orders.test_delivery_addresses import erased, paid_for, parcel, path_of
 from tests.services.test_between_services import restored
 
@@ -77,6 +84,46 @@ async def test_a_damaged_record_keeps_no_other_order_from_the_packing_list(store
     await store.put(address_key(6), b"damaged")
     seen = await OrderIndex(store).snapshot()
     assert await seen.find(None, WaitsFor.SHIPMENT, range(ID_MAX), 9, oldest_first=True) == [1, 5, 7]
+
+
+async def test_erasure_takes_the_person_out_of_a_damaged_order_and_of_all_others(store: kvstore.Client) -> None:
+    await write_orders(store, range(1, 4))
+    kept = OrderIndex(store)
+    assert await (await kept.snapshot()).has("name2")
+    await store.put(order_key(2), b"damaged")
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, "7", by_ms=1)
+    with pytest.raises(msgspec.DecodeError):
+        await run_job(store, job, partial(forget_customer, store, OrderStore(store)))
+    assert not await (await kept.snapshot()).has("smith")
+    assert await store.get(address_key(2)) is None
+
+
+async def test_a_refunded_order_leaves_the_packing_list(paid: PaidShop) -> None:
+    refunded, goodwill = await paid_for(paid), await paid_for(paid)
+    await paid.did(paid.staff, f"{path_of(refunded)}/refunds", {"reason": "sold out"})
+    await paid.did(paid.staff, f"{path_of(goodwill)}/refunds", {"reason": "late", "amount": 100})
+    await problem(await paid.say(paid.staff, f"{path_of(refunded)}/shipments", parcel(1)), 409, "not_paid")
+    page = await paid.get("/v1/staff-orders?waits_for=shipment", paid.staff)
+    assert ([one["order"]["id"] for one in page["data"]], page["counts"]["shipment"]) == ([goodwill["id"]], 1)
+
+
+async def test_words_that_no_order_has_do_not_hide_the_others(paid: PaidShop) -> None:
+    names = ("Anna Müller", "Frauke Smith", "张伟", "Jo Smith", "Al Schmidtke")
+    orders = [await paid.placed(ship_to={**ADDRESS, "name": name}) for name in names]
+
+    async def found(typed: str, more: str = "") -> tuple[list[int], bool]:
+        page = await paid.get(f"/v1/staff-orders?q={quote(typed)}{more}", paid.staff)
+        ids = [one["order"]["id"] for one in page["data"]]
+        return [place for place, order in enumerate(orders) if order["id"] in ids], page["is_approximate"]
+
+    end = orders[0]["number"][-9:]
+    expected = {
+        "Herr Dr. Müller": ([0], True), "Frau Müller": ([0, 1], True), "Mrs Smith": ([1, 3], True),
+        "Mr Jo Smith": ([3], True), "张先生": ([2], True), f"order {end}": ([0], True), f"#{end}": ([0], False),
+        "Mrs Schmidtke": ([4], True), "Jo Smith": ([3], False), "Mrs Nobody": ([], False),
+    }  # fmt: skip
+    assert {typed: await found(typed) for typed in expected} == expected
+    assert await found("Jo Smith", "&waits_for=delivery") == ([], False)
 
 
 async def test_the_order_service_keeps_the_index_without_a_search(

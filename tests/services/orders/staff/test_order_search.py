@@ -234,7 +234,7 @@ async def test_a_page_looks_at_a_bounded_number_of_orders(shop: Shop) -> None:
         assert found.pages == ([1] if "user_id" in more else [0, 1])
 
 
-@pytest.mark.parametrize("sku", ["", "a b", "../order/1", "x" * 65, "-x"])
+@pytest.mark.parametrize("sku", ["", " a", "..", "x" * 101, "a\nb"])
 async def test_invalid_skus(shop: Shop, sku: str) -> None:
     await refused(shop, await shop.staff(), f"sku={quote(sku, safe='')}", "/sku", "invalid_value")
 

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import phonenumbers
 import pytest
+from phonenumbers import PhoneNumberFormat, PhoneNumberType
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.states import OrderState
 from services.orders.order.records import Order, OrderLine, ShipTo
+from services.orders.staff.index import Snapshot, _Kept
 from services.orders.staff.terms import LINE_BYTES_MAX, Terms, line_of
 
 
@@ -42,6 +45,23 @@ def test_each_way_finds_its_orders_and_no_others() -> None:
     lines = "".join(f"{one}\n" for one in LINES).encode()
     expected = {typed: places for places, ways in FOUND_BY.items() for typed in ways.split(", ")}
     assert {typed: tuple(Terms(typed, [lines]).places_in(lines)) for typed in expected} == expected
+
+
+async def test_a_phone_number_of_each_country_is_found_however_it_is_typed() -> None:
+    missed = []
+    for country in sorted(phonenumbers.SUPPORTED_REGIONS):
+        for kind in (PhoneNumberType.MOBILE, PhoneNumberType.FIXED_LINE):
+            if (number := phonenumbers.example_number_for_type(country, kind)) is None:
+                continue
+            stored = phonenumbers.format_number(number, PhoneNumberFormat.INTERNATIONAL)
+            national = phonenumbers.format_number(number, PhoneNumberFormat.NATIONAL)
+            digits, at_home = map(phonenumbers.normalize_digits_only, (stored, national))
+            lines = f"{line('Ada', '', stored, '', 'AAAA-AAAA-AAAA')}\n".encode()
+            index = Snapshot([0], [_Kept(1, [1], b"\0", lines, ())], True)
+            for typed in (stored, national, at_home, f"+{digits}", f"00{digits}", digits[-4:]):
+                if not await index.has(typed) and not await index.nearest(typed):
+                    missed.append((stored, typed))
+    assert missed == []
 
 
 def test_short_terms_check_only_the_lines_that_may_have_them(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,38 @@
+"""A parcel that nobody marks as delivered holds nothing up for ever."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from services.orders.fulfilment import old_parcels
+from services.orders.order import order_store
+from services.orders.payments import reconciliation_rounds
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.orders.invoices.test_invoices import run_job
+from tests.services.orders.test_delivery_addresses import erased, has_address, paid_for, parcel, path_of
+
+
+async def test_an_old_parcel_completes_its_order_and_frees_the_address(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, order = paid.shop.store, await paid_for(paid, {"cup": 2})
+    path = f"{path_of(order)}/shipments"
+    for _ in range(2):
+        await paid.did(paid.staff, path, parcel(1))
+    await erased(paid)
+    orders = order_store.OrderStore(store)
+    await orders.apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
+    assert [one["state"] for one in await paid.get(path, paid.staff)] == ["shipped", "shipped"]
+    assert await has_address(paid, order)
+
+    monkeypatch.setattr(old_parcels, "ARRIVED_AFTER_MS", 0)
+    later_ms = now_ms() + 3_600_000  # so that no worker takes the job from this test
+    job = jobs.put(Service.ORDERS, reconciliation_rounds.RECONCILE_JOB, "confirmed", due_ms=later_ms)
+    await run_job(store, job, partial(reconciliation_rounds.reconcile_page, store))
+    await paid.becomes(order, state="completed")
+    assert not await has_address(paid, order)
