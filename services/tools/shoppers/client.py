@@ -96,7 +96,8 @@ class ServiceClient:
         headers: dict[str, str] | None = None,
     ) -> Answer:
         """Send a request until there is an answer. `template` is the path with `{}` for each of `parts`. `allowed` are
-        the codes of problems that may come. Raises `Refused`, `GaveUp`, `Broken`."""
+        the codes of problems that may come. `body` is sent as JSON, unless it is bytes. Raises `Refused`,
+        `GaveUp`, `Broken`."""
         endpoint = f"{method} {template}"
         path = template.format(*(escaped(str(part)) for part in parts)) + query
         headers = dict(headers or {})
@@ -106,6 +107,7 @@ class ServiceClient:
             headers["Idempotency-Key"] = key
         deadline = time.monotonic() + self._patience_s
         attempts = 0
+        content: dict[str, Any] = {"data" if isinstance(body, bytes) else "json": body}
         while True:
             attempts += 1
             began = time.monotonic()
@@ -113,7 +115,7 @@ class ServiceClient:
             url = self._chance.choice(self._urls)
             try:
                 async with self._session.request(
-                    method, url + path, json=body, headers=headers, allow_redirects=False, timeout=_TIMEOUT
+                    method, url + path, headers=headers, allow_redirects=False, timeout=_TIMEOUT, **content
                 ) as response:
                     raw = await response.read()
             except (aiohttp.ClientError, TimeoutError, OSError) as error:

@@ -1,4 +1,4 @@
-"""The simulated staff: they restock products, change prices, ship orders, handle returns, and help with failed jobs.
+"""The simulated staff: they restock, change and import prices, ship orders, handle returns, and help with failed jobs.
 
 They find their work in the lists of orders, as real staff do. Returns come from the `ReturnsDesk`. Two members of staff
 never handle the same order at a time, but customers and workers may change it meanwhile.
@@ -119,9 +119,19 @@ class Staff:
         if self._happens(0.05):
             await self._put_product(sku, self._skus.index(sku))
         if self._happens(0.1):
+            await self._import_price(sku)
+        if self._happens(0.1):
             await self._put_coupon(self._chance.choice(COUPONS))
         if self._owns_tables and self._happens(0.05):
             await self._change_tables()
+
+    async def _import_price(self, sku: str) -> None:
+        """Import a price list, so that a worker writes a product while customers order it."""
+        file = f"SKU,Regular price\n{sku},{self._chance.choice(('9.90', '12.50'))}\n".encode()
+        more: dict[str, Any] = {"query": "?currency=EUR", "headers": {"Content-Type": "text/csv"}}
+        with suppress(Refused):
+            await self._account.ask("POST", "/v1/imports", body=file, allowed=("import_running",), **more)
+            self._tally.outcomes["(prices imported)"] += 1
 
     async def _change_tables(self) -> None:
         """Change all rates of tax and all shipping costs, and choose between gross and net prices."""

@@ -178,11 +178,11 @@ class Imports:
     async def run(self, job: kvstore.JobRun) -> None:
         """Import the rest of the file."""
         found, revision = await self.latest()
+        if found is not None:  # the files of earlier imports, and of uploads that broke off
+            await self._delete(_FILES, _keys_of(_FILES, found.id), kvstore.unchanged(LATEST, revision))
         if found is not None and str(found.id) == job.job.subject and found.is_running:
-            if not found.place:  # these are of earlier imports, of a dry run, and of uploads that broke off
-                unchanged = kvstore.unchanged(LATEST, revision)
-                await self._delete(_FILES, _keys_of(_FILES, found.id), unchanged)
-                await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), unchanged)
+            if not found.place:  # these are of earlier imports, and of a dry run
+                await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), kvstore.unchanged(LATEST, revision))
             assert found.starter is not None, "it is running"
             run = _Run(self._store, found, revision, found.starter)
             try:

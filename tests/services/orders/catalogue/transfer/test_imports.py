@@ -123,3 +123,12 @@ async def test_a_worker_imports_without_the_master_key(
         patch.delattr(PersonalData, "_shop_keys")
         await work(store)
     assert (await latest(shop, staff))["counts"]["created"] == 1
+
+
+async def test_imports_that_are_stopped_at_once_leave_only_the_last_file(store: kvstore.Client, shop: Shop) -> None:
+    staff = await shop.staff()
+    for _ in range(3):
+        path = f"/v1/imports/{(await (await send(shop, staff)).json())['id']}/stop"
+        assert (await shop.orders.post(path, headers=staff.headers)).status == 200
+    await work(store)
+    assert len((await store.range(prefix=b"orders/import/")).records) == 2
