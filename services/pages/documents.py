@@ -15,6 +15,7 @@ from services.pages.backend import Refusal, Reply, wrong_field
 from services.pages.order_view import order_path
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
+from services.pages.shop.cart import read_countries
 from services.pages.shop.orders import ID
 from services.pages.visit import Visit
 from services.pages.wording import N_
@@ -37,10 +38,12 @@ async def download_xml(visit: Visit) -> web.Response:
 
 async def show_documents(visit: Visit) -> View:
     after = visit.parameter("starting_after")
-    page, (settings, etag) = await asyncio.gather(
-        visit.orders.get("/v1/documents", paging.Page[Summary], limit=_SHOWN, starting_after=after), _settings(visit)
+    page, (settings, etag), countries = await asyncio.gather(
+        visit.orders.get("/v1/documents", paging.Page[Summary], limit=_SHOWN, starting_after=after),
+        _settings(visit),
+        read_countries(visit),
     )
-    return View("staff/invoices.html", page=page, settings=settings, etag=etag)
+    return View("staff/invoices.html", page=page, settings=settings, etag=etag, home=countries.home)
 
 
 async def _settings(visit: Visit) -> tuple[Invoicing | None, str]:

@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from services.contracts.catalogue import PRICE_MAX
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.product_lists import SEARCH_CHARS_MAX, ProductList, ProductSummary, Sort
 from services.pages.visit import Visit
@@ -48,7 +49,7 @@ async def read_listing(visit: Visit, **filters: str | None) -> Listing:
         "sort": sort if sort in _SORTS else None,
         "category": visit.parameter("category"),
         "currency": currency if prices else None,
-        **prices,
+        **{name: min(price, PRICE_MAX) for name, price in prices.items() if price is not None},
         **filters,
     }
     products: list[ProductSummary] = []

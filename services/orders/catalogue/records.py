@@ -27,11 +27,10 @@ from urllib.parse import unquote
 import msgspec
 from msgspec import Meta, Struct
 
-from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, SKU_BYTES_MAX, SKU_CHARS_MAX, SKU_PATTERN
+from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, PRICE_MAX, SKU_BYTES_MAX, SKU_CHARS_MAX, SKU_PATTERN
 from services.contracts.prices import STANDARD_CLASS
 from services.shared.store.ids import ID_MAX
 
-AMOUNT_MAX: Final = 10**12  # minor units: ten billion euros
 STOCK_MAX: Final = 2**53 - 1
 
 Sku = Annotated[
@@ -54,7 +53,7 @@ TaxClass = Annotated[
     ),
 ]
 Currency = Annotated[str, Meta(pattern=r"\A[A-Z]{3}\Z", description="ISO 4217, three letters.", examples=["EUR"])]
-Price = Annotated[int, Meta(ge=0, le=AMOUNT_MAX)]
+Price = Annotated[int, Meta(ge=0, le=PRICE_MAX)]
 
 PRODUCTS: Final = b"orders/product/"
 PRODUCTS_CHANGED: Final = b"orders/product-changed"  # it comes just before `PRODUCTS`, so one watch has both
@@ -175,8 +174,10 @@ decode_adjustment = msgspec.json.Decoder(Adjustment).decode
 
 
 def item_of(product: Product, variant: Variant) -> Item:
-    """Return the item of a variant. Its name is such as "Hoodie (Blue, M)". A long name is cut before its options."""
-    values = ", ".join(filter(None, variant.options))
+    """Return the item of a variant. Its name is such as "Hoodie (Blue, M, Logo: No)". A bare yes or no would tell the
+    packer nothing. A long name is cut before its options."""
+    named = zip(product.options, variant.options, strict=False)
+    values = ", ".join(f"{name}: {one}" if one.lower() in ("yes", "no") else one for name, one in named if one)
     options = f" ({_cut(values, _OPTIONS_CHARS_MAX)})" if values else ""
     return Item(
         sku=variant.sku,

@@ -40,6 +40,7 @@ class Way(NamedTuple):
     value: str
     title: str
     effect: str
+    is_usable: bool = True
 
     @property
     def is_test(self) -> bool:
@@ -47,28 +48,32 @@ class Way(NamedTuple):
 
 
 async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: bool) -> list[Way]:
-    """Return the ways in which the visitor can pay an amount of minor units. Raises `Refusal`."""
+    """Return the ways in which the visitor can pay an amount of minor units. After them comes store credit
+    that is too small, so that the customer learns why it cannot be chosen. Raises `Refusal`."""
     if not amount:
         return []
-    text, ways = visit.reader.text, list[Way]()
+    text, ways, too_small = visit.reader.text, list[Way](), list[Way]()
     methods = await visit.orders.get("/v1/payment-methods", list[PaymentMethodBody], amount=amount, currency=currency)
     for one in methods:
         title = text(one.title) if one.title in PAYMENT_TITLES else one.title
         if one.provider == _SANDBOX:
             ways += [Way(f"{_SANDBOX}:{token}", f"{title} •••• {end}", text(does)) for token, end, does in _TEST_CARDS]
-        elif one.provider == credit.PROVIDER and not await _has_credit(visit, amount, currency):
-            continue
+        elif one.provider == credit.PROVIDER and (available := await _credit(visit, currency)) < amount:
+            if available > 0:
+                has = visit.reader.money(available, currency)
+                effect = text(N_("You have %(amount)s. Store credit can only pay for a whole order."), amount=has)
+                too_small.append(Way(one.provider, title, effect, is_usable=False))
         elif one.flow is not PaymentFlow.TOKEN and not (as_guest and one.flow.needs_account):
             ways.append(Way(one.provider, title, text(PAYMENT_FLOWS[one.flow])))
-    return ways
+    return ways + too_small if ways else []
 
 
-async def _has_credit(visit: Visit, amount: int, currency: str) -> bool:
-    """Return whether the visitor's store credit covers an amount. False if the user service is away."""
+async def _credit(visit: Visit, currency: str) -> int:
+    """Return the visitor's store credit in minor units. It is 0 while the user service is away."""
     if visit.user is None:
-        return False
+        return 0
     found = await visit.optional(visit.users, visit.users.get("/v1/users/me/credit", credit.CreditBody))
-    return found is not None and any(one.currency == currency and one.available >= amount for one in found.balances)
+    return sum(one.available for one in found.balances if one.currency == currency) if found else 0
 
 
 def chosen_payment(visit: Visit, order_id: str) -> dict[str, str]:

@@ -163,6 +163,8 @@ async def save(visit: Visit) -> str:
         raise form.marked(refusal) from None
     product_id = reply.decoded(ProductBody).id
     visit.say(N_("The product is created.") if is_new else N_("Your changes are saved."))
+    if any(not row.variant.is_counted for row in changed):
+        visit.say(N_("Saved. The pieces do not limit sales until you tick “Count the stock, and stop selling at 0”."))
     try:
         for row in of_new:
             await _adjust_stock(visit, row, stock_key)

@@ -11,7 +11,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 import kvstore
 from services.shared.local_shop import ORDERS_URL, USERS_URL
-from services.tools.seed.load import can_sign_in, load_pictures, load_prices, load_products, load_users
+from services.tools.seed.load import can_sign_in, load_pictures, load_prices, load_products, load_texts, load_users
 from services.tools.seed.people import user
 
 
@@ -43,6 +43,7 @@ async def run_seed(
             catalogue = await load_products(store, seed, products, lambda count: bar.advance(shown[0], count))
             if products:
                 await load_prices(store)
+                await load_texts(store)
             await load_pictures(store, seed, products, lambda count: bar.advance(shown[1], count))
             people = await load_users(users_store, seed, users, password, lambda count: bar.advance(shown[2], count))
         email = user(seed, 1, password).account.email if users else None

@@ -25,6 +25,7 @@ from msgspec.structs import asdict, replace
 import kvstore
 from services.contracts import events
 from services.contracts.addresses import checked_address
+from services.contracts.shop import TextName
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.inputs import PictureInput, input_of, product_of
 from services.orders.catalogue.records import Adjustment, decode_item, decode_product, item_key, product_key
@@ -34,6 +35,7 @@ from services.orders.invoices.api import InvoicingInput, checked_invoicing
 from services.orders.invoices.records import SETTINGS_KEY
 from services.orders.prices.api import CouponInput, PriceTablesInput, checked_coupon, checked_tables
 from services.orders.prices.records import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
+from services.orders.shop.records import StoredText, texts_of
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import Ids, now_ms
@@ -53,6 +55,14 @@ from services.users.email_index import email_key, find_account
 from services.users.passwords import Passwords, check_length
 from services.users.public_events import of_address
 from services.users.records import EVENTS, NOBODY, User, address_key, user_key
+
+_EXAMPLE: Final = "This text is an example. The owner of a shop writes their own in the back office, under Setup."
+_TEXTS: Final = {
+    TextName.TERMS: "This shop sells nothing. Its products are made up, no real money moves, and no parcel is sent.",
+    TextName.RETURNS: "To try a return, open an order that is shipped, and press Return goods.",
+    TextName.PRIVACY: "This shop stores what you type into its forms. Do not type real personal data.",
+    TextName.IMPRINT: "Example Shop GmbH, Musterstraße 1, 10115 Berlin. This company does not exist.",
+}
 
 # A product with nine variants takes at most 70 operations and compares, and an account with three addresses takes 18. A
 # transaction may have 1,024.
@@ -101,6 +111,12 @@ async def load_prices(store: kvstore.Client) -> None:
     writes.append(kvstore.Put(SETTINGS_KEY, encode(checked_invoicing(convert(prices.INVOICING, InvoicingInput)))))
     keys = (TABLES_KEY, SETTINGS_KEY, *map(coupon_key, prices.COUPONS))
     await store.txn([kvstore.absent(key) for key in keys], writes)
+
+
+async def load_texts(store: kvstore.Client) -> None:
+    """Publish examples as the legal pages, if the shop has none of them in English. Raises `KvError`."""
+    texts = {texts_of(name) + b"en": StoredText(f"{text}\n\n{_EXAMPLE}") for name, text in _TEXTS.items()}
+    await store.txn([kvstore.absent(key) for key in texts], [kvstore.Put(key, encode(texts[key])) for key in texts])
 
 
 async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:

@@ -209,7 +209,8 @@ async def test_a_refund_to_store_credit_pays_the_next_order(pages: Pages) -> Non
     await (await customer.open("/account/credit")).waits_for("7.50", "#statement")
     assert "You still have" in (await customer.open("/account/data")).text()
     await (await customer.put_into_cart("cup")).open("/checkout")
-    assert "Store credit" not in customer.text()
+    assert "You have €7.50. Store credit can only pay for a whole order." in customer.text()
+    assert [one["value"] for one in customer.page.select("[name=way][disabled]")] == ["store_credit"]
 
 
 async def test_staff_write_off_cash_and_withdraw_the_link_of_a_guest(pages: Pages) -> None:

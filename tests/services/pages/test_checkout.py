@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from services.tools.seed.load import load_prices
+from services.tools.seed.load import load_prices, load_texts
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
@@ -83,3 +83,10 @@ async def test_a_guest_orders_once_and_only_the_link_leads_to_the_order(pages: P
     await guest.submit("erase")
     assert "zoe@example.com" not in guest.html
     assert (await guest.submit("refill")).fields("update")["pieces:cup"] == "2"
+
+
+async def test_the_seed_publishes_examples_as_the_legal_pages(pages: Pages) -> None:
+    await load_texts(pages.store)
+    guest = await pages.guest()
+    for path in ("/terms", "/returns", "/privacy", "/imprint"):
+        assert "This text is an example" in (await guest.open(path)).text()

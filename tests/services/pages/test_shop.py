@@ -40,7 +40,7 @@ async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_b
     await guest.submit("pay", {"way": "sandbox:tok_ok"})
     await guest.waits_for("have to be packed and shipped", "#waits")
     assert "Zoë O'Neil 12 Bell Yard London WC2A 2JR United Kingdom" in guest.text("#ship-to")
-    await guest.submit("cancel", {"reason": "a mistake"})
+    await guest.submit("cancel", {"reason": ""})
     await guest.waits_for("Cancelled", "#state")
     assert guest.forms() == {"refill"}
     assert "Your cart is empty" in (await guest.open("/cart")).text()
