@@ -37,6 +37,12 @@ def hoodie(*skus: str, **fields: Any) -> dict[str, Any]:
     return {"name": "Men's Hoodie", "currency": "EUR", "options": ["Size", "Logo"], "variants": variants} | fields
 
 
+async def test_an_item_says_what_its_yes_or_no_means(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path) as paid:
+        await paid.did(paid.staff, PRODUCTS, hoodie(variants=[{"sku": "a", "price": 1000, "options": ["M", "No"]}]))
+        assert (await (await paid.shop.orders.get("/v1/products/a")).json())["name"] == "Men's Hoodie (M, Logo: No)"
+
+
 async def test_skus_with_signs_and_other_capitals_are_sold_apart(store: kvstore.Client, tmp_path: Path) -> None:
     async with PaidShop(store, tmp_path) as paid:
         client, staff, buyer, skus = paid.shop.orders, paid.staff, paid.buyer, (ODD, ODD.upper(), "a")
