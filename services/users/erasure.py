@@ -165,7 +165,10 @@ class Erasure:
             waiting = await txn.get(email_change_key(user_id))
             counts = await counts_of(self._store, txn, normalise_email(user.email), user_id)
         activity, is_complete = await self._activity(user_id)
-        await self._store.txn(success=await self._entry(Action.EXPORTED, origin, user_id, by))
+        if by is None:
+            await self._audit.append(Action.EXPORTED, origin, user_id)
+        else:
+            await self._store.txn(success=await self._entry(Action.EXPORTED, origin, user_id, by))
         personal = personal_data(self._store, Service.USERS)
         return ExportBody(
             timestamp(self._clock_ms()),

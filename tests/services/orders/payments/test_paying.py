@@ -65,10 +65,10 @@ async def test_a_partial_refund_and_a_return(paid: PaidShop) -> None:
     await paid.becomes(order, payment_status="paid")
     path = f"/v1/orders/{order['id']}"
     lines = [{"sku": "cup", "quantity": 2}]
-    await paid.did(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
     await problem(
         await paid.say(paid.buyer, f"{path}/returns", {"lines": lines, "reason": "broken"}), 422, "not_in_order"
     )
+    await paid.did(paid.staff, f"{path}/shipments", {"lines": lines, "carrier": "Post", "tracking": "P"})
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
 
     late = {"amount": 500, "reason": "late"}

@@ -16,7 +16,7 @@ from aiohttp.test_utils import make_mocked_request
 from msgspec import Struct
 
 from services.contracts.orders import LINES_MAX
-from services.orders.catalogue.api import ProductInput
+from services.orders.catalogue.api import SkuInput
 from services.orders.checkout.placement import OrderInput
 from services.shared.problems import Problem
 from services.shared.store.ids import Timestamp
@@ -73,10 +73,10 @@ def line(text: str) -> bytes:
         (line('{"sku":"a","quantity":"1"}'), "/lines/1/quantity", "invalid_type"),
         (line('{"sku":"a","quantity":true}'), "/lines/1/quantity", "invalid_type"),
         (line('{"sku":"","quantity":1}'), "/lines/1/sku", "invalid_value"),
-        (line('{"sku":"a/b","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (line('{"sku":"a ","quantity":1}'), "/lines/1/sku", "invalid_value"),
         (line('{"sku":"a\\n","quantity":1}'), "/lines/1/sku", "invalid_value"),
-        (line('{"sku":".a","quantity":1}'), "/lines/1/sku", "invalid_value"),
-        (line('{"sku":"%s","quantity":1}' % ("a" * 65)), "/lines/1/sku", "invalid_value"),
+        (line('{"sku":"..","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (line('{"sku":"%s","quantity":1}' % ("a" * 101)), "/lines/1/sku", "invalid_value"),
         (line('{"sku":"a","quantity":1,"price":1}'), "/lines/1/price", "unknown_field"),
         (b'{"lines":[{"sku":"a","quantity":1}],"a/b~c":1}', "/a~1b~0c", "unknown_field"),
     ],
@@ -139,10 +139,10 @@ def _texts_in(part: Any) -> Iterator[dict[str, Any]]:
         yield from _texts_in(inner)
 
 
-@pytest.mark.parametrize("name", ["", " ", "\t", "a\nb", "a\u202eb", "a\u2028", "\x7f", "x" * 201])
+@pytest.mark.parametrize("name", ["", " ", "\t", "a\nb", "a\u202eb", "a\u2028", "\x7f", "x" * 256])
 def test_invisible_or_too_long_names_are_refused(name: str) -> None:
     with pytest.raises(Problem) as caught:
-        BodyReader(ProductInput).decode(msgspec.json.encode({"name": name, "price": 1, "currency": "EUR"}))
+        BodyReader(SkuInput).decode(msgspec.json.encode({"name": name, "price": 1, "currency": "EUR"}))
     assert caught.value.errors[0].pointer == "/name"
 
 
@@ -161,7 +161,7 @@ def test_invisible_or_too_long_names_are_refused(name: str) -> None:
 def test_product_fields(field: str, value: object) -> None:
     body = {"name": "A cup", "price": 1250, "currency": "EUR", field: value}
     with pytest.raises(Problem) as caught:
-        BodyReader(ProductInput).decode(msgspec.json.encode(body))
+        BodyReader(SkuInput).decode(msgspec.json.encode(body))
     assert caught.value.errors[0].pointer == f"/{field}"
 
 
