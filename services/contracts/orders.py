@@ -182,6 +182,7 @@ class WaitsFor(StrEnum):
     - `transfer`: the customer has chosen a bank transfer, and staff have not marked it as paid.
     - `capture`: it is confirmed, and less is captured than is owed.
     - `shipment`: it is confirmed, is paid or paid on delivery, and has pieces to ship that no refund holds back.
+    - `cancellation`: it is confirmed, and has unshipped pieces that were refunded. Only a cancellation frees them.
     - `delivery`: it has shipped pieces that are not delivered.
     - `return_decision`: it has a return that is requested.
     - `return_goods`: it has a return that is approved or partially received.
@@ -190,6 +191,7 @@ class WaitsFor(StrEnum):
     TRANSFER = "transfer"
     CAPTURE = "capture"
     SHIPMENT = "shipment"
+    CANCELLATION = "cancellation"
     DELIVERY = "delivery"
     RETURN_DECISION = "return_decision"
     RETURN_GOODS = "return_goods"

@@ -427,9 +427,9 @@ class OrderEndpoints:
     async def erase_contact(self, call: Call, id: Id) -> Answer:
         """Erase the email and the addresses of a guest's order
 
-        This is possible when the order is completed, cancelled or expired. The notes of staff and all typed texts go
-        too, and it gets no more mails. The orders of an account are erased with the account. Invoices keep the buyer
-        for as long as `GET /v1/invoicing` says.
+        This is possible when the order is completed, cancelled or expired, and owes no refund. The notes of staff and
+        all typed texts go too, and it gets no more mails. The orders of an account are erased with the account.
+        Invoices keep the buyer for as long as `GET /v1/invoicing` says.
         """
         answer = await self._orders.change(call.command, call.caller, id, forget_guest)
         if answer.status == 200:  # also for a repeated request, whose first copy may have ended here

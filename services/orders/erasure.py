@@ -4,10 +4,10 @@ this job (`user_events.py`). If an admin erases a guest, a job does the same for
 The orders stay. Their delivery addresses and the notes of staff are deleted, and so are the person's carts. If the
 person was staff, the audit log keeps their work, but not their network addresses.
 
-An order that is under way still needs its address. It gets a mark (`forget_by_ms`). The change that ends the order also
-deletes the address, in the same transaction (`draft.py`). The user was told a last date for this (`Retention` in the
-user service). On that date the same job runs again, and deletes the remaining addresses. Staff have to look at such an
-order: they can only cancel it.
+An order that is under way still needs its address. So does one that owes a refund, because staff may have to ask where
+the money should go. It gets a mark (`forget_by_ms`). The change that ends this need also deletes the address, in the
+same transaction (`draft.py`). The user was told a last date for this (`Retention` in the user service). On that date
+the same job runs again, and deletes the remaining addresses. Staff have to look at such an order: it cannot be shipped.
 
 Invoices keep the buyer's name and billing address, for as long as the shop must keep them (`invoices/issuing.py`).
 
@@ -20,7 +20,6 @@ fails, so that staff see it and can retry it after the repair.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Final
 
 import msgspec
@@ -91,7 +90,7 @@ async def forget_guests_order(store: kvstore.Client, orders: OrderStore, run: Jo
 def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
     """The rule for each order of the customer. `is_last`: the last date has come."""
     draft.set(forget_by_ms=by_ms)
-    if is_last and draft.order.is_under_way:
+    if is_last and draft.needs_contact:
         had_address = draft.has_address
         draft.forget_address()
         if had_address:
@@ -104,6 +103,8 @@ def forget_guest(draft: Draft) -> None:
         raise Problem("order_state", "This order belongs to an account: erase the account")
     if draft.order.state not in _ENDED:
         raise Problem("order_state", "The order still needs its address: cancel it, or wait until it has arrived")
+    if draft.needs_contact:
+        raise Problem("order_state", "The shop still owes a refund: wait until staff have dealt with it")
     if draft.order.is_invoiced and draft.has_address:
         draft.schedule(FORGET_BUYER, str(draft.order.id))
     draft.set(forget_by_ms=draft.now_ms)
@@ -111,7 +112,7 @@ def forget_guest(draft: Draft) -> None:
 
 async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool) -> bool:
     """Delete the notes on all orders of the user, and mark the orders. That deletes the personal data of those that
-    are no longer under way. Return whether some have not ended. Raises `DecodeError` at the end if one is damaged."""
+    no longer need them. Return whether some are still open. Raises `DecodeError` at the end if one is damaged."""
     some_left = False
     damage: msgspec.DecodeError | None = None
     index, after = user_orders_of(user_id), b""
@@ -144,14 +145,24 @@ async def _forget_damaged(store: kvstore.Client, order_id: int, user_id: int) ->
 
 
 async def _mark(store: kvstore.Client, orders: OrderStore, order: Order, by_ms: int, *, is_last: bool) -> bool:
-    """Apply `forget` to an order, and plan the end of its invoices' buyer. Return whether it has not ended."""
-    is_left = order.state not in _ENDED
-    if is_left or not order.forget_by_ms:
-        await orders.apply(order.id, partial(forget, by_ms=by_ms, is_last=is_last))
+    """Apply `forget` to an order, and plan the end of its invoices' buyer. Return whether it is still open."""
+
+    def mark(draft: Draft) -> None:
+        nonlocal order
+        forget(draft, by_ms, is_last=is_last)
+        order = draft.order  # a refund may have begun since the order was read
+
+    if _is_open(order) or not order.forget_by_ms:
+        await orders.apply(order.id, mark)
+    is_left = _is_open(order)
     if order.is_invoiced:  # an order that has not ended may still get its first invoice
         due_ms = by_ms if is_left else now_ms()
         await store.txn(success=[jobs.put(Service.ORDERS, FORGET_BUYER, str(order.id), due_ms=due_ms)])
     return is_left
+
+
+def _is_open(order: Order) -> bool:
+    return order.state not in _ENDED or order.owes_refund
 
 
 async def _forget_carts(store: kvstore.Client, user_id: int) -> None:

@@ -31,12 +31,12 @@ async def export_account(visit: Visit, user_id: str | None = None, guest_email: 
     }
     if guest_email:
         lists["orders_as_guest"] = await guest_orders(visit, guest_email)
-    return _file((await visit.users.send("GET", f"{path}/export")).body, lists)
+    return _file("account.json", (await visit.users.send("GET", f"{path}/export")).body, lists)
 
 
 async def export_guest(visit: Visit, email: str) -> web.Response:
     """Return the orders that guests have placed with this email. Raises `Refusal`."""
-    return _file(b"null", {"orders": await guest_orders(visit, email)})
+    return _file("guest-orders.json", b"null", {"orders": await guest_orders(visit, email)})
 
 
 async def guest_orders(visit: Visit, email: str) -> AsyncIterator[Raw]:
@@ -61,7 +61,7 @@ async def items(service: Service, path: str, **parameters: str | None) -> AsyncI
     return beginning_with(await read(None))
 
 
-def _file(account: bytes, lists: dict[str, AsyncIterator[Raw]]) -> web.Response:
+def _file(file_name: str, account: bytes, lists: dict[str, AsyncIterator[Raw]]) -> web.Response:
     async def content() -> AsyncIterator[bytes]:
         yield b'{\n"account": ' + indented(account)
         for name, found in lists.items():
@@ -73,5 +73,5 @@ def _file(account: bytes, lists: dict[str, AsyncIterator[Raw]]) -> web.Response:
             yield b"]"
         yield b"\n}\n"
 
-    headers = {"Content-Disposition": 'attachment; filename="account.json"'}
+    headers = {"Content-Disposition": f'attachment; filename="{file_name}"'}
     return web.Response(body=content(), content_type="application/json", headers=headers)

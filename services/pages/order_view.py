@@ -30,6 +30,9 @@ from services.shared.web.paging import Page
 
 _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 
+# No provider works on a bank transfer or on cash. So these states are told in other words.
+_BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "pending": "to_be_sent"}
+
 
 class OrderView(OverviewBody, frozen=True):
     """`attention_codes` is empty on the customer's page. `names` has the name of each line, by SKU."""
@@ -48,6 +51,17 @@ class OrderView(OverviewBody, frozen=True):
 
     def name_of(self, sku: str) -> str:
         return self.names.get(sku, sku)
+
+    def _is_by_hand(self, kind: str, number: int) -> bool:
+        """Return whether a part is a payment or refund whose money no provider moves."""
+        attempts = [number] if kind == "payment" else []
+        if kind == "refund":
+            attempts = [one.attempt for one in self.refunds if one.number == number and not one.to_credit]
+        return any(one.flow.is_by_hand for one in self.payments if one.attempt in attempts)
+
+    def shown_state(self, kind: str, number: int, state: str) -> str:
+        """Return the key in `wording.STATES` for a state of a part, such as refund 2."""
+        return _BY_HAND[state] if state in _BY_HAND and self._is_by_hand(kind, number) else state
 
     @property
     def payment(self) -> PaymentBody | None:

@@ -39,6 +39,7 @@ STATES: Final = {
     "voided": (N_("Released"), "plain"),
     "failed": (N_("Failed"), "bad"),
     "pending": (N_("On its way"), "info"),
+    "to_be_sent": (N_("Not sent yet"), "warn"),
     "succeeded": (N_("Refunded"), "good"),
     "settled_outside": (N_("Paid in another way"), "good"),
     "shipped": (N_("Shipped"), "info"),
@@ -92,6 +93,7 @@ WORK_LISTS: Final = {
     "return_decision": N_("Returns to decide"),
     "capture": N_("Money to capture"),
     "shipment": N_("Orders to ship"),
+    "cancellation": N_("Refunded goods to cancel"),
     "transfer": N_("Awaited bank transfers"),
     "return_goods": N_("Returns on their way"),
     "delivery": N_("Parcels on their way"),
@@ -107,7 +109,7 @@ ATTENTION: Final = {
     "charged_back": N_("The customer's bank took the money back. Check that before you ship."),
     "given_twice": N_("The customer got the same money back twice. Ask the provider."),
     "money_came_back": N_("Money that the customer got back has returned to the shop. Check the refunds."),
-    "address_erased": N_("The customer's address is erased. Cancel the pieces that are not shipped."),
+    "address_erased": N_("The customer's address is erased. Cancel any unshipped pieces, and check the refunds."),
 }
 JOB_KINDS: Final = {
     "payment": N_("Send a payment to the provider"),
@@ -197,6 +199,7 @@ REFUSALS: Final = {
     "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
     "sale_running": N_("A flash sale is running already."),
     "invalid_link": N_("This link is not complete, or it is too old. Open the link in your mail again."),
+    "refund_owed": N_("Nothing is erased, because we may have to ask you about a refund. Try again when it is paid."),
     "not_quoted": N_("Nothing is ordered yet. Check the costs for this country and coupon, then order."),
     # of the services
     "country_not_served": N_("We do not deliver to this country. Choose another one."),

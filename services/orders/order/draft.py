@@ -23,7 +23,7 @@ Every draft does this:
 - It counts the orders that wait for cash on delivery or a transfer (`unpaid_counts.py`).
 - It lists a declined card (`declined_cards.py`).
 - It encrypts the texts that a person has typed (`texts.py`).
-- It deletes the delivery address and the key of the texts if the customer is erased and nothing is under way.
+- It deletes the delivery address and the key of the texts if the customer is erased, and no goods or money are due.
 
 `creation` returns the writes of a new order. So all writes of orders are in this module.
 """
@@ -213,6 +213,11 @@ class Draft:
     def waiting_payment(self) -> Payment | None:
         """The payment that is sent after the live one has ended: the customer tries another card."""
         return next((one for one in self.payments.values() if one.state is PaymentState.CREATED), None)
+
+    @property
+    def needs_contact(self) -> bool:
+        """Whether the address has to stay though the customer is erased: goods or money may still have to be sent."""
+        return self.order.is_under_way or (self.has_address and self.order.owes_refund)
 
     def set(self, **changes: Any) -> None:
         """Change fields of the order."""
@@ -424,7 +429,7 @@ class Draft:
         """Return the writes of the change. The list is empty if nothing has changed."""
         if self.order is self._before.order and not self._writes:
             return []
-        if self.order.forget_by_ms and not self.order.is_under_way:
+        if self.order.forget_by_ms and not self.needs_contact:
             self.forget_address()
         order, before = replace(self.order, updated_ms=self.now_ms), self._before.order
         if self._actor or order.refunded != before.refunded or order.needs_attention != before.needs_attention:

@@ -57,6 +57,7 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
+REFUND_FAILED: Final = "refund_failed"  # a code in `Order.needs_attention`
 
 # --- an order and its parts -------------------------------------------------------------------------------------------
 
@@ -146,7 +147,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with blanks between
       them.
     - `forget_by_ms`: 0, unless the customer is erased. Then the address is deleted as soon as the order is no
-      longer under way, and at this moment at the latest (`erasure.py`).
+      longer under way and owes no refund, and at this moment at the latest (`erasure.py`).
     - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent mails when it was placed. So its changes cause mails.
@@ -213,6 +214,14 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         if self.state is OrderState.CONFIRMED:
             return any(line.delivered + line.cancelled < line.quantity for line in self.lines)
         return self.state is OrderState.PENDING_PAYMENT
+
+    @property
+    def owes_refund(self) -> bool:
+        """Whether the shop may still have to reach the customer about money: a refund is pending, or has failed and
+        staff have not dealt with that, or the order has ended without goods and the shop still has money of it."""
+        if self.state in (OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED):
+            return self.captured > self.refunded - self.refunds_pending
+        return self.refunds_pending > 0 or REFUND_FAILED in self.attention_codes
 
     @property
     def first_state(self) -> OrderState:

@@ -76,6 +76,7 @@ BITS: Final = {
     WaitsFor.DELIVERY: 8,
     WaitsFor.RETURN_DECISION: 16,
     WaitsFor.RETURN_GOODS: 32,
+    WaitsFor.CANCELLATION: 128,
 }
 HAS_PERSON: Final = 64
 # For `bytes.translate`: a mark becomes 1 if it has the bit.
@@ -370,8 +371,11 @@ class OrderIndex:
         for order in orders:
             if order.refunds and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
                 keys = [part_key("refund", order.id, number + 1) for number in range(order.refunds)]
-                if is_held_by_refunds(order, await read_values(self._store, keys, decode_refund)):
+                refunds = await read_values(self._store, keys, decode_refund)
+                if is_held_by_refunds(order, refunds):
                     marks[order.id] -= BITS[WaitsFor.SHIPMENT]
+                if has_refunded_pieces(order, refunds):
+                    marks[order.id] |= BITS[WaitsFor.CANCELLATION]
 
         paying = [order for order in orders if order.state is OrderState.PENDING_PAYMENT and order.live_payment]
         keys = [part_key("payment", order.id, order.live_payment) for order in paying]
@@ -416,8 +420,18 @@ def _work_of(order: Order) -> Iterable[WaitsFor]:
 
 def is_held_by_refunds(order: Order, refunds: Iterable[Refund]) -> bool:
     """Return whether no piece of the order may be shipped, because money has gone back."""
-    refunded = Refunded(Draft(FullOrder(order, 0, {}, {one.number: one for one in refunds}, {}, {}, False), 0))
+    refunded = _refunded(order, refunds)
     return not BLOCKS_SHIPPING.isdisjoint(order.attention_codes) or not any(map(refunded.shippable, order.lines))
+
+
+def has_refunded_pieces(order: Order, refunds: Iterable[Refund]) -> bool:
+    """Return whether some unshipped pieces can only be cancelled, because their money has gone back."""
+    refunded = _refunded(order, refunds)
+    return any(refunded.shippable(line) < line.open for line in order.lines)
+
+
+def _refunded(order: Order, refunds: Iterable[Refund]) -> Refunded:
+    return Refunded(Draft(FullOrder(order, 0, {}, {one.number: one for one in refunds}, {}, {}, False), 0))
 
 
 def _place_of(event: kvstore.Record) -> str:

@@ -32,7 +32,7 @@ from anyascii import anyascii
 
 from services.orders.order.records import Order, ShipTo
 
-FORM: Final = 2
+FORM: Final = 3
 # A usual line has 120 bytes. This is enough for 20 parcels and 100 SKUs. Further SKUs are left out.
 LINE_BYTES_MAX: Final = 2000
 _WORDS_BYTES_MAX: Final = 300  # of all spellings of one name. So a line has room for the order's number

@@ -7,6 +7,7 @@ from typing import Final
 
 from services.contracts.catalogue import SkuBody
 from services.contracts.invoices import Invoicing
+from services.pages.backend import Refusal
 from services.pages.order_view import (
     cancel_order,
     change_address,
@@ -49,7 +50,12 @@ async def show_order(visit: Visit) -> View:
 
 
 async def erase_contact(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/erase-contact"))
+    try:
+        await visit.command(order_path(visit, "/erase-contact"))
+    except Refusal as refusal:
+        if refusal.code == "order_state":  # the page offers this only for an order that has ended
+            raise Refusal("refund_owed", refusal.status) from refusal
+        raise
     visit.say(N_("Your addresses and your email are erased from this order."))
 
 

@@ -168,9 +168,14 @@ async def _erase_orders(visit: Visit, email: str) -> tuple[int, int]:
 async def erase_guest(visit: Visit) -> None:
     erased, left = await _erase_orders(visit, _guests_email(visit))
     if left:
-        message = N_("Orders erased: %(erased)s. Orders that are still open: %(left)s. They are erased when they end.")
+        message = N_(
+            "Orders whose personal data is erased: %(erased)s. Orders that are still open or owe a refund: %(left)s. "
+            "Their personal data is erased when that has ended."
+        )
+    elif erased:
+        message = N_("Orders whose personal data is erased: %(erased)s. The orders stay in the books.")
     else:
-        message = N_("Orders erased: %(erased)s.") if erased else N_("No guest has an order with this email.")
+        message = N_("No guest has an order with this email.")
     visit.say(message, erased=erased, left=left)
 
 

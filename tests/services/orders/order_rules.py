@@ -297,7 +297,7 @@ class OrderRules(RuleBasedStateMachine):
         if not self.shelf.records:
             return
         found = self.full_order()
-        if found.order.forget_by_ms and not found.order.is_under_way:
+        if found.order.forget_by_ms and not (found.order.is_under_way or found.order.owes_refund):
             assert not found.has_address
         if found.order.is_under_way and not 0 < found.order.forget_by_ms <= self.now_ms:
             assert found.has_address

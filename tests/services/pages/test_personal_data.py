@@ -72,6 +72,8 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await send(order, "shipments/2/take-back", "reason", restocked=CUP)
     await send(order, "cancel-lines", "reason", lines=[{"sku": "cup", "quantity": 3}])
     await send(order, "refunds", "reason", amount=1)
+    for number in (1, 2):  # a refund that is owed would keep the personal data
+        await send(order, f"refunds/{number}/settle-outside", "note")
     await send(order, "returns", "reason", lines=CUP)
     await send(order, "returns/1/reject", "note")
     await send(order, "returns", "reason", lines=CUP)
@@ -127,15 +129,35 @@ async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: py
         return [one["order"]["cancel_reason"] for one in json.loads(admin.html)["orders"]]
 
     assert await reasons("ADA@example.com") == [MARK, None]
+    assert "guest-orders.json" in (admin.headers or {})["Content-Disposition"]
     await admin.open("/staff/customers")
     await admin.submit("erase-guest", {"email": "ada@example.com", "password": "x"}, 403)
     assert await reasons("ada@example.com") == [MARK, None]
     await admin.open("/staff/customers")
     await admin.submit("erase-guest", {"email": "ada@example.com", "password": PASSWORD})
     assert len((await pages.store.range(prefix=ERASED_ORDERS)).records) == 2
-    assert "Orders erased: 1. Orders that are still open: 1." in admin.text()
+    assert "personal data is erased: 1. Orders that are still open or owe a refund: 1." in admin.text()
     assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARK})).status == 409
     assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])
+
+
+async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: Pages) -> None:
+    guest, staff = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"), await pages.staff()
+    await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "bank_transfer"})
+    path = guest.url.path
+    await guest.waits_for("IBAN")
+    await guest.submit("cancel")
+    await guest.waits_for("The order is cancelled")
+    await (await staff.open(f"/staff{path}")).submit("mark-paid-1", {"reference": "statement 7"})
+    await staff.waits_for("Send the customer the money")
+    assert "Not sent yet" in staff.text("#refund-1")
+    assert "Refund 1 · Not sent yet" in staff.text("#story")
+    assert "At the provider" not in staff.text("#story")
+    await (await guest.open(path)).submit("erase", status=409)
+    assert "Try again when it is paid" in guest.text()
+    await staff.submit("settle-1")
+    await (await guest.open(path)).submit("erase")
+    assert "ada@example.com" not in guest.text()
 
 
 @pytest.mark.parametrize("is_verified", [True, False])

@@ -50,7 +50,8 @@ class Refused(Exception):
 class VariantEntry(Struct):
     """A variant. `sku` is empty if the file has none. `fields` are those of the catalogue's variant for which the file
     has a column. `picture` is an address or the name of a file. `stock_revision` comes from our own exports: the
-    revision at which the stock on hand had last changed."""
+    revision at which the stock on hand had last changed. If the file says "taxable" and names no tax class, `fields`
+    has `is_taxed`."""
 
     row: int
     sku: str

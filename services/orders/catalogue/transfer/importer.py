@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import textwrap
 from collections import Counter, defaultdict
 from collections.abc import AsyncGenerator, Iterator
 from typing import BinaryIO, Final
@@ -133,7 +132,7 @@ class Importer:
         if tables := await self._store.get(TABLES_KEY):
             self._tax_classes = {rate.tax_class for rate in decode_tables(tables.value).tax_rates}
         if not after:
-            unread = textwrap.wrap(", ".join(file.unread_columns), VALUE_CHARS_MAX)
+            unread = _in_lines(file.unread_columns)
             remarks = [Remark.of(1, "unread_columns", some, is_refusal=False) for some in unread]
             yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks)
         places = file.entries(after)
@@ -339,6 +338,17 @@ def _warn_of(problem: Problem, entry: Entry, row: int, source: str) -> None:
     if problem.code not in ("contended", "product_too_large"):
         raise problem
     entry.warn(row, "contended" if problem.code == "contended" else "value_left_out", source)
+
+
+def _in_lines(names: list[str]) -> list[str]:
+    """Return the names with commas between them, in lines that fit into a remark. No name is split."""
+    lines: list[str] = []
+    for name in filter(None, names):
+        if lines and len(longer := f"{lines[-1]}, {name}") <= VALUE_CHARS_MAX:
+            lines[-1] = longer
+        else:
+            lines.append(name)
+    return lines
 
 
 def _looks_alike(entry: Entry, product: Product) -> bool:

@@ -14,11 +14,13 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from services.contracts.catalogue import PICTURES_MAX, SKU_BYTES_MAX, VARIANTS_MAX
+from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, input_of
 from services.orders.catalogue.records import Product
 from services.orders.catalogue.transfer.entries import Entry, Refused, VariantEntry, line
 from services.orders.catalogue.transfer.picture_sources import hash_in
 from services.orders.catalogue.transfer.product_file import made_up_sku
+from services.orders.catalogue.transfer.shopify import UNTAXED_CLASS
 
 # If one of these fields is not valid, the row is imported without it.
 _DISPENSABLE: Final = frozenset({"barcode", "weight_g", "former_price", "brand", "tags", "description", "category_ids"})
@@ -115,6 +117,8 @@ def _variant(entry: Entry, one: VariantEntry, old: dict[str, Any]) -> dict[str, 
     """Return the fields of a variant. Until it has a price, it is not for sale. Raises `Refused`."""
     fields = {"is_counted": False} | old | one.fields | {"options": one.options}
     fields.pop("currency", None)
+    if fields.pop("is_taxed", False) and fields.get("tax_class") == UNTAXED_CLASS:  # any other class is taxable already
+        fields["tax_class"] = STANDARD_CLASS
     if not old.get("price") and not ("price" in old and old["is_active"]):
         fields["is_active"] = "price" in one.fields and one.fields.get("is_active", True)
         if "price" not in one.fields:

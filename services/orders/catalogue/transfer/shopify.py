@@ -133,6 +133,8 @@ def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) ->
         fields["tax_class"] = row["tax_class"] or STANDARD_CLASS
     elif not is_yes(row["taxable"]):
         fields["tax_class"] = UNTAXED_CLASS
+    elif row["taxable"]:
+        fields["is_taxed"] = True
     stock = entries.pieces(entry, row)
     if "tracker" in row.cells or stock is not None:
         fields["is_counted"] = bool(row.cells.get("tracker", True))

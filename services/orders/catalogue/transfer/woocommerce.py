@@ -186,6 +186,8 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
         fields["tax_class"] = _TAX_CLASSES.get(name) or _tax_class(name)
     if parent["tax_status"] in ("none", "shipping"):
         fields["tax_class"] = UNTAXED_CLASS
+    elif parent["tax_status"] == "taxable" and "tax_class" not in fields:
+        fields["is_taxed"] = True
     if parent["sold_alone"] == "1":
         fields["customer_limit"] = 1
     if row is not parent and "published" in row.cells:  # the variations of a draft have -1 as well
@@ -216,7 +218,10 @@ def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]
     starts, ends = _date(row["sale_starts"]), _date(row["sale_ends"])
     has_sale = bool(row["sale_price"]) and (not row["price"] or sale < regular) and today <= (ends or today)
     is_unknown = bool(row["sale_starts"] and not starts) or bool(row["sale_ends"] and not ends)
-    if has_sale and is_unknown:
+    if has_sale and regular and not sale:
+        has_sale = False
+        entry.warn(row.number, "free_sale", row["sale_price"])
+    elif has_sale and is_unknown:
         entry.warn(row.number, "value_left_out", f"{row['sale_price']} ({row['sale_starts']} … {row['sale_ends']})")
     elif has_sale and (ends or starts > today):
         entry.warn(row.number, "sale_dates", f"{row['sale_starts']} … {row['sale_ends']}")

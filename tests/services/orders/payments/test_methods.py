@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import kvstore
-from services.orders import job_handlers
+from services.orders import erasure, job_handlers
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout import placement
+from services.orders.fulfilment import old_parcels
 from services.orders.order.order_store import OrderStore
 from services.orders.order.unpaid_counts import UNPAID, UNPAID_CASH, UNPAID_CASH_MAX
 from services.orders.payments import reconciliation_rounds
@@ -26,6 +28,7 @@ from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.psp import API_KEY
 from tests.services.helpers.shop import problem
+from tests.services.orders.test_delivery_addresses import erased, has_address, jobs_of
 
 Body = dict[str, Any]
 PARCEL = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
@@ -218,6 +221,55 @@ async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_bac
     await codes_become(paid, order, "late_capture", "refund_by_hand")
     await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "by transfer"})
     await paid.becomes(order, state="cancelled", refunded=TOTAL // 2)
+
+
+async def test_an_old_parcel_is_not_taken_as_paid_and_may_still_come_back(
+    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    await paid.did(paid.staff, path(order, "/shipments"), PARCEL)
+    monkeypatch.setattr(old_parcels, "ARRIVED_AFTER_MS", 0)
+    await OrderStore(store).apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
+    unpaid = {"state": "confirmed", "payment_status": "due_on_delivery", "captured": 0}
+    await paid.becomes(order, fulfilment_status="delivered", **unpaid)
+    await paid.did(paid.staff, path(order, "/returns"), {"lines": PARCEL["lines"], "reason": "nobody took it"})
+    await paid.did(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await paid.did(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": PARCEL["lines"]})
+    await paid.did(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
+    await paid.becomes(order, state="cancelled", captured=0, refunded=0)
+    assert await paid.stock_of("cup") == (100, 0, 0)
+
+
+async def owing(paid: PaidShop, *, is_completed: bool) -> Body:
+    """Return an order that was paid by transfer, and whose refund 1 waits for staff."""
+    order, _ = await begun(paid, "bank_transfer")
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
+    if is_completed:
+        await paid.did(paid.staff, path(order, "/shipments"), PARCEL)
+        await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
+    await paid.did(paid.staff, path(order, "/refunds" if is_completed else "/cancel"), {"reason": "x"})
+    await codes_become(paid, order, "refund_by_hand")
+    return order
+
+
+async def test_an_erased_customer_can_be_reached_while_a_refund_is_owed(paid: PaidShop, store: kvstore.Client) -> None:
+    pending, failed, forgotten = [await owing(paid, is_completed=True) for _ in range(3)]
+    cancelled, note = await owing(paid, is_completed=False), {"note": "x"}
+    for order in (failed, cancelled):
+        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), note)
+        await paid.did(paid.staff, path(order, "/refunds/1/mark-failed"), note)
+    await paid.did(paid.staff, path(cancelled, "/attended"))
+    by_ms = await erased(paid)
+    assert len(await jobs_of(paid)) == 1
+    assert not (await audit(store)).violations
+    for order in (pending, failed, cancelled):
+        assert await has_address(paid, order)
+        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), note)
+        await paid.did(paid.staff, path(order, "/attended"))
+        assert not await has_address(paid, order)
+    await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=by_ms, is_last=True))
+    assert not await has_address(paid, forgotten)
+    await codes_become(paid, forgotten, "refund_by_hand", "address_erased")
 
 
 async def test_many_accounts_get_limited_cash_on_delivery_and_staff_can_write_it_off(

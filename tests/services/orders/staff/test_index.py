@@ -105,6 +105,10 @@ async def test_a_refunded_order_leaves_the_packing_list(paid: PaidShop) -> None:
     await problem(await paid.say(paid.staff, f"{path_of(refunded)}/shipments", parcel(1)), 409, "not_paid")
     page = await paid.get("/v1/staff-orders?waits_for=shipment", paid.staff)
     assert ([one["order"]["id"] for one in page["data"]], page["counts"]["shipment"]) == ([goodwill["id"]], 1)
+    to_cancel = "/v1/staff-orders?waits_for=cancellation"
+    assert [one["order"]["id"] for one in (await paid.get(to_cancel, paid.staff))["data"]] == [refunded["id"]]
+    await paid.did(paid.staff, f"{path_of(refunded)}/cancel", {"reason": "sold out"})
+    assert (await paid.get(to_cancel, paid.staff))["counts"]["cancellation"] == 0
 
 
 async def test_words_that_no_order_has_do_not_hide_the_others(paid: PaidShop) -> None:

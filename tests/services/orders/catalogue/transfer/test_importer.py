@@ -246,3 +246,23 @@ async def test_a_file_without_stock_does_not_decide_whether_stock_is_counted(sto
     await imported(store, "SKU,Name,Regular price\nhat,Hat,1\n")
     counted = {handle: one.variants[0].is_counted for handle, one in (await products(store)).items()}
     assert counted == {"cup": True, "hat": False}
+
+
+async def test_a_sale_price_of_nothing_gives_nothing_away(store: kvstore.Client) -> None:
+    assert said(await imported(store, "SKU,Name,Regular price,Sale price\ncup,Cup,4,0\n")) == {(2, "free_sale")}
+    assert (await products(store))["cup"].variants[0].price == 400
+
+
+async def test_a_later_file_makes_a_product_taxable_again(store: kvstore.Client) -> None:
+    for column, cell, tax_class in (
+        ("Taxable", "false", "zero"), ("Taxable", "", "zero"), ("Taxable", "true", "standard"),
+        ("Tax Class", "reduced", "reduced"), ("Taxable", "true", "reduced"),
+    ):  # fmt: skip
+        await imported(store, f"Handle,Title,Variant SKU,Variant Price,Variant {column}\ncup,Cup,cup,4,{cell}\n")
+        assert (await products(store))["cup"].variants[0].tax_class == tax_class
+
+
+async def test_the_report_has_whole_names_of_columns(store: kvstore.Client) -> None:
+    names = [f"Meta: a long name of column {at}" for at in range(12)]
+    report = await imported(store, f"SKU,Name,Regular price,{','.join(names)}\ncup,Cup,4{',x' * len(names)}\n")
+    assert [name for one in report.remarks for name in one.value.split(", ")] == names
