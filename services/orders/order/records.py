@@ -57,7 +57,6 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
-REFUND_FAILED: Final = "refund_failed"  # a code in `Order.needs_attention`
 
 # --- an order and its parts -------------------------------------------------------------------------------------------
 
@@ -221,7 +220,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         staff have not dealt with that, or the order has ended without goods and the shop still has money of it."""
         if self.state in (OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED):
             return self.captured > self.refunded - self.refunds_pending
-        return self.refunds_pending > 0 or REFUND_FAILED in self.attention_codes
+        return self.refunds_pending > 0 or "refund_failed" in self.attention_codes
 
     @property
     def first_state(self) -> OrderState:

@@ -34,7 +34,7 @@ from services.contracts.states import (
     RefundState,
 )
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
-from services.orders.order.records import REFUND_FAILED, Order, Payment, Refund, StockHeld
+from services.orders.order.records import Order, Payment, Refund, StockHeld
 from services.orders.payments.provider import (
     Ability,
     Charge,
@@ -66,6 +66,7 @@ _SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, Pay
 # A customer may try another card while a payment is in one of these.
 _GIVES_WAY: Final = _SENDING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
 LATE_CAPTURE: Final = "late_capture"
+REFUND_FAILED: Final = "refund_failed"
 CAPTURE_REFUSED: Final = "capture_refused"
 REFUND_BY_HAND: Final = "refund_by_hand"
 PAID_TWICE: Final = "paid_twice"

@@ -163,10 +163,13 @@ async def test_an_erased_customer_s_order_loses_its_address_when_it_is_cancelled
     order = await paid_for(paid)
     await erased(paid)
     assert await has_address(paid, order)
+    await paid.stop_workers()
     answer = await paid.did(paid.staff, f"{path_of(order)}/cancel", {"reason": "out of order"})
     assert answer["state"] == "cancelling"
-    assert not await has_address(paid, order)  # nothing will be shipped, even if the refund is not complete yet
+    assert await has_address(paid, order)  # the refund may still fail
+    paid.start_patient_worker()
     await paid.becomes(order, state="cancelled", payment_status="refunded")
+    assert not await has_address(paid, order)
 
 
 async def test_an_order_loses_its_address_when_its_last_line_is_cancelled(paid: PaidShop) -> None:
@@ -177,8 +180,8 @@ async def test_an_order_loses_its_address_when_its_last_line_is_cancelled(paid: 
     await paid.did(paid.staff, f"{path}/shipments/1/deliver")
     assert await has_address(paid, order)
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "pot", "quantity": 1}], "reason": "broken"})
-    assert not await has_address(paid, order)  # only the refund is left
-    await paid.becomes(order, state="completed")
+    await paid.becomes(order, state="completed")  # with the refund
+    assert not await has_address(paid, order)
 
 
 async def test_an_order_that_had_ended_loses_its_address_at_once(paid: PaidShop) -> None:

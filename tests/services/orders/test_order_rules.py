@@ -367,7 +367,7 @@ def test_an_order_whose_refund_fails_is_not_cancelled(rules: OrderRules) -> None
     rules.cancel(0)
     rules.work(0, "declined", 0, lost=False, twice=False)
     assert rules.order.state is OrderState.CANCELLING
-    assert rules.order.needs_attention == "refund_failed"
+    assert rules.order.needs_attention == payment_rules.REFUND_FAILED
 
 
 def test_only_the_price_of_the_remaining_goods_is_captured(rules: OrderRules) -> None:
