@@ -30,6 +30,8 @@ _OF_FORM = frozenset(
 _NOT_OF_SCHEMAS = frozenset(
     {"not_combinable", "duplicate", "invalid_phone", "invalid_postal_code", "url_refused", "unknown_type"}
 )
+# The same for the cursors that a list has given out, the pictures and categories that exist, and lengths in bytes.
+_NOT_OF_SCHEMAS |= {"invalid_cursor", "not_found", "too_many_bytes"}
 # The same for rows of the price tables and fields of a coupon that contradict each other.
 _NOT_OF_SCHEMAS |= {
     "needs_home", "needs_home_tax", "taxed_export", "rate_twice", "percent_or_amount", "needs_currency",

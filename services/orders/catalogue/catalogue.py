@@ -236,7 +236,7 @@ class Catalogue:
         reads = [kvstore.Range(picture_file_key(name, "small"), keys_only=True) for name in new]
         for at, found in zip(new.values(), await read_ranges(self._store, reads), strict=True):
             if not found:
-                raise field_problem(f"/pictures/{at}/hash", "invalid_value", "The shop has no such picture: upload it")
+                raise field_problem(f"/pictures/{at}/hash", "not_found", "The shop has no such picture: upload it")
 
     # --- the cache of items -------------------------------------------------------------------------------------------
 

@@ -81,9 +81,9 @@ class Tree:
         `too_many_categories`."""
         above = self.path(category.parent_id)
         if category.parent_id and not above:
-            raise field_problem("/parent_id", "invalid_value", "There is no such category")
+            raise field_problem("/parent_id", "not_found", "There is no such category")
         if any(one.id == category.id for one in above):
-            raise field_problem("/parent_id", "invalid_value", "A category cannot be below itself")
+            raise field_problem("/parent_id", "not_combinable", "A category cannot be below itself")
         if self.find([category.name], category.parent_id) not in (None, category.id):
             detail = f"There is a category {category.name} at this place already"
             raise field_problem("/name", "category_taken", detail, problem="category_taken")

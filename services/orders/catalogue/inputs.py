@@ -162,11 +162,11 @@ def _check_options(given: ProductInput) -> None:
     _refuse_repeated(given.options, "/options/{}", "Two options have the same name")
     _refuse_repeated((one.sku for one in given.variants), "/variants/{}/sku", "Two variants have the same SKU")
     if not given.options and len(given.variants) > 1:
-        raise field_problem("/options", "missing", "Name an option in which the variants differ, such as the size")
+        raise field_problem("/options", "not_combinable", "Name an option in which the variants differ, such as size")
     for at, variant in enumerate(given.variants):
         if len(variant.options) != len(given.options):
             detail = f"The variant {variant.sku} needs {len(given.options)} values, one for each option"
-            raise field_problem(f"/variants/{at}/options", "invalid_value", detail)
+            raise field_problem(f"/variants/{at}/options", "not_combinable", detail)
     values = (one.options for one in given.variants)
     _refuse_repeated(values, "/variants/{}/options", "Two variants have the same value in each option")
 
@@ -196,9 +196,9 @@ def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> 
     for at, one in enumerate(given.variants):
         if len(one.sku.encode()) > SKU_BYTES_MAX:
             detail = f"A SKU may have at most {SKU_BYTES_MAX} bytes of UTF-8: shorten it"
-            raise field_problem(f"/variants/{at}/sku", "invalid_value", detail)
+            raise field_problem(f"/variants/{at}/sku", "too_many_bytes", detail)
         picture = held.get(one.sku, "") if one.picture is None else one.picture
         if picture not in known:
-            raise field_problem(f"/variants/{at}/picture", "invalid_value", "Choose one of the product's pictures")
+            raise field_problem(f"/variants/{at}/picture", "not_combinable", "Choose one of the product's pictures")
         variants.append(Variant(**asdict(one) | {"picture": picture if picture in hashes else ""}))
     return tuple(variants)

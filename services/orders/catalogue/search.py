@@ -247,4 +247,4 @@ def _place_of(cursor: str | None) -> Place | None:
     try:
         return msgspec.msgpack.decode(after_cursor(cursor)[:-1], type=Place)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        raise parameter_problem("starting_after", "invalid_value", "This is not the next_cursor of a page") from None
+        raise parameter_problem("starting_after", "invalid_cursor", "This is not the next_cursor of a page") from None

@@ -182,7 +182,7 @@ class _Criteria(Struct, frozen=True):
         start, stop = id_at(end[:-1]) if end else 0, (id_at(begin) if begin else ID_MAX) + 1
         if place := after_cursor(self.query.starting_after)[:-1]:
             if not place.isdigit():
-                raise parameter_problem("starting_after", "invalid_value", "This is not the next_cursor of this list")
+                raise parameter_problem("starting_after", "invalid_cursor", "This is not the next_cursor of this list")
             last = id_at(place)
             return range(max(start, last + 1), stop) if self.query.oldest_first else range(start, min(stop, last))
         return range(start, stop)

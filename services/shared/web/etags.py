@@ -72,6 +72,7 @@ def check_match(request: web.Request, revision: int, also: str = "") -> None:
     elif "If-Match" not in request.headers and if_none_match == "*":
         holds = revision == 0
     else:
-        raise Problem("malformed_request", 'Send one of: If-Match: "<ETag>", If-Match: *, If-None-Match: *')
+        detail = 'Send one of: If-Match: "<ETag>", If-Match: *, If-None-Match: *'
+        raise Problem("malformed_request", detail, is_kept=False)  # with a mended header, the same key must work
     if not holds:
         raise Problem("precondition_failed", "Read it again, and send your change with the new ETag")

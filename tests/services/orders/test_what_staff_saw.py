@@ -60,6 +60,8 @@ async def test_staff_move_no_goods_and_no_money_without_saying_what_they_saw(pai
         answer = await paid.shop.orders.post(f"{path}/{what}", json=body, headers=blind)
         await problem(answer, 428, "precondition_required")
     own = paid.buyer.headers | {"Idempotency-Key": "own"}
+    unquoted = await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own | {"If-Match": "7"})
+    await problem(unquoted, 400, "malformed_request")  # this does not use up the key
     assert (await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own)).status == 200
 
 
