@@ -6,7 +6,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import aclosing, closing
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 import msgspec
 from rich.console import Console
@@ -22,6 +22,7 @@ from services.orders.catalogue.transfer.importer import Importer, Report, open_f
 from services.orders.catalogue.transfer.picture_sources import file_name, picture_sources
 from services.orders.prices.records import TABLES_KEY, decode_tables
 from services.shared.events.sending import Networks
+from services.shared.private_files import make_private_directory, private
 from services.shared.store.ids import now_ms
 
 _ROWS_PER_LINE: Final = 5000  # of progress, if the output is not a terminal
@@ -123,14 +124,20 @@ async def run_export(endpoints: str, path: Path, pictures: Path | None) -> None:
         return file_name(picture_hash, "large")
 
     if pictures is not None:
-        pictures.mkdir(parents=True, exist_ok=True)  # noqa: ASYNC240  # this process does nothing else
+        make_private_directory(pictures)
     async with kvstore.connect(endpoints) as store:
-        with unfinished.open("wb") as file:
+        with _new(unfinished) as file:
             async for part in export(store, name_picture):
                 file.write(part)
         for one, size in ((one, size) for one in hashes for size in SIDES):
             # Staff may have removed the picture since.
             if pictures is not None and (record := await store.get(picture_file_key(one, size))):
-                (pictures / file_name(one, size)).write_bytes(record.value)
+                with _new(pictures / file_name(one, size)) as file:
+                    file.write(record.value)
     unfinished.replace(path)
     print(f"The catalogue is in {path}." + (f" Its {len(hashes)} pictures are in {pictures}." if pictures else ""))
+
+
+def _new(path: Path) -> BinaryIO:
+    """Open a file for writing. Only its owner can read it, because an export has drafts and stock."""
+    return open(path, "wb", opener=private)
