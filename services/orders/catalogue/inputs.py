@@ -71,7 +71,7 @@ class VariantInput(RequestBody, frozen=True):
     `former_price` is shown crossed out, unless it is 0. `picture` is the hash of one of the product's pictures, or
     empty; if it is left out, the variant keeps its picture."""
 
-    sku: Sku
+    sku: Annotated[Sku, Meta(examples=["mug-red"])]
     price: Annotated[Price, Meta(examples=[1250])]
     options: Annotated[tuple[Line, ...], Meta(max_length=OPTIONS_MAX)] = ()
     former_price: Price = 0
