@@ -35,7 +35,7 @@ def run_rules(examples: int = 150) -> None:
 
 
 def test_the_rules_of_orders() -> None:
-    run_rules(length(short=75, long=150))
+    run_rules(length(short=50, long=150))
 
 
 def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:

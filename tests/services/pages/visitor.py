@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import lru_cache
 
 import aiohttp
 from bs4 import BeautifulSoup, Tag
@@ -14,6 +15,11 @@ from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import PASSWORD
 
 ADDRESS = {"name": "Zoë O'Neil", "line1": "12 Bell Yard", "city": "London", "postal_code": "WC2A 2JR", "country": "GB"}
+
+
+@lru_cache(maxsize=4)  # a test looks at one page many times, and has only a few visitors
+def _parsed(html: str) -> BeautifulSoup:
+    return BeautifulSoup(html, "html.parser")
 
 
 @dataclass
@@ -28,7 +34,7 @@ class Visitor:
 
     @property
     def page(self) -> BeautifulSoup:
-        return BeautifulSoup(self.html, "html.parser")
+        return _parsed(self.html)
 
     def text(self, selector: str = "main") -> str:
         return " ".join(" ".join(found.get_text(" ") for found in self.page.select(selector)).split())
