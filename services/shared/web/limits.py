@@ -24,6 +24,8 @@ _CLIENTS_MAX: Final = 100_000
 _DAY_S: Final = 24 * 3600.0
 # Offices, and mobile carriers most of all, have many customers at one address. They do not all order on one day.
 _CUSTOMERS_AT_AN_ADDRESS: Final = 16
+# Sums of times are rounded. Without this margin, the last request of a quota is refused at some times of the clock.
+_ROUNDING_S: Final = 1e-6
 
 
 class Standing:
@@ -56,7 +58,7 @@ class Limit:
         now = self._clock_s()
         until = max(self._spread_until.pop(client, now), now) + self._each_s
         ahead_s = until - now
-        if ahead_s > self._window_s:
+        if ahead_s > self._window_s + _ROUNDING_S:
             self._spread_until[client] = until - self._each_s
             wait_s = math.ceil(ahead_s - self._window_s)
             headers = {"Retry-After": str(wait_s), **self.headers(Standing(0, wait_s))}

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 import pytest
 
@@ -37,6 +39,11 @@ def test_an_allowance_is_for_a_day() -> None:
     assert not is_left(allowance, 1)
     now_s = 3 * 3600.0
     assert is_left(allowance, 1)
+
+
+def test_rounding_refuses_no_request_of_the_quota() -> None:
+    times_s = [50_000 + tenth / 10 for tenth in range(100)]  # a day later, a float has one bit less for the fraction
+    assert all(is_left(Allowance("test", 1, partial(float, now_s)), 1) for now_s in times_s)
 
 
 def test_many_accounts_at_one_address_share_an_allowance() -> None:
