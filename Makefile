@@ -59,7 +59,8 @@ help:
 
 # Both installations use these commands. $(1) is the extras to install. pip's output is shown only when it fails.
 # PIP_CONSTRAINT, unlike -c, also holds inside pip's build environments; pysyncobj comes as source and is built there.
-# pip would compile the packages on one core, which is half of its time. compileall uses all cores.
+# pip would compile the packages on one core, which is half of its time. compileall uses all cores, and
+# leaves out large folders that nothing imports.
 define install
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed (PYTHON=... chooses another)"; exit 1; }
@@ -68,7 +69,7 @@ define install
 	@echo "Installing kvstore[$(1)] and what it needs into $(VENV)"
 	@PIP_CONSTRAINT=constraints.txt PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --use-pep517 --no-compile \
 	    --editable '.[$(1)]' > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; exit 1; }
-	@$(BIN)/python -W ignore -c 'import compileall; compileall.compile_dir("$(VENV)/lib", quiet=2, workers=0)'
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests?|geodata|carrierdata|typeshed|pip)/' $(VENV)/lib
 	@touch $@
 endef
 
@@ -110,15 +111,15 @@ check: lint
 	@$(BIN)/python -m tests.affected $(NEAR)
 
 # Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
-# once than cores. Clusters of processes and the simulation need more of the processor. So they come last, four at a time.
+# once than cores. Clusters of processes and the simulation need more of the processor. So they come last, three at a time.
 # If tests/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 test: $(VENV)/installed-to-test
 	@$(MAKE) --no-print-directory -j 2 lint collect
 	@echo "pytest, six at a time: what is quick, and the pages in a browser"
 	@$(BIN)/python -m pytest -n 6 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
-	@echo "pytest, four at a time: clusters and simulation"
-	@$(BIN)/python -m pytest -n 4 $(SHARED) tests/cluster tests/simulation
+	@echo "pytest, three at a time: clusters and simulation"
+	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/simulation
 
 # mypy needs only one core. Meanwhile the other one compiles the tests, which each worker of pytest would do by itself.
 collect: $(VENV)/installed-to-test

@@ -15,6 +15,7 @@ from hypothesis.internal.conjecture import engine
 
 from kvstore.cli import GC_THRESHOLDS
 from tests.environment import SECRETS
+from tests.length import length
 from tests.loops import CheckedLoop, IdleClockLoop
 
 if TYPE_CHECKING:
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
 # the test would reach its own time limit and count as flaky. The next run goes on from the smallest example so far.
 engine.MAX_SHRINKING_SECONDS = 10
 # Report the first cause by itself, not in a group with its consequences.
-hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False)
+hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False, max_examples=length(short=40, long=100))
 hypothesis.settings.load_profile("kvstore")
 os.environ.update(SECRETS)
 # No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.

@@ -5,12 +5,15 @@ from __future__ import annotations
 from pathlib import Path
 
 from tests.fuzz.campaign import Effort, endpoints_by_luck, fuzz_all
-from tests.fuzz.shops import SERVICES, WHO, FuzzedShop
+from tests.fuzz.shops import SERVICES, FuzzedShop
 from tests.length import length
 
-# Together, these kinds of callers do every phase once.
-_PHASES = {"nobody": "fuzzing", "customer": "fuzzing", "staff": "examples,fuzzing", "admin": "coverage,stateful"}
-_CALLERS = length(short=("staff", "admin"), long=WHO)  # these two reach every operation
+# In the long form, these kinds of callers together do every phase once.
+_PHASES = length(
+    short={"admin": "examples,coverage,fuzzing"},  # an admin reaches every operation
+    long={"nobody": "fuzzing", "customer": "fuzzing", "staff": "examples,fuzzing", "admin": "coverage,stateful"},
+)
+_CALLERS = tuple(_PHASES)
 _FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
 # The limits of all operations take thousands of requests. `make test-long` and `make fuzz` try them.
 _COVERED = length(short="POST /v1/orders", long="")

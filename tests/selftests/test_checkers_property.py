@@ -21,6 +21,7 @@ from tests.checkers.linearizability import STEPS_MAX, check, find_order, shorten
 from tests.checkers.models import Add, Delete, Get, Put, Refusal, RegisterModel, Seen, Sum, Swap, Swapped, Wrote
 from tests.checkers.revisions import check_revisions
 from tests.checkers.verdict import Inconsistent
+from tests.length import length
 from tests.workloads.register import DELTAS, OPERATIONS_PER_KEY
 
 K = b"k"
@@ -247,7 +248,7 @@ def test_the_register_checker_agrees_with_trying_every_order() -> None:
 
 
 @given(st.randoms(use_true_random=False))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=length(short=100, long=300), deadline=None)
 def test_many_random_registers_agree_with_trying_every_order(chance: Random) -> None:
     compare_register(chance)
 
@@ -376,6 +377,6 @@ def test_the_list_checker_agrees_with_trying_every_order() -> None:
 
 
 @given(st.randoms(use_true_random=False))
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=length(short=100, long=300), deadline=None)
 def test_many_random_lists_agree_with_trying_every_order(chance: Random) -> None:
     compare_append(chance)

@@ -21,6 +21,7 @@ from tests.checkers.redis_locks import Answer, Extend, LockModel, Look, Release,
 from tests.checkers.redis_records import check_records, leftovers
 from tests.checkers.scenario import ok, unknown
 from tests.checkers.verdict import Inconsistent
+from tests.length import length
 from tests.simulation.faults.mutants import MUTANTS
 from tests.stores import embedded_store
 from tests.workloads import redis_workloads
@@ -209,7 +210,7 @@ async def run_workloads(directory: Path, seed: int) -> History:
 
 @pytest.mark.usefixtures("_small_tables")
 async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
-    for seed in range(5):
+    for seed in range(length(short=1, long=5)):
         history = await run_workloads(tmp_path, seed)
         assert history.count(Outcome.OK) > STEPS
         assert history.count(Outcome.UNKNOWN, Outcome.OPEN) == 0
@@ -226,7 +227,7 @@ async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
         "keys_that_expire_sooner_are_forgotten",
         "ids_of_members_are_used_twice",
         "waiting_clients_miss_a_change",
-    ],
+    ][: length(short=1, long=None)],
 )
 async def test_a_fault_is_found(tmp_path: Path, name: str) -> None:
     """A fault shows only if somebody meets it in time. So the run is repeated if nobody did."""

@@ -37,6 +37,7 @@ from kvstore.raft.wire.messages import (
 )
 from tests.fakes.files import FaultyFiles, keep_random
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, NOOP, Lone, data
+from tests.length import length
 
 
 class Entry(NamedTuple):
@@ -280,7 +281,7 @@ STEP_NAMES = [name for name, weight in WEIGHTS.items() for _ in range(weight)]
 HISTORIES = st.lists(st.tuples(st.sampled_from(STEP_NAMES), st.integers(0, 2**16)), min_size=100, max_size=250)
 
 
-@settings(max_examples=50, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=length(short=25, long=50), deadline=None, suppress_health_check=list(HealthCheck))
 @given(history=HISTORIES)
 def test_a_follower_keeps_its_promises_in_every_legal_history(history: list[tuple[str, int]]) -> None:
     world = World()
@@ -357,7 +358,7 @@ def likely_append(chance: random.Random, lone: Lone) -> AppendEntries:
     return AppendEntries(term, chance.randint(0, 20), previous, previous_term, tuple(entries))
 
 
-@settings(max_examples=60, deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=length(short=30, long=60), deadline=None, suppress_health_check=list(HealthCheck))
 @given(
     role=st.sampled_from(["follower", "candidate", "leader"]),
     steps=st.lists(st.tuples(JUNK, st.integers(0, 2**32)), min_size=40, max_size=80),

@@ -12,6 +12,7 @@ from kvstore.protocol.model import Add, Append, Compare, Delete, Put, Range, Rel
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import Model, bare, decoded, entry
+from tests.length import length
 
 KEYS = [b"a", b"b", b"c", b"d"]
 # Some keys are those that an append will want.
@@ -67,13 +68,13 @@ def check(batches: list[list[Any]]) -> None:
     machine.close()
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=length(short=100, long=200), deadline=None)
 @given(st.lists(st.lists(puts | deletes | adds, max_size=4), max_size=1), st.lists(nested, min_size=1, max_size=4))
 def test_transactions_in_a_batch(before: list[list[Any]], requests: list[Any]) -> None:
     check([*before, requests])
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=length(short=50, long=100), deadline=None)
 @given(st.lists(transactions(single, 0).map(lambda txn: Txn((), txn.success)), min_size=1, max_size=6))
 def test_plain_transactions_in_a_batch(requests: list[Any]) -> None:
     check([[Put(b"b", b"1"), Put(b"d", b"x")], requests])

@@ -10,6 +10,7 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, Response, expect
 
 from tests.browser import NARROW, NO_CHROMIUM, WIDE, chromium
+from tests.length import length
 from tests.patience import block_until
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
@@ -52,7 +53,11 @@ def shop(started: Running) -> Iterator[Running]:
         context.close()
 
 
-@pytest.mark.parametrize(("has_script", "by_keyboard"), [(True, True), (False, False)], ids=["keyboard", "no-script"])
+_WAYS = [pytest.param(True, True, id="keyboard"), pytest.param(False, False, id="no-script")]
+
+
+# In the short form, the first day of an owner is the journey without a script (`tools/test_own_shop.py`).
+@pytest.mark.parametrize(("has_script", "by_keyboard"), length(short=_WAYS[:1], long=_WAYS))
 def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_keyboard: bool) -> None:
     customer, staff = (Person(shop.window(java_script_enabled=has_script), by_keyboard, has_script) for _ in range(2))
     journeys.register(customer)

@@ -24,6 +24,7 @@ from services.shared.local_shop import USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.master_keys import MASTER_KEY
 from tests.cluster.harness import ROOT, free_ports
+from tests.length import length
 from tests.patience import PATIENCE_S
 from tests.services.helpers.processes import ServiceProcess, WorkerProcess
 
@@ -123,14 +124,15 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
 
 async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each service has its own store. The second time, each process needs an access key, as with `make run`. Then the
-    processes also see only what macOS has, if this machine has `ps` as macOS does."""
+    processes also see only what macOS has, if this machine has `ps` as macOS does. The short form has only the second
+    time."""
     base_port = free_base_port()
     (orders_port,) = free_ports(1)
     data, killed = tmp_path / "data", []
     for directory in (data, tmp_path / "users"):
         directory.mkdir()
     users_port = next(port for port in iter(free_base_port, None) if port != base_port)
-    for has_keys in (False, True):
+    for has_keys in length(short=(True,), long=(False, True)):
         if has_keys and Path("/bin/ps").exists():
             monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/fakes/macos"), prepend=":")
         # Before the demo has created the keys in the store, no service is ready.
