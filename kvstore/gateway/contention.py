@@ -18,7 +18,7 @@ import asyncio
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import chain, islice
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from msgspec import Struct
 
@@ -39,6 +39,10 @@ _LINE_KEYS_MAX = TURN_KEYS_MAX // 2
 # Scripts in one batch. More would make the first of them wait long for the last.
 _TOGETHER_MAX = 64
 _TOGETHER_BYTES_MAX = 8 * 1024 * 1024
+GATHER_S = 0.001
+"""A client sends the scripts of a pipeline one by one, within about this time."""
+# A batch costs the nodes as much as ten scripts. So it is worth waiting for most of those that are expected.
+_EXPECTED_SHARE, _GATHER_S_MAX = 0.8, 0.012
 
 
 class Pipeline(Protocol):
@@ -49,11 +53,22 @@ class Pipeline(Protocol):
 
     parts: list[Part]
 
+    @property
+    def queued(self) -> int:
+        """How many commands have come behind the parts."""
+
     def join(self, most: int) -> None:
         """Add up to `most` scripts that have come by now."""
 
     def put_back(self) -> None:
         """Remove all parts. They run later, one by one."""
+
+
+class Receipt(NamedTuple):
+    """The record that gets the replies for another gateway, and the revision that it must have (`delegation.py`)."""
+
+    key: bytes
+    revision: int
 
 
 class ScriptRun(Struct):
@@ -62,7 +77,8 @@ class ScriptRun(Struct):
     Some of the `commands` may be EVAL with the text of its script. `keys` are the keys that they will probably read.
     `until` is when the client has to get its answer. `watched` are keys that must not have changed before.
     `runs_alone` is true if it has failed together with others. If it has lost an attempt, `lost_s` is how long that
-    took.
+    took. With `stays_here`, it is not delegated. If it has a `receipt`, it has come from another gateway, and
+    `answered` is called only if it has failed.
     """
 
     database: int
@@ -75,6 +91,8 @@ class ScriptRun(Struct):
     runs_alone: bool = False
     lost_s: float | None = None
     pipeline: Pipeline | None = None
+    stays_here: bool = False
+    receipt: Receipt | None = None
 
     @property
     def parts(self) -> list[Part]:
@@ -95,6 +113,23 @@ class Line:
         self.waiting: deque[ScriptRun] = deque()
         self.contested: dict[bytes, None] = {}  # keys of records; the newest one is last
         self.worker: asyncio.Task[None] | None = None
+        self._expected, self._expected_until = 0.0, 0.0
+
+    def expect(self, count: int, took_s: float) -> None:
+        """Note that a batch of this many scripts has ended, and that their clients will probably send more at once."""
+        self._expected = min(_TOGETHER_MAX, _EXPECTED_SHARE * (count + self._size()))
+        self._expected_until = asyncio.get_running_loop().time() + min(took_s / 2, _GATHER_S_MAX)
+
+    async def gather(self) -> None:
+        """Wait a moment for the expected scripts. Otherwise the clients would form two groups, which go by turns."""
+        while asyncio.get_running_loop().time() < self._expected_until:
+            if self._size() >= self._expected:
+                return
+            await asyncio.sleep(GATHER_S)  # a pipeline grows without telling anybody
+
+    def _size(self) -> int:
+        runs = islice(self.waiting, _TOGETHER_MAX)
+        return sum([1 if run.pipeline is None else 1 + len(run.pipeline.parts) + run.pipeline.queued for run in runs])
 
     def take(self) -> list[ScriptRun]:
         """Remove and return the next runs that may go together."""

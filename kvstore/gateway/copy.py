@@ -22,7 +22,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import count
 from typing import Any, NamedTuple
 
 from kvstore.gateway.hints import Loops
@@ -31,7 +30,7 @@ from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, p
 from kvstore.redis import elements
 from kvstore.redis.counts import NODE
 from kvstore.redis.cuts import name_in
-from kvstore.redis.database import Kind, decode_record, key_too_long
+from kvstore.redis.database import Kind, Stored, decode_record, key_too_long
 from kvstore.redis.errors import DAMAGED, RequestRefused
 from kvstore.redis.stream_records import is_entry_after, last_id_in
 from kvstore.redis.table import Large, members_of
@@ -81,7 +80,7 @@ class Denied(RequestRefused):
     """The store has refused the block of `Ask` because of something in it, such as a key that needs another right."""
 
 
-class _Page(NamedTuple):
+class Page(NamedTuple):
     """The first `size` records of `[start, end)`, or the last ones. A page of keys ends with its database."""
 
     start: bytes
@@ -90,7 +89,7 @@ class _Page(NamedTuple):
     size: int
 
 
-_Want = bytes | _Page
+Want = bytes | Page
 """A request can bring records by their keys, and pages."""
 
 
@@ -105,8 +104,11 @@ class _Owner(NamedTuple):
     members: int
 
 
-class _Fetched:
-    """The records of the store, as far as they are known. A record that is known never changes here."""
+class Fetched:
+    """The records of the store, as far as they are known. A record that is known does not change during a batch.
+
+    `now_ms` is the time of the store when it was asked first. `leapt_ms` is for `Shared`.
+    """
 
     def __init__(self, ask: Ask, root: bytes) -> None:
         self._ask = ask
@@ -115,8 +117,8 @@ class _Fetched:
         self.prefix_bytes = len(self.members) + _ID_BYTES  # of the records of one table
         self.records: dict[bytes, bytes | None] = {}
         self.revisions: dict[bytes, int] = {}  # of the keys that are there
-        self.denied: dict[_Want, Denied] = {}
-        self.requests = self.now_ms = 0
+        self.denied: dict[Want, Denied] = {}
+        self.requests = self.now_ms = self.leapt_ms = 0
         self.page_sizes: dict[bytes, int] = {}  # of the next page, by the prefix of a table or a database
         # The starts and ends of the ranges whose records are all known, by turns.
         self.bounds: list[bytes] = []
@@ -124,6 +126,14 @@ class _Fetched:
         self._order: list[bytes] = []
         self.unsorted: list[bytes] = []
         self._owners: dict[bytes, _Owner] = {}  # by the prefix of the members
+
+    def clear(self) -> None:
+        """Forget all records."""
+        for known in (self.records, self.revisions, self.bounds, self._order, self.unsorted, self._owners):
+            known.clear()
+
+    def meet(self, key: bytes) -> None:
+        """Note that a command reads the record of this key."""
 
     def knows(self, key: bytes) -> bool:
         return key in self.records or bisect_right(self.bounds, key) % 2 == 1
@@ -150,30 +160,27 @@ class _Fetched:
         return self._owners[member[: self.prefix_bytes]]
 
     def load(self, database: int, names: Sequence[bytes], ends: int) -> None:
-        """Get some keys, and up to `ends` members at the ends of those that are large. Raises `Denied`."""
+        """Get some keys, and `ends` members at the ends of each list and sorted set. Call this before any command
+        runs, once for each database. Raises `Denied`."""
         keys = [self._root + b"%d/%b" % (database, name) for name in names]
         if len(names) <= _ASKED_MAX and sum(map(len, names)) <= _ASKED_BYTES_MAX // 2:
-            commands = [[b"_RECORDS", *names], [b"_ENDS", b"%d" % ends, *names]]
             try:
-                found, *rest = self._request(database, commands if names else commands[:1])
+                _, *rest = self._read_keys(database, keys, [[b"_ENDS", b"%d" % ends, *names]] if names else [])
             except TooLarge:
                 pass
             else:
-                self._add_keys(keys, found[1::2], found[2::2])
-                for start, end, *page in rest[0] if rest and isinstance(rest[0], list) else ():  # new in version 10
-                    self.records.update(zip(page[::2], page[1::2], strict=True))
-                    self._add_range(start, end, page[::2])
+                self._add_ends(rest[0] if rest and isinstance(rest[0], list) else ())  # new in version 10
                 return
         self.fetch(keys)
         for denial in self.denied.values():
             raise denial
 
-    def fetch(self, wants: Iterable[_Want], spare: Sequence[_Want] = ()) -> None:
+    def fetch(self, wants: Iterable[Want], spare: Sequence[Want] = ()) -> None:
         """Get records and pages with few requests, and then those of `spare` unless they are very large.
 
         If the store refuses one, note it in `denied`, and stop there.
         """
-        by_database: dict[int, list[_Want]] = {}
+        by_database: dict[int, list[Want]] = {}
         for want in (*wants, *spare):
             key = want if isinstance(want, bytes) else want.start
             place = self.owner(key).key if key.startswith(self.members) else self.watched(key)
@@ -201,33 +208,38 @@ class _Fetched:
                     room_bytes -= size_bytes
                     most *= 2 if size_bytes < _SMALL_ANSWER_BYTES else 1
 
-    def _fetch_part(self, database: int, wants: list[_Want]) -> int:
+    def _fetch_part(self, database: int, wants: list[Want]) -> int:
         """Get records and pages with one request, and return about how many bytes they have."""
-        keys, pages = list[bytes](), list[_Page]()
+        keys, pages = list[bytes](), list[Page]()
         members: dict[WatchedKey, list[bytes]] = {}
         for want in wants:
-            if isinstance(want, _Page):
+            if isinstance(want, Page):
                 pages.append(want)
             elif want.startswith(self.members):
                 members.setdefault(self.owner(want).key, []).append(want)
             else:
                 keys.append(want)
-        name_at, place_at = len(self._root + b"%d/" % database), self.prefix_bytes
-        commands = [[b"_RECORDS", *[key[name_at:] for key in keys]]]
+        commands, place_at = list[Command](), self.prefix_bytes
         for owner, asked in members.items():
             commands.append([b"_MEMBERS_AT", owner.key, b"%d" % owner.revision, *[key[place_at:] for key in asked]])
-        found, *replies = self._request(database, [*commands, *map(self._command_for, pages)])
+        found, *replies = self._read_keys(database, keys, [*commands, *map(self._command_for, pages)])
         if None in replies:
             raise Changed
-        self._add_keys(keys, found[1::2], found[2::2])
         for asked, values in zip(members.values(), replies, strict=False):
             if isinstance(values, list):
                 self.records.update(zip(asked, values, strict=True))
             else:  # the command is new in version 10
-                self.fetch([_Page(key, key + b"\0", False, 1) for key in asked])
+                self.fetch([Page(key, key + b"\0", False, 1) for key in asked])
         for page, reply in zip(pages, replies[len(members) :], strict=True):
             self._add_page(page, reply)
         return sum([_size_of(reply) for reply in (found, *replies) if isinstance(reply, list)])
+
+    def _read_keys(self, database: int, keys: list[bytes], commands: list[Command]) -> list[Any]:
+        """Get the records of keys, and run further commands with the same request. Returns the replies to both."""
+        name_at = len(self._root + b"%d/" % database)
+        replies = self._request(database, [[b"_RECORDS", *[key[name_at:] for key in keys]], *commands])
+        self._add_keys(keys, replies[0][1::2], replies[0][2::2])
+        return replies
 
     def _request(self, database: int, commands: list[Command]) -> list[Any]:
         """Ask the store. The first command is `_RECORDS`."""
@@ -236,7 +248,7 @@ class _Fetched:
         self.now_ms = self.now_ms or replies[0][0]
         return replies
 
-    def _command_for(self, page: _Page) -> Command:
+    def _command_for(self, page: Page) -> Command:
         start, end, reverse, size = page
         if not start.startswith(self.members):
             return [b"_KEYS", self.watched(start).key, b"%d" % size]
@@ -244,7 +256,7 @@ class _Fetched:
         low, high = start[len(prefix) :], end[len(prefix) :] if end.startswith(prefix) else b""
         return [b"_MEMBERS", owner.key, b"%d" % owner.revision, low, high, b"%d" % reverse, b"%d" % size]
 
-    def _add_page(self, page: _Page, found: list[Any]) -> None:
+    def _add_page(self, page: Page, found: list[Any]) -> None:
         start, end, reverse, size = page
         if start.startswith(self.members):
             prefix = start[: self.prefix_bytes]
@@ -261,25 +273,35 @@ class _Fetched:
             self.page_sizes[prefix] = max(1, min(8 * size, _PAGE_MAX, fitting))
         self._add_range(start, end, keys)
 
+    def _add_ends(self, ranges: Iterable[list[bytes]]) -> None:
+        for start, end, *page in ranges:
+            self.records.update(zip(page[::2], page[1::2], strict=True))
+            self._add_range(start, end, page[::2])
+
     def _add_keys(self, keys: list[bytes], records: list[bytes | None], revisions: list[int]) -> None:
         for key, record, revision in zip(keys, records, revisions, strict=True):
             if not self.knows(key):
                 self.records[key] = record
                 if record is not None:
                     self.revisions[key] = revision
-                    self._add_owner(key, record)
+                    self._note_key(key, record)
 
-    def _add_owner(self, key: bytes, record: bytes) -> None:
-        stored = decode_record(record)
+    def _note_key(self, key: bytes, record: bytes) -> None:
+        self._add_owner(key, decode_record(record))
+
+    def _refuse_second_owner(self, first: WatchedKey) -> None:
+        """Raise the error for a key that has the table of another one."""
+        (found,) = self._request(first.database, [[b"_RECORDS", first.key]])
+        if found[2] == first.revision:  # two keys have one table, so each further run would end here
+            raise RequestRefused(DAMAGED)
+        # The key was renamed. The members that came under its old name may be old, and that name is not watched.
+        raise Changed
+
+    def _add_owner(self, key: bytes, stored: Stored) -> None:
         if isinstance(stored.body, Large):
             prefix = self.members + stored.body.id
-            # The key was renamed. The members that came under its old name may be old, and that name is not watched.
             if prefix in self._owners:
-                old = self._owners[prefix].key
-                (found,) = self._request(old.database, [[b"_RECORDS", old.key]])
-                if found[2] == old.revision:  # two keys have one table, so each further run would end here
-                    raise RequestRefused(DAMAGED)
-                raise Changed
+                self._refuse_second_owner(self._owners[prefix].key)
             info = stored.info if stored.kind == Kind.LIST else b""
             last_id = last_id_in(stored.info) if stored.kind == Kind.STREAM else b""
             has_counts = stored.body.counts is not None
@@ -295,7 +317,7 @@ class _Fetched:
             bounds[low:high] = [start][low % 2 :] + [end][high % 2 :]
 
 
-def _is_something(want: _Want) -> bool:
+def _is_something(want: Want) -> bool:
     return isinstance(want, bytes) or want.start < want.end
 
 
@@ -304,7 +326,7 @@ def _size_of(reply: list[Any]) -> int:
     return 8 * len(reply) + sum([len(part) for part in reply if type(part) is bytes])
 
 
-def _first_of(wants: list[_Want], most: int) -> list[_Want]:
+def _first_of(wants: list[Want], most: int) -> list[Want]:
     """Return the first wants that one request can ask for: at least one, and at most `most`."""
     records = size_bytes = 0
     for at, want in enumerate(wants[:most]):
@@ -316,8 +338,10 @@ def _first_of(wants: list[_Want], most: int) -> list[_Want]:
 
 
 class Copy:
-    def __init__(self, ask: Ask, root: bytes) -> None:
-        self._fetched = fetched = _Fetched(ask, root)
+    """`changes` are the records that the commands have written, or None if they have deleted them."""
+
+    def __init__(self, fetched: Fetched, root: bytes) -> None:
+        self._fetched = fetched
         self._root = root
         self._own = root + b"*"  # the beginning of all records that are not keys
         self._made_here = fetched.members + _MADE_HERE
@@ -333,10 +357,10 @@ class Copy:
         self._may_guess = may_guess and self.runs < _RUNS_MAX
         self.work = Work()
         self.work.allow(_WORK_US_MAX)
-        self._changes: dict[bytes, bytes | None] = {}
+        self.changes: dict[bytes, bytes | None] = {}
         self._read: dict[bytes, None] = {}
-        self._guessed: dict[_Want, None] = {}
-        self._ids = count(1)
+        self._guessed: dict[Want, None] = {}
+        self._ids = 0
         self.loops = Loops()
         self._steps = self._spent_bytes = self._check_at_us = 0
 
@@ -346,19 +370,18 @@ class Copy:
         return tuple(map(self._fetched.watched, self._read))
 
     @property
-    def requests(self) -> int:
-        """How often the store was asked. After a single time, everything that was read is of one moment."""
-        return self._fetched.requests
+    def has_new_table(self) -> bool:
+        """Whether a table has got an id here. The store will choose another one."""
+        return bool(self._ids)
 
-    @property
-    def now_ms(self) -> int:
-        """The time of the store when it was asked first."""
-        return self._fetched.now_ms
+    def relied_on(self) -> list[bytes]:
+        """Return the records of the keys that were read, and the records that are guessed to be absent.
 
-    def load(self, database: int, names: Sequence[bytes], ends: int) -> None:
-        """Copy some keys of a database, and `ends` members at the ends of each list and sorted set. Call this before
-        any command runs, once for each database. Raises `RequestRefused`."""
-        self._fetched.load(database, names, ends)
+        A range that is guessed to be empty is checked first. Raises what `check_guesses` raises.
+        """
+        if any(type(one) is Page for one in self._guessed):
+            self.check_guesses()
+        return [*self._read, *[one for one in self._guessed if type(one) is bytes]]
 
     def expect(self, database: int, names: Iterable[bytes]) -> None:
         """Name keys that are probably there, and needed. If a command misses one of them, all are fetched."""
@@ -378,21 +401,21 @@ class Copy:
     # --- View ---------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
-        if key in self._changes:
-            return self._changes[key]
+        if key in self.changes:
+            return self.changes[key]
         fetched = self._fetched
         if key not in fetched.records and not fetched.knows(key):
             self._miss(key)
-        record = fetched.records.get(key)
         if not key.startswith(self._own):
             self._read[key] = None
-        return record
+            fetched.meet(key)
+        return fetched.records.get(key)
 
     def revision(self, key: bytes) -> int:
         return self._fetched.revisions.get(key, 0)
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
-        fetched, changes, is_first = self._fetched, self._changes, True
+        fetched, changes, is_first = self._fetched, self.changes, True
         if start.startswith(self._own) and not start.startswith(fetched.members):
             raise RequestRefused("ERR this command is not allowed in a script")
         while start < end:
@@ -419,15 +442,16 @@ class Copy:
             is_first = False
 
     def put(self, key: bytes, value: bytes) -> None:
-        self._changes[key] = value
+        self.changes[key] = value
         self._fetched.unsorted.append(key)
 
     def delete(self, key: bytes) -> None:
-        self._changes[key] = None
+        self.changes[key] = None
 
     def new_id(self) -> bytes:
         # The store chooses another one. Here it only has to differ from all others.
-        return _MADE_HERE + next(self._ids).to_bytes(4, "big")
+        self._ids += 1
+        return _MADE_HERE + self._ids.to_bytes(4, "big")
 
     def spend(self, steps: int, size_bytes: int = 0) -> None:
         self._steps += steps
@@ -452,7 +476,7 @@ class Copy:
                 if not row + first <= key < row + end:  # a list has nothing beyond its ends
                     return
                 size = self._page_size(key)  # the neighbours of an element will be next
-                self._wait_for([_Page(key, row + end, False, size), _Page(row + first, key, True, size)])
+                self._wait_for([Page(key, row + end, False, size), Page(row + first, key, True, size)])
             elif owner.last_id and is_entry_after(name_in(key[fetched.prefix_bytes :]), owner.last_id):
                 return
         elif key in self._expected:
@@ -468,10 +492,10 @@ class Copy:
         """Get a page of a range. Returns False if the range is guessed to be empty instead."""
         is_table = start.startswith(self._own)
         may_guess = may_guess and is_table and self._pages >= _PAGES_WAITED_FOR
-        if may_guess and self._guess(_Page(start, end, reverse, _PAGE_MIN)):
+        if may_guess and self._guess(Page(start, end, reverse, _PAGE_MIN)):
             return False
         self._pages += 1
-        self._need(_Page(start, end, reverse, self._page_size(start)))
+        self._need(Page(start, end, reverse, self._page_size(start)))
         return True
 
     def _prefix_of(self, key: bytes) -> bytes:
@@ -481,7 +505,7 @@ class Copy:
     def _page_size(self, key: bytes) -> int:
         return self._fetched.page_sizes.get(self._prefix_of(key), _PAGE_MIN)
 
-    def _guess(self, want: _Want) -> bool:
+    def _guess(self, want: Want) -> bool:
         """Guess that there is nothing. Returns False if it is better to wait for the store."""
         if want in self._guessed:
             return True
@@ -498,7 +522,7 @@ class Copy:
         self._check_at_us = done_us + done_us // 4 + 4 * _REQUEST_US
         return True
 
-    def _need(self, want: _Want) -> None:
+    def _need(self, want: Want) -> None:
         """Ask for something that a command waits for. Raises `Denied` if the store refuses it."""
         denied = self._fetched.denied
         key, spare = want if isinstance(want, bytes) else want.start, []
@@ -510,12 +534,12 @@ class Copy:
                 bounds = self._fetched.bounds
                 at = bisect_right(bounds, prefix)
                 start = bounds[at] if at % 2 else prefix
-                spare = [_Page(start, prefix_end(prefix), False, self._page_size(key))]
+                spare = [Page(start, prefix_end(prefix), False, self._page_size(key))]
         self._wait_for(() if want in denied else [want], spare)
         if want in denied:
             raise denied[want]
 
-    def _wait_for(self, wants: Sequence[_Want], spare: Sequence[_Want] = ()) -> None:
+    def _wait_for(self, wants: Sequence[Want], spare: Sequence[Want] = ()) -> None:
         """Check the guesses, and get the wants with the same request, unless the store refuses one of them."""
         fetched, guessed, self._guessed = self._fetched, self._guessed, {}
         fetched.fetch([*guessed, *filter(_is_something, wants)], list(filter(_is_something, spare)))

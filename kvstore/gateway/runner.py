@@ -19,6 +19,10 @@ If other writers are faster, the runs go to a line that takes turns at the leade
    has written nothing, it runs on a snapshot. That also happens if the store refuses to check its reads.
 
 Turns only decide who is next. Whether a batch takes effect is always decided by the revisions of its keys.
+
+Two things make a busy queue cheaper, if the access key may read and write all Redis keys. A sandbox keeps its records
+between batches, and the commit has the resulting records in the place of the commands (`mirror.py`). And gateways that
+compete let one of them run the scripts of all (`delegation.py`). If either fails, the runs go the way above.
 """
 
 from __future__ import annotations
@@ -27,22 +31,26 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Any, cast
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from kvstore.client.turns import Turn
-from kvstore.gateway.contention import Line, Lines, ScriptRun
+from kvstore.gateway.contention import GATHER_S, Line, Lines, ScriptRun
 from kvstore.gateway.cursors import Cursors
+from kvstore.gateway.delegation import Delegation, packed_replies
 from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.pages import Snapshot
 from kvstore.gateway.runs import Check, Checked, Done, Failed, Outcome, Question, Run, Task
 from kvstore.gateway.sandbox import Sandboxes
 from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
+from kvstore.gateway.texts import Texts
 from kvstore.protocol.errors import KvError
-from kvstore.protocol.model import Block, WatchedKey
-from kvstore.redis import answers
+from kvstore.protocol.model import EFFECTS, INT64_MAX, Block, WatchedKey
+from kvstore.redis import answers, effects
 from kvstore.redis.errors import CommandError
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import error
@@ -58,6 +66,10 @@ _SLOW_S = 0.25
 _ALONE_S, _TOGETHER_S = 4.2, 1.5
 # A large read has more time than other commands: if its client gives up and sends it again, that does no harm.
 _READ_S, _READ_IN_SANDBOX_S = 30.0, 9.0
+# If the store tells no changes or takes no effects, it is not asked for this long. To ask costs one round trip.
+_NOT_FOLLOWING_S = 1.0
+# With receipts, the commands of a batch have to fit into one request.
+_WITH_RECEIPTS_MAX, _WITH_RECEIPTS_BYTES_MAX = 4096, 512 * 1024
 _LATE = not_run(
     "its time was over: it waited for other scripts, or other clients changed its keys each time that it ran"
 )
@@ -69,14 +81,18 @@ _Source = Snapshot | Turn | None
 class Runner:
     """Carries out the script runs of the clients that use one access key."""
 
-    def __init__(self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries) -> None:
+    def __init__(
+        self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries, texts: Texts
+    ) -> None:
         self._libraries = libraries
         self._store = store
         self._sandboxes = sandboxes
         self._cursors = cursors
         self._lines = Lines(store.root)
+        self._delegation = Delegation(store, texts, self._add, self._lines.note_need)
         self._workers: dict[asyncio.Task[Any], Line] = {}
         self._reads: set[asyncio.Task[None]] = set()
+        self._follows_from = -inf  # in the time of the loop
 
     def run(self, run: ScriptRun) -> None:
         loop = asyncio.get_running_loop()
@@ -87,9 +103,13 @@ class Runner:
             self._reads.add(reading := loop.create_task(self._read(run)))
             reading.add_done_callback(self._reads.discard)
             return
-        line = self._lines.of(run)
-        line.waiting.append(run)
-        self._go_on(line)
+        self._add([run])
+
+    def _add(self, runs: list[ScriptRun]) -> None:
+        for run in runs:
+            line = self._lines.of(run)
+            line.waiting.append(run)
+            self._go_on(line)
 
     async def check(self, code: bytes, until: float, *, is_library: bool) -> Library | None:
         """Return the library with this code, or None for a script. Raises `CommandError` or `KvError` if the code is
@@ -105,6 +125,7 @@ class Runner:
 
     def stop(self) -> None:
         """Run nothing more, and leave the runs without an answer."""
+        self._delegation.stop()
         for worker, line in self._workers.items():
             line.waiting.clear()
             worker.cancel()
@@ -158,7 +179,13 @@ class Runner:
         turn = Turn(self._store.client, self._store.chance, self._lines.note_need)
         try:
             while line.waiting and line.worker is worker:
+                if line.contested and self._delegation.takes(line.waiting[0]):
+                    await asyncio.sleep(GATHER_S)  # the rest of a pipeline would miss the batch
+                    await self._delegation.send(line.take)
+                    continue
+                await line.gather()
                 if line.contested:
+                    self._delegation.note_competition()
                     await self._wait_for_turn(line, turn)
                 runs = []
                 for run in line.take():
@@ -167,7 +194,10 @@ class Runner:
                     else:
                         runs.append(run)
                 if runs:
+                    began, count = loop.time(), sum([len(run.parts) for run in runs])
                     await self._run(line, runs, turn)
+                    if any(run.receipt for run in runs):
+                        line.expect(count, loop.time() - began)
                 turn.end()
         finally:
             turn.end()
@@ -187,8 +217,9 @@ class Runner:
         """Do runs together. Answer them, or put them back into their lines."""
         loop, until = asyncio.get_running_loop(), min([run.until for run in runs])
         parts = [part for run in runs for part in run.parts]
-        task, began = Run(self._store.root, self._store.chance.getrandbits(62), parts), loop.time()
-        lost_s = max([run.lost_s for run in runs if run.lost_s is not None], default=None)
+        lost_s, began = max([run.lost_s for run in runs if run.lost_s is not None], default=None), loop.time()
+        may_follow = lost_s is None and began >= self._follows_from and not any(run.watched for run in runs)
+        task = Run(self._store.root, self._store.chance.getrandbits(62), parts, may_follow)
         limit_s = _ALONE_S if len(parts) == 1 else _TOGETHER_S
         for _ in range(_RUNS_IN_TURN_MAX):
             outcome = await self._carry_out(task, until, limit_s, turn)
@@ -203,29 +234,35 @@ class Runner:
                 break
             if isinstance(done, Done) and not await self._changed(done.watched, until):
                 break
-        answer, revision = answers.CHANGED, 0
+        answer, revision, is_shared = answers.CHANGED, 0, any(run.receipt for run in runs)
         if isinstance(done, Done):
-            watched = (*done.watched, *[one for run in runs for one in run.watched])
-            block = Block(0, 3, tuple(done.commands), watched, done.now_ms, task.seed)
-            if done.commands:
-                answer, revision = await self._store.commit(block, turn, until)
-            elif done.requests > 1 or len(watched) > len(done.watched) or turn.keys:
-                # Make sure that all reads are of one moment, and that they are not old.
-                answer, revision = await self._store.ask(block, writes=False, until=until)
-            else:
-                answer = b""
+            packed = _with_receipts(done, runs) if is_shared else done.effects
+            if is_shared and not packed:
+                self._again(_without_delegated(runs))
+                return
+            answer, revision = await self._commit(done, packed, task.seed, runs, turn)
+            is_refused = bool(done.effects) and answer.startswith(answers.REFUSED)
+            if is_refused or (may_follow and not done.has_followed):
+                self._follows_from = loop.time() + _NOT_FOLLOWING_S
+            if is_refused:  # a full store still takes some commands
+                self._again(runs)
+                return
         turn.end()
         is_stuck = answer.startswith(answers.REFUSED) or (answer == answers.CHANGED and lost_s is not None)
-        if is_stuck and not (isinstance(done, Done) and done.commands) and not any(run.watched for run in runs):
-            read, read_at = await self._on_snapshot(task, until, limit_s)
-            if isinstance(read, Done) and not read.commands:
+        only_reads = not (is_shared or (isinstance(done, Done) and done.writes))
+        if is_stuck and only_reads and not any(run.watched for run in runs):
+            read, read_at = await self._on_snapshot(replace(task, may_follow=False), until, limit_s)
+            if isinstance(read, Done) and not read.writes:
                 done, answer, revision = read, b"", read_at
         if answer == answers.CHANGED or answer.startswith(answers.DEFERRED):
             for run in runs:
                 run.lost_s = loop.time() - began
             is_changed = answer == answers.CHANGED
-            keys = await self._changed(done.watched, until) if is_changed else [answer.removeprefix(answers.DEFERRED)]
+            watched = self._read_by(done.effects) if isinstance(done, Done) and done.effects else done.watched
+            keys = await self._changed(watched, until) if is_changed else [answer.removeprefix(answers.DEFERRED)]
             self._lines.note_loss(line, runs, keys)
+            if lost_s is not None or not keys:  # a sender may have taken its scripts back
+                runs = _without_delegated(runs)
             self._again(await self._without_aborted(runs))
         elif answer[:1].isalpha():  # refused: nothing has changed
             self._fail(runs, refusal(answer), revision)
@@ -236,13 +273,31 @@ class Runner:
             assert isinstance(done, Done)
             replies = iter(done.replies)
             for run in runs:
-                run.answered(b"".join([next(replies) for _ in run.parts]), revision)
+                reply = b"".join([next(replies) for _ in run.parts])
+                if run.receipt is None:
+                    run.answered(reply, revision)
+
+    async def _commit(
+        self, done: Done, packed: bytes | None, seed: int, runs: list[ScriptRun], turn: Turn
+    ) -> tuple[bytes, int]:
+        """Have the store write or check what runs have done, with `packed` effects. Returns what `Store.ask` does."""
+        until = min([run.until for run in runs])
+        watched = (*done.watched, *[one for run in runs for one in run.watched])
+        commands = ((EFFECTS, packed), *done.commands) if packed else tuple(done.commands)
+        block = Block(0, 3, commands, watched, done.now_ms, seed)
+        if commands:
+            return await self._store.commit(block, turn, until)
+        if not done.is_confirmed or len(watched) > len(done.watched) or turn.keys:
+            # Make sure that all reads are of one moment, and that they are not old.
+            return await self._store.ask(block, writes=False, until=until)
+        return b"", 0
 
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
         """Answer a run that has changed nothing with an error. If there are several, let each of them run alone."""
         if len(runs) == len(runs[0].parts) == 1:
             runs[0].answered(self._store.with_cause(reply), revision)
             return
+        runs = _without_delegated(runs)
         for run in runs:
             run.runs_alone = True
             if run.pipeline is not None:
@@ -251,6 +306,15 @@ class Runner:
 
     def _records(self, watched: Iterable[WatchedKey]) -> list[bytes]:
         return [self._lines.record(one.database, one.key) for one in watched]
+
+    def _read_by(self, packed: bytes) -> tuple[WatchedKey, ...]:
+        """Return the keys that effects depend on."""
+        found = []
+        for key, revision in effects.unpack(packed).read.items():
+            number, _, name = key.removeprefix(self._store.root).partition(b"/")
+            if number.isdigit():
+                found.append(WatchedKey(int(number), name, revision))
+        return tuple(found)
 
     async def _changed(self, watched: Sequence[WatchedKey], until: float) -> list[bytes]:
         """Return the records of the keys that have another revision by now, as far as the store tells that."""
@@ -305,7 +369,7 @@ class Runner:
             return await source.ask(question.database, 3, question.commands)
         if question.kind == "store":
             assert isinstance(source, Turn), "a check reads nothing"
-            block = Block(question.database, 3, tuple(map(tuple, question.commands)))
+            block = Block(question.database, 3, tuple(map(tuple, question.commands)), (), question.at_ms)
             return await self._store.read_in(source, block, until)
         if question.kind == "name":
             return self._cursors.to_name(self._store.caller, question.args[0])
@@ -317,6 +381,31 @@ class Runner:
             return error_reply(failure)
         except CommandError as damaged:
             return error(damaged.text)
+
+
+def _with_receipts(done: Done, runs: list[ScriptRun]) -> bytes | None:
+    """Return the packed effects of a batch, with the replies for other gateways. None: these cannot be committed."""
+    size_bytes = sum([sum(map(len, args)) for args in done.commands]) + sum([len(one.key) for one in done.watched])
+    is_large = len(done.commands) + len(done.watched) > _WITH_RECEIPTS_MAX or size_bytes > _WITH_RECEIPTS_BYTES_MAX
+    if is_large or done.has_cursors or sum(map(len, done.replies)) > effects.PACKED_BYTES_MAX:
+        return None
+    found, at = effects.unpack(done.effects) if done.effects else effects.Effects({}, {}, 0, INT64_MAX), 0
+    for run in runs:
+        replies = done.replies[at : (at := at + len(run.parts))]
+        if run.receipt is not None:
+            if run.receipt.key in found.written:  # the scripts have come twice
+                return None
+            found.read[run.receipt.key] = run.receipt.revision
+            found.written[run.receipt.key] = packed_replies(run.receipt, replies)
+    return effects.packed_if_small(found)
+
+
+def _without_delegated(runs: list[ScriptRun]) -> list[ScriptRun]:
+    """Give back the runs of other gateways, and return the others."""
+    for run in runs:
+        if run.receipt is not None:
+            run.answered(answers.CHANGED, 0)
+    return [run for run in runs if run.receipt is None]
 
 
 def _only_reads(name: bytes) -> bool:

@@ -15,16 +15,17 @@ from typing import Any, Literal
 import hiredis
 from msgspec import Struct
 
-from kvstore.gateway.copy import Changed, Copy, Denied, TooLarge, WrongGuess
+from kvstore.gateway.copy import Changed, Copy, Denied, Fetched, TooLarge, WrongGuess
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.hints import LOOP_MIN, Calls, Hints
 from kvstore.gateway.libraries import Library, find_function, unpacked
 from kvstore.gateway.lua import Call, Scripts
 from kvstore.gateway.lua_values import decoded
+from kvstore.gateway.mirror import Mirror
 from kvstore.gateway.requests import Command
 from kvstore.gateway.store import INTERNAL_ERROR, refusal
-from kvstore.protocol.model import WatchedKey
-from kvstore.redis import answers
+from kvstore.protocol.model import AT, WatchedKey
+from kvstore.redis import answers, effects
 from kvstore.redis.database import Shared
 from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
 from kvstore.redis.numbers import integer
@@ -48,6 +49,8 @@ _TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less 
 _ENDS_MIN = 6
 # Lua tells that it is still busy after about this time.
 _BUSY_US = 10_000
+# The effects of a longer batch might come too late for its times to live.
+_EFFECTS_US_MAX = 100_000
 
 _log = logging.getLogger("kvstore")
 
@@ -62,11 +65,15 @@ class Part(Struct, array_like=True):
 
 
 class Run(Struct, array_like=True, tag=1):
-    """Run the parts one after the other on one copy. The outcome is `Done`, `Stale` or `Failed`."""
+    """Run the parts one after the other on one copy. The outcome is `Done`, `Stale` or `Failed`.
+
+    With `may_follow`, the records may come from the sandbox's mirror (`mirror.py`).
+    """
 
     root: bytes
     seed: int
     parts: list[Part]
+    may_follow: bool = False
 
 
 class Check(Struct, array_like=True, tag=2):
@@ -81,7 +88,7 @@ class Question(Struct, array_like=True, tag=3):
 
     | `kind` | the answer |
     |---|---|
-    | `store` | what the store answers to the block of `commands`, which only read |
+    | `store` | what the store answers to the block of `commands`, which only read, with this `at_ms` |
     | `libraries` | the packed libraries, or the bytes of an error |
     | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`) |
     """
@@ -90,16 +97,31 @@ class Question(Struct, array_like=True, tag=3):
     args: Command = []
     database: int = 0
     commands: Sequence[Command] = ()
+    at_ms: int = 0
 
 
 class Done(Struct, array_like=True, tag=4):
-    """The reply to each part, and the commands that write. The other fields are those of the `Copy`."""
+    """The reply to each part, and what the store has to do for them.
+
+    - `commands`, `watched`, `now_ms`: the commands that write, the keys that were read, and the time of the run.
+    - `effects`: if there are packed effects, they take the place of the commands and the keys.
+    - `is_confirmed`: one answer of the store has confirmed all that was read.
+    - `has_followed`: the records came from the mirror.
+    - `has_cursors`: a reply may have a cursor, which only this gateway knows.
+    """
 
     replies: list[bytes]
     commands: list[tuple[bytes, ...]]
     watched: tuple[WatchedKey, ...]
-    requests: int
     now_ms: int
+    effects: bytes | None
+    is_confirmed: bool
+    has_followed: bool
+    has_cursors: bool
+
+    @property
+    def writes(self) -> bool:
+        return bool(self.commands or self.effects)
 
 
 class Stale(Struct, array_like=True, tag=5):
@@ -141,11 +163,11 @@ def keys_of(args: Command) -> Sequence[bytes]:
     return args[3 : 3 + count]
 
 
-def carry_out(task: Task, scripts: Scripts, hints: Hints, ask: Ask) -> Outcome:
+def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: Ask) -> Outcome:
     """Do a task, and return its outcome. Raises `MemoryError`."""
     try:
         if isinstance(task, Run):
-            return _Runner(task, scripts, hints, ask).run()
+            return _Runner(task, scripts, hints, mirror, ask).run()
         if task.is_library:
             return Checked(scripts.check_library(task.code))
         scripts.check(task.code)
@@ -159,16 +181,26 @@ def carry_out(task: Task, scripts: Scripts, hints: Hints, ask: Ask) -> Outcome:
         return Failed(INTERNAL_ERROR)
     finally:
         scripts.while_busy = None
+        mirror.trim()
 
 
 class _Runner:
-    def __init__(self, task: Run, scripts: Scripts, hints: Hints, ask: Ask) -> None:
+    def __init__(self, task: Run, scripts: Scripts, hints: Hints, mirror: Mirror, ask: Ask) -> None:
         self._task = task
         self._scripts = scripts
         scripts.while_busy = self._while_busy
         self._hints = hints
         self._ask = ask
-        self._copy = Copy(self._ask_store, task.root)
+        self._mirror = mirror
+        self._keys: dict[int, list[bytes]] = {}  # the declared ones, by database
+        for part in task.parts:
+            self._keys.setdefault(part.database, []).extend(part.keys)
+        self._ends = _ENDS_MIN + 2 * len(task.parts)
+        self._follows = task.may_follow and self._follow()
+        self._fetched = mirror if self._follows else Fetched(self._ask_store, task.root)
+        self._copy = Copy(self._fetched, task.root)
+        self._effects: bytes | None = None
+        self._has_cursors = False
         self._commands: list[tuple[bytes, ...]] = []
         self._sent: set[tuple[int, bytes, bytes]] = set()  # the database, name and key of those in `_OFTEN_IDLE`
         self._selected = 0  # the database that the store will use for the next command
@@ -181,17 +213,23 @@ class _Runner:
         except Changed:
             return Stale(self._copy.watched)
 
+    def _follow(self) -> bool:
+        """Bring the mirror up to date, with the declared keys. Returns False if it cannot be used."""
+        (database, names), *others = self._keys.items()
+        return not others and self._mirror.follow(
+            self._ask_for_mirror, database, list(dict.fromkeys(names)), self._ends
+        )
+
     def _run(self) -> Done:
-        task, copy = self._task, self._copy
-        keys: dict[int, list[bytes]] = {}
+        task, copy, fetched = self._task, self._copy, self._fetched
         calls: dict[tuple[int, int], Calls] = {}
         for part in task.parts:
-            keys.setdefault(part.database, []).extend(part.keys)
             if len(part.commands) == 1 and part.commands[0][0].upper() in _RUN_CODE:
                 place = hash(part.commands[0][1]), part.database
                 calls.setdefault(place, Calls(*place, [])).keys.append(part.keys)
-        for database, names in keys.items():  # even without names: the store refuses a client that has no rights
-            copy.load(database, list(dict.fromkeys(names)), _ENDS_MIN + 2 * len(task.parts))
+        # This asks even without names: the store refuses a client that has no rights.
+        for database, names in () if self._follows else self._keys.items():
+            fetched.load(database, list(dict.fromkeys(names)), self._ends)
         calls_functions = any(command[0].upper() in CALL_FUNCTIONS for part in task.parts for command in part.commands)
         # Each run reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
         libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if calls_functions else []
@@ -200,12 +238,19 @@ class _Runner:
             copy.expect(one.database, self._hints.expected(one, shared.database(one.database)))
         while (replies := self._try(libraries)) is None:
             pass  # `Copy` limits the number of wrong guesses
-        done = Done(replies, self._commands, copy.watched, copy.requests, copy.now_ms)
+        # A batch without the mirror may be one that has lost because of a wrong guess.
+        self._mirror.note_guesses(were_right=self._follows and not copy.runs)
+        is_confirmed = fetched.requests == 1 and not (self._follows and self._mirror.has_met_expired)
+        commands, watched = ([], ()) if self._effects else (self._commands, copy.watched)
+        done = Done(
+            replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows, self._has_cursors
+        )
         if copy.runs:
+            watched = copy.watched
             shared = self._begin(may_guess=False)
             with suppress(Changed):  # then the result is too old as well, and the store will say so
                 for one in calls.values():
-                    self._hints.learn(one, shared.database(one.database), done.watched)
+                    self._hints.learn(one, shared.database(one.database), watched)
         return done
 
     def _begin(self, *, may_guess: bool) -> Shared:
@@ -213,22 +258,40 @@ class _Runner:
         task, copy = self._task, self._copy
         copy.begin(may_guess=may_guess)
         self._commands, self._sent, self._selected = [], set(), 0
-        return Shared(copy, task.root, copy.now_ms, copy.now_ms, task.seed, writes=True)
+        shared = Shared(copy, task.root, self._fetched.now_ms, self._fetched.now_ms, task.seed, writes=True)
+        shared.leapt_ms = self._fetched.leapt_ms
+        return shared
 
     def _try(self, libraries: list[Library]) -> list[bytes] | None:
         """Run all parts, and return their replies. Returns None if the copy has guessed wrong."""
         try:
             try:
-                replies = self._run_parts(self._begin(may_guess=True), libraries)
+                shared = self._begin(may_guess=True)
+                replies = self._run_parts(shared, libraries)
+                self._effects = self._effects_of(shared) if self._follows and self._commands else None
             except (WrongGuess, Changed):
                 raise
             except Exception:
                 self._copy.check_guesses()  # after a wrong one, a command may fail in any way
                 raise
-            self._copy.check_guesses()
+            if not (self._effects and self._mirror.is_trusted):
+                self._copy.check_guesses()
         except WrongGuess:
             return None
         return replies
+
+    def _effects_of(self, shared: Shared) -> bytes | None:
+        """Return the packed effects of the commands, or None if the store has to run them."""
+        copy, mirror = self._copy, self._mirror
+        is_large = (
+            max(len(self._commands), len(copy.changes)) > effects.RECORDS_MAX or copy.work.done_us > _EFFECTS_US_MAX
+        )
+        if is_large or not mirror.allows_effects:
+            return None
+        shared.is_time_sure = True
+        shared.prolong(mirror.late_ms or 0)
+        shared.save()
+        return None if copy.has_new_table else mirror.effects(copy.relied_on(), copy.changes)
 
     def _while_busy(self) -> None:
         """Count the time in which a script has called no command as work. It may be in a loop of a wrong guess."""
@@ -290,6 +353,7 @@ class _Runner:
         elif name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
             reply = run_one(shared, args)
         else:
+            self._has_cursors = True
             reply = run_one(shared, [*args[:place], self._ask(Question("name", [args[place]])), *args[place + 1 :]])
             if isinstance(reply, list):
                 reply[0] = self._ask(Question("number", [reply[0]]))
@@ -308,14 +372,25 @@ class _Runner:
 
     def _ask_store(self, database: int, commands: list[Command]) -> list[Any]:
         """Run commands that read on the store, as `Ask` in `copy.py` says."""
-        answer = self._ask(Question("store", database=database, commands=commands))
-        if answer == answers.TOO_LARGE:
-            raise TooLarge
-        if answer[:1].isalpha():
-            raise Denied(decoded(refusal(answer)[1:].rstrip()))
-        reader = hiredis.Reader()
-        reader.feed(_unless_error(answer))
-        return [reader.gets() for _ in commands]
+        return _replies(self._ask(Question("store", database=database, commands=commands)), len(commands))
+
+    def _ask_for_mirror(self, database: int, commands: list[Command]) -> list[Any]:
+        """Do the same as `_ask_store`. The first command may be `AT`."""
+        is_past = commands[0][0] == AT
+        answer = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
+        self._mirror.answers_bytes += len(answer)
+        return _replies(answer, len(commands) - is_past)
+
+
+def _replies(answer: bytes, count: int) -> list[Any]:
+    """Return the replies in an answer of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
+    if answer == answers.TOO_LARGE:
+        raise TooLarge
+    if answer[:1].isalpha():
+        raise Denied(decoded(refusal(answer)[1:].rstrip()))
+    reader = hiredis.Reader()
+    reader.feed(_unless_error(answer))
+    return [reader.gets() for _ in range(count)]
 
 
 def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:

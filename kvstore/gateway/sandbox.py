@@ -28,6 +28,7 @@ from msgspec import DecodeError, Struct, msgpack, structs
 
 from kvstore.gateway.hints import Hints
 from kvstore.gateway.lua import Scripts
+from kvstore.gateway.mirror import Mirror
 from kvstore.gateway.requests import Command
 from kvstore.gateway.runs import EVAL, Failed, Outcome, Question, Run, Task, carry_out
 from kvstore.gateway.store import GatewayBusy
@@ -293,7 +294,7 @@ def _serve() -> None:
         most = _MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, _MEMORY_BYTES_MAX)
         resource.setrlimit(resource.RLIMIT_AS, (most, most))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-    scripts, hints = Scripts(), Hints()
+    scripts, hints, mirror = Scripts(), Hints(), Mirror()
     texts: list[bytes] = []
     gc.freeze()  # otherwise each search for garbage would pass all modules
     gc.set_threshold(_GARBAGE_IN_TASK_MAX)
@@ -305,7 +306,7 @@ def _serve() -> None:
                 texts[order.kept :] = order.texts
                 task = _with_scripts(order.task, lambda number: texts[int(number)])
                 signal.setitimer(signal.ITIMER_PROF, _ORPHAN_S)
-                _send(gateway, msgpack.encode(carry_out(task, scripts, hints, partial(_ask, gateway))))
+                _send(gateway, msgpack.encode(carry_out(task, scripts, hints, mirror, partial(_ask, gateway))))
                 if gc.get_count()[0] > _GARBAGE_MAX or any(gc.get_count()[1:]):
                     gc.collect()
         except (OSError, MemoryError):

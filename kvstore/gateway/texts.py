@@ -43,7 +43,7 @@ class Texts:
 
     def remember(self, text: bytes) -> bytes:
         """Return the SHA-1 of a script, which can be found by it from now on."""
-        sha = _sha_of(text)
+        sha = sha_of(text)
         self._known[sha] = text
         return sha
 
@@ -51,11 +51,21 @@ class Texts:
         """Return the text of a script, or None if only the store may have it."""
         return self._known.get(sha.lower())
 
+    def with_known_text(self, args: Command) -> Command | None:
+        """Return a call with the text of its script in the place of the SHA-1, or None if that is not known here."""
+        name = args[0].upper()
+        if name in BY_SHA:
+            text = self.known(args[1])
+            return None if text is None else [BY_SHA[name], text, *args[2:]]
+        if name in _RUN_SCRIPTS:
+            self.remember(args[1])
+        return args
+
     async def find(self, sha: bytes) -> bytes | None:
         """Return the text of a script, or None. Raises `KvError`."""
         if (text := self.known(sha)) is None and len(sha) == 40:
             record = await self._client.get(self._prefix + sha.lower())
-            if record is not None and _sha_of(record.value) == sha.lower():
+            if record is not None and sha_of(record.value) == sha.lower():
                 text = record.value
                 self.remember(text)
         return text
@@ -74,7 +84,7 @@ class Texts:
         self._known.clear()
 
 
-def _sha_of(text: bytes) -> bytes:
+def sha_of(text: bytes) -> bytes:
     return sha1(text, usedforsecurity=False).hexdigest().encode()
 
 

@@ -666,6 +666,11 @@ AT = b"_AT"
 """If the block of a read begins with the command `_AT revision`, it reads the keys as they were at this revision. This
 command has no reply. If such a block has to go through the log, it gets `answers.CHANGED`: send it as a read again."""
 
+EFFECTS = b"_EFFECTS"
+"""If the block of a write begins with the command `_EFFECTS packed`, it first writes the records that scripts have made
+(`kvstore/redis/effects.py`). This command has no reply. If its conditions do not hold, the block gets
+`answers.CHANGED`."""
+
 
 class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=35):
     """Run Redis commands on the records whose keys begin with `root`. The blocks may come from different clients:

@@ -64,7 +64,7 @@ _TAGS = (bytes([70]), bytes([71]), bytes([72]))
 _decoder: msgspec.msgpack.Decoder[TurnRequest] = msgspec.msgpack.Decoder(TurnRequest)
 
 
-def encode_turn(request: TurnRequest) -> bytes:
+def encode_turn(request: Struct) -> bytes:
     return msgspec.msgpack.encode(request)
 
 

@@ -23,6 +23,8 @@ So members can be upgraded one after the other, in any order. As long as one old
 | | the commands `_ENDS` and `_MEMBERS_AT`, with which scripts need fewer requests |
 | | the leader defers blocks of Redis commands during a turn |
 | | Redis keys have a time of their own, which the clocks of a majority confirm |
+| 11 | a gateway may follow the changes of Redis keys (`_CHANGES`), and commit the effects of scripts (`_EFFECTS`) |
+| | the leader passes scripts from one gateway to another |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 
@@ -36,7 +38,7 @@ from __future__ import annotations
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
 
-VERSION = 10
+VERSION = 11
 OLDEST = 6
 UNAGREED = 1
 WITH_SHARES = 7
@@ -46,13 +48,14 @@ WITH_APPEND = 8
 WITH_BACKUP_NOTES = 9
 WITH_TTL = 9
 WITH_REDIS_LOAD = 10
+WITH_EFFECTS = 11
 _SINCE: dict[type, int] = {
     model.RevokeCertificates: WITH_REVOCATION,
     model.SetAppendAccess: WITH_APPEND,
     model.Append: WITH_APPEND,
     model.NoteBackup: WITH_BACKUP_NOTES,
 }
-NEWEST_NEED = max(WITH_TTL, *_SINCE.values())
+NEWEST_NEED = max(WITH_TTL, WITH_EFFECTS, *_SINCE.values())
 """No request needs a newer version than this one."""
 
 
@@ -62,6 +65,9 @@ def needed_by(mutation: model.Mutation) -> int:
         return max(map(needed_by, (*mutation.success, *mutation.failure)), default=OLDEST)
     if isinstance(mutation, (model.Put, model.Append)) and mutation.lease < 0:
         return WITH_TTL
+    if isinstance(mutation, model.RunCommands):
+        has_effects = any(block.commands and block.commands[0][0] == model.EFFECTS for block in mutation.blocks)
+        return WITH_EFFECTS if has_effects else OLDEST
     return _SINCE.get(type(mutation), OLDEST)
 
 

@@ -7,6 +7,7 @@
 | `_MEMBERS_AT key revision place …` | the value (or null) of each of these members, or null as above |
 | `_ENDS count key …` | ranges with up to `count` members at the ends of large lists and sorted sets |
 | `_KEYS start count` | for each key of the database: its name, record and revision |
+| `_CHANGES revision key …` | packed `Changes`, or null if the client may not read and write all keys |
 | `_REVISIONS key …` | the revisions of the keys, for WATCH |
 
 `start`, `end` and `place` are the ends of record keys. An empty `end` means: no upper bound.
@@ -18,10 +19,13 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import cast
 
+from msgspec import Struct, msgpack
+
 from kvstore.protocol import versions
 from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.redis import elements, scores
 from kvstore.redis.database import Database, Key, Kind, Stored, decode_record
+from kvstore.redis.numbers import integer
 from kvstore.redis.registry import ALL, NO_KEYS, Args, Keys, command
 from kvstore.redis.reply import Reply, ReplyTooLarge
 from kvstore.redis.table import Large, Table, members_of
@@ -31,6 +35,41 @@ from kvstore.redis.view import View
 _ENDS_BYTES_MAX = 128 * 1024
 _END_OVERHEAD_BYTES = 64  # of a member
 _NAME_BYTES_PER_US = 32
+
+
+class Raw(Struct, array_like=True, gc=False):
+    """Records as they are stored. None: there is no such record. `revisions` leaves out those of members."""
+
+    records: dict[bytes, bytes | None]
+    revisions: dict[bytes, int]
+
+
+class Changes(Struct, array_like=True, gc=False):
+    """The records at `revision`. `version` is that of the cluster.
+
+    - `changed`: a packed `Raw` for each log entry after the revision that was named. None: the node cannot tell.
+    - `asked`: a packed `Raw` with the keys that were named, and the settings.
+    - `now_ms`, `leapt_ms`: those of `Shared`.
+    - `late_ms`: how much later the real time may be. None: the time is not sure.
+    """
+
+    revision: int
+    version: int
+    changed: list[bytes] | None
+    asked: bytes
+    now_ms: int
+    leapt_ms: int
+    late_ms: int | None
+
+
+decode_raw = msgpack.Decoder(Raw).decode
+decode_changes = msgpack.Decoder(Changes).decode
+
+
+@command("_CHANGES", -2, Keys(2, -1), since=versions.WITH_EFFECTS)
+def changes(db: Database, args: Args) -> Reply:
+    read = db.shared.read_changes
+    return None if read is None else read(integer(args[0]), [db.prefix + name for name in args[1:]])
 
 
 @command("_RECORDS", -1, ALL)

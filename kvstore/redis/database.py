@@ -174,6 +174,8 @@ class Shared:
     - `messages`: the channels and payloads that the request publishes, in order.
     - `allowance`: what the request may still read to keep indexes of counts in shape.
     - `count_keys`: returns the number of keys in a database without reading them. None: nobody has counted them.
+    - `read_changes`: returns what `_CHANGES` does, for a revision and the records of keys. None: it may not be told.
+    - `relative_deadlines`: the deadlines that commands have made from times to live.
     - `selected`: the database that the next command uses.
     - `rules`: the version of the log entry. Below `versions.WITH_WORK`, all messages are one record, of any size, and
       `portion` does not look at sizes.
@@ -191,6 +193,8 @@ class Shared:
         "lives_from_ms",
         "messages",
         "now_ms",
+        "read_changes",
+        "relative_deadlines",
         "root",
         "rules",
         "seed",
@@ -210,6 +214,8 @@ class Shared:
         self.seed = seed
         self.rules = versions.VERSION
         self.count_keys: Callable[[int], int] | None = None
+        self.read_changes: Callable[[int, list[bytes]], bytes] | None = None
+        self.relative_deadlines: list[int] = []
         self._chance: random.Random | None = None
         self._events: str | None = None
         self.allowance = Allowance()
@@ -265,6 +271,11 @@ class Shared:
         """Send a message to all subscribers of a channel, when the request takes effect."""
         self.view.work.spend(3 + (len(channel) + len(payload)) // _KEPT_BYTES_PER_US)
         self.messages.append((channel, payload))
+
+    def prolong(self, time_ms: int) -> None:
+        """Let the times to live that commands have set so far count from a later moment."""
+        for database in self._databases.values() if self.relative_deadlines and time_ms else ():
+            database.prolong(time_ms)
 
     def close(self) -> None:
         """Forget the databases. They refer to this object, so only the garbage collector would free their keys."""
@@ -403,16 +414,10 @@ class Database:
         key = Key(name, stored.kind, body if isinstance(body, bytes) else self._table(body))
         key.deadline_ms, key.looked_at_ms, key.info = stored.deadline_ms, stored.looked_at_ms, stored.info
         if stored.deadline_ms:
-            key.deadline_ms = key.stored_deadline_ms = self._deadline_of(stored)
+            key.deadline_ms = key.stored_deadline_ms = deadline_of(stored, self.shared.leapt_ms)
             key.is_deadline_sure = stored.leapt_ms is None
         key.is_stored = True
         return key
-
-    def _deadline_of(self, stored: Stored) -> int:
-        """Return the deadline of a record, moved by the leaps since it was written."""
-        if not stored.deadline_ms or stored.leapt_ms is None or self.shared.leapt_ms <= stored.leapt_ms:
-            return stored.deadline_ms
-        return min(INT64_MAX, stored.deadline_ms + self.shared.leapt_ms - stored.leapt_ms)
 
     def _table(self, stored: dict[bytes, bytes] | Large) -> Table:
         return Table(self.shared.view, self.shared.root, stored)
@@ -438,7 +443,7 @@ class Database:
         if record is None or not self.shared.leapt_ms:
             return record
         stored = decode_record(record)  # `find` has counted this work once, and the reply counts by its size
-        deadline_ms = self._deadline_of(stored)
+        deadline_ms = deadline_of(stored, self.shared.leapt_ms)
         if deadline_ms == stored.deadline_ms:
             return record
         return _encode(msgspec.structs.replace(stored, deadline_ms=deadline_ms, leapt_ms=None))
@@ -489,6 +494,13 @@ class Database:
                 if was_there:
                     self.notify("g", "del", key.name)
         self._used.clear()
+
+    def prolong(self, time_ms: int) -> None:
+        """Do what `Shared.prolong` does, for the keys of this database."""
+        relative = set(map(id, self.shared.relative_deadlines))  # an older deadline may be equal to one of them
+        for key in self._keys.values():
+            if key is not None and id(key.deadline_ms) in relative:
+                key.deadline_ms = min(INT64_MAX, key.deadline_ms + time_ms)
 
     def save(self) -> None:
         """Write the records of all keys that were changed."""
@@ -567,6 +579,13 @@ class _Timed(Struct, array_like=True, gc=False):
 
 
 _decode_timed = msgspec.msgpack.Decoder(_Timed).decode
+
+
+def deadline_of(stored: Stored, leapt_ms: int) -> int:
+    """Return the deadline of a record in ms, moved by the leaps since it was written. `leapt_ms` is `Shared`'s."""
+    if not stored.deadline_ms or stored.leapt_ms is None or leapt_ms <= stored.leapt_ms:
+        return stored.deadline_ms
+    return min(INT64_MAX, stored.deadline_ms + leapt_ms - stored.leapt_ms)
 
 
 def deadline_in(record: bytes) -> int:

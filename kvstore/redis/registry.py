@@ -11,6 +11,7 @@ from typing import overload
 
 from msgspec import Struct
 
+from kvstore.protocol.model import EFFECTS
 from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import Reply
@@ -190,8 +191,8 @@ def frees(args: Args) -> bool:
 
 
 def grows(args: Args) -> bool:
-    """Return whether a command may add lasting records."""
+    """Return whether a command may add lasting records. If a full store refuses effects, it gets their commands."""
     if args[0] == UPLOADED:
         return len(args) > 1 and not args[1].startswith(ADDS_NOTHING)
     command = COMMANDS.get(args[0].upper())
-    return args[0] == UPLOAD or (command is not None and command.writes and not frees(args))
+    return args[0] in (UPLOAD, EFFECTS) or (command is not None and command.writes and not frees(args))

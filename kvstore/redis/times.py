@@ -36,6 +36,7 @@ def deadline_or_past(db: Database, command: str, unit_ms: int, text: bytes, *, i
     deadline_ms = time_ms = integer(text) * unit_ms
     if is_relative:
         deadline_ms += db.shared.lives_from_ms if time_ms > 0 else db.now_ms
+        db.shared.relative_deadlines.append(deadline_ms)
     if time_ms < INT64_MIN or deadline_ms > INT64_MAX:
         raise _invalid(command)
     return deadline_ms

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 
 from msgspec import Struct
 
-from kvstore.protocol.model import DATABASES, Block, prefix_end
+from kvstore.protocol.model import DATABASES, EFFECTS, Block, prefix_end
 from kvstore.protocol.versions import VERSION
+from kvstore.redis import effects
 from kvstore.redis.database import MESSAGES
+from kvstore.redis.errors import RequestRefused
 from kvstore.redis.registry import COMMANDS, ONE, Args
 
 
@@ -55,6 +58,9 @@ def written_records(root: bytes, block: Block) -> Iterator[bytes]:
     for args in block.commands:
         command = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
         if command is None or not command.takes(args):
+            if args[0] == EFFECTS and len(args) == 2:
+                with suppress(RequestRefused):  # the block will be refused, so it writes nothing
+                    yield from effects.unpack(args[1]).written
             continue
         if command.keys is ONE and command.writes and command.name not in _ELSEWHERE:  # most commands
             yield prefix + args[1]
@@ -73,4 +79,4 @@ _DATABASES = frozenset(b"%d" % number for number in range(DATABASES))
 _ELSEWHERE = frozenset(
     {"SELECT", "COPY", "MOVE", "FLUSHALL", "_EXPIRE", "_FLUSHALL", "_NEXT_CHORE", "_SET_EVENTS", "_SWEEP"}
 )
-_NOTHING = frozenset({"TIME", "PING", "ECHO", "_GET_EVENTS", "_RECORDS"})
+_NOTHING = frozenset({"TIME", "PING", "ECHO", "_GET_EVENTS", "_RECORDS", "_CHANGES"})

@@ -281,7 +281,8 @@ class Reads:
             if type(request) is model.Range:
                 result = self._machine().read(request)
             elif type(request) is model.RunCommands:
-                result = self._machine().run_commands(request, actor, self._redis_time_ms())
+                bounds = self._raft.real_time()
+                result = self._machine().run_commands(request, actor, self._redis_time_ms(), bounds and bounds.high_ms)
             elif type(request) is model.DescribeLease:
                 result = self._machine().read(request, self._log_time_ms())
             elif type(request) is model.Report:

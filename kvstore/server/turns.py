@@ -101,7 +101,7 @@ class _Turn:
         self.hold_s = request.hold_ms / 1000
         self.reads = set(filter(is_own, request.reads))
         self.ranges = [(start, end) for start, end in request.ranges if is_own(start, end)]
-        self.writes = set(filter(is_own, request.writes))
+        self.writes = self.reads if request.writes == request.reads else set(filter(is_own, request.writes))
         self._sorted_writes = sorted(self.writes)
         self.is_guard = not (request.wait_ms or request.writes)
         self.is_early = type(request) is TakeTurnEarly

@@ -11,6 +11,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterator
+from functools import partial
 from heapq import merge
 from itertools import islice
 from operator import itemgetter
@@ -22,7 +23,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
-from kvstore.redis import answers, registry, uploads
+from kvstore.redis import answers, effects, registry, uploads
 from kvstore.redis.database import REDIS_ROOT, Shared, deadline_in
 from kvstore.redis.errors import DAMAGED, RequestRefused
 from kvstore.redis.registry import SHORT_ARGS_MAX, counted
@@ -32,8 +33,10 @@ from kvstore.redis.touched import touched
 from kvstore.redis.view import STEP_US, TimeNotCommitted
 from kvstore.state import redis_counts
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
+from kvstore.state.feed import Feed
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay, ReadView
+from kvstore.state.redis_changes import read_changes
 from kvstore.state.redis_time import RedisTime
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
@@ -45,7 +48,7 @@ _FEW_RECORDS = model.TXN_OPERATIONS_MAX
 _ANSWER_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
 # The leader cannot pause while it checks a request. It looks at this many arguments, which takes about 20 ms.
 _LOOKED_AT_MAX = 20_000
-_REPLY_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 1024
+_REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 1024
 # When the blocks of an entry have written this much, further ones are sent back.
 _ENTRY_BYTES_MAX = 8 * 1024 * 1024
 _DAMAGED = answers.REFUSED + DAMAGED.encode()
@@ -61,11 +64,13 @@ _TOO_MANY_RECORDS = (
     f"ERR a command, a transaction or a script may write and delete {model.BLOCK_RECORDS_MAX} records, and nothing was "
     "changed; ask for less at a time [range_too_large]"
 )
+_MISUSED = "ERR this command of the gateway has wrong arguments, or is in the wrong kind of request"
 _COMPACTED = "ERR the store has compacted its history during this long read; send it again"
 # The commands of the gateway that are about their block, and not about keys.
 _OF_BLOCKS = frozenset({model.AT, registry.UPLOAD, registry.UPLOADED})
 # The work of a block without its commands, and that to read or write a record by its key.
 _BLOCK_US, _RECORD_US = 10, 3
+_EFFECT_US = 6  # to check or write one record of effects
 _OLD_RECORD_US = 4  # below `WITH_REDIS_LOAD`
 # A scan looks through this many written records one by one. If there are more, they are kept in order.
 _UNORDERED_MAX = 256
@@ -81,12 +86,15 @@ class Moment(Struct, frozen=True):
     - `now_ms`: Redis time, or what it would be now. None: only the log can tell.
     - `committed`: the Redis time of the state.
     - `seed`: makes random numbers. 0: the revision does.
+    - `feed`, `latest_ms`: only for reads. The last changes, and the latest that the real time may be, if it is known.
     """
 
     now_ms: int | None
     committed: RedisTime
     seed: int
     writes: bool
+    feed: Feed | None = None
+    latest_ms: int | None = None
 
 
 def run_writes(view: Overlay, request: RunCommands, time: RedisTime) -> bytes:
@@ -203,7 +211,27 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
             shared = _for_uploads(records, root, rights, moment)
             whole = uploads.take(shared, rights.number, name, digest, block)
             return _run_block(view, records, root, whole, rights, moment)
-    raise RequestRefused("ERR this command of the gateway has wrong arguments, or is in the wrong kind of request")
+    raise RequestRefused(_MISUSED)
+
+
+def _write_effects(records: _Records, root: bytes, args: tuple[bytes, ...], rights: Rights, moment: Moment) -> bool:
+    """Write the records of `model.EFFECTS`. Returns False if its conditions do not hold. Raises `RequestRefused`."""
+    if root != REDIS_ROOT or not rights.has_all_redis_keys:
+        raise RequestRefused(NO_PERMISSION)
+    if not moment.writes or len(args) != 2:
+        raise RequestRefused(_MISUSED)
+    records.work.spend(len(args[1]) // _UNPACKED_BYTES_PER_US)
+    found, time = effects.unpack(args[1]), moment.committed
+    keys = found.read.keys() | found.written.keys()
+    records.work.spend(_EFFECT_US * len(keys))
+    if keys and not (min(keys).startswith(root) and max(keys).startswith(root)):
+        raise RequestRefused(NO_PERMISSION)
+    is_in_time = time.is_sure and found.from_ms <= time.now_ms < found.until_ms
+    return is_in_time and records.write_if(found.read, found.written, keys)
+
+
+def _size_bytes(records: dict[bytes, bytes | None]) -> int:
+    return sum(map(len, records)) + sum(map(len, filter(None, records.values())))
 
 
 def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment) -> Shared:
@@ -239,14 +267,22 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
         if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
             return answers.CHANGED
+    commands = block.commands
+    if commands and commands[0][0] == model.EFFECTS and view.rules >= versions.WITH_EFFECTS:
+        if not _write_effects(records, root, commands[0], rights, moment):
+            return answers.CHANGED
+        commands = commands[1:]
     shared = records.shared(root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
     shared.lives_from_ms = max(now_ms, present_ms + (time.doubt_ms if shared.is_time_sure else 0))
     if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT and not records.is_past:
         shared.count_keys = records.count_keys
+    may_follow = rights.has_all_redis_keys and root == REDIS_ROOT and view.version >= versions.WITH_EFFECTS
+    if may_follow and moment.feed is not None and isinstance(view, ReadView):
+        shared.read_changes = partial(read_changes, view, moment.feed, time, now_ms, moment.latest_ms)
     if block.database:
         shared.selected = shared.database(block.database)
-    replies = run_all(shared, block.commands)
+    replies = run_all(shared, commands)
     if block.at_ms and records.has_wide_limits:
         deque(replies, 0)  # the script has them already, and they may be larger than an answer
         answer = b""
@@ -352,6 +388,31 @@ class _Records:
         self.work.spend(self._record_us)
         return 0 if packed is None else mod_revision_of(packed)
 
+    def write_if(self, read: dict[bytes, int], written: dict[bytes, bytes | None], keys: set[bytes]) -> bool:
+        """Put and delete records, if those in `read` have these revisions. Otherwise return False. `keys` are those of
+        both. The block must have written nothing yet. This takes half the time of `revision`, `put` and `delete`."""
+        view, revision = self._view, self._revision
+        if written and max(map(len, written)) > KEY_BYTES_MAX:
+            raise RequestRefused(_MISUSED)
+        view.prefetch(keys.difference(view.changes))
+        get = view.get
+        for key, wanted in paced(read.items(), 1):
+            packed = get(key)
+            if packed is not None and len(packed) >= LARGE_BYTES:
+                count_read(view, key, packed)
+            if wanted != (0 if packed is None else mod_revision_of(packed)):
+                return False
+        writes, replaced, new = self._writes, self._before, next_record(None, b"", revision)
+        for key, value in paced(written.items(), 1):
+            before = replaced[key] = get(key)
+            if before is None:
+                writes[key] = None if value is None else new + value
+                continue
+            if len(before) >= LARGE_BYTES:
+                count_replaced(view, key, before)
+            writes[key] = None if value is None else next_record(before, value, revision)
+        return True
+
     def doubtful(self, root: bytes, watched: tuple[WatchedKey, ...], until_ms: int) -> tuple[WatchedKey, ...]:
         """Return the watched keys without those that plainly are unchanged, and do not expire up to `until_ms`.
 
@@ -451,7 +512,7 @@ class _Records:
             view.budget.begin()
             view.budget.count_replaced(len(self._writes), 0)
         if self._writes:
-            size_bytes = sum(map(len, filter(None, self._writes.values()))) + sum(map(len, self._writes))
+            size_bytes = _size_bytes(self._writes)
             replaced_bytes = sum(map(len, filter(None, self._before.values())))
             self.work.spend_at_once((size_bytes + replaced_bytes) // _STORED_BYTES_PER_US)
             view.budget.written_bytes += size_bytes

@@ -89,12 +89,15 @@ class LargeRevision(Struct):
     keys: list[bytes]
 
 
-class _Batch(Struct):
+class FreshBatch(Struct):
+    """The changes of one entry. `redis_changes.py` fills `for_mirrors` when the first gateway asks."""
+
     first_revision: int
     last_revision: int
     events: layout.Events
     changes: dict[bytes, Change]
     replaced_bytes: int
+    for_mirrors: bytes | None = None
 
 
 class _LargeBatch:
@@ -125,7 +128,7 @@ class Feed:
     def __init__(self, storage: Storage, records: Records) -> None:
         self._storage = storage
         self._records = records
-        self._fresh: deque[_Batch] = deque()
+        self._fresh: deque[FreshBatch] = deque()
         self._fresh_bytes = 0
         # By first revision. A batch that is larger than the whole cache stays there alone.
         self._half_read: FIFOCache[int, _LargeBatch] = FIFOCache(
@@ -141,7 +144,7 @@ class Feed:
             assert isinstance(last, int)
             fresh = self._fresh
             replaced_bytes += _FRESH_CHANGE_BYTES * max(0, len(overlay.changes) - _LARGE_BATCH_CHANGES)
-            fresh.append(_Batch(first, last, events, overlay.changes, replaced_bytes))
+            fresh.append(FreshBatch(first, last, events, overlay.changes, replaced_bytes))
             self._fresh_bytes += replaced_bytes
             while len(fresh) > _FRESH_BATCHES or (self._fresh_bytes > _FRESH_BYTES and len(fresh) > 1):
                 self._fresh_bytes -= fresh.popleft().replaced_bytes
@@ -167,6 +170,15 @@ class Feed:
                 return None
             keys += batch.changes
         return keys
+
+    def fresh_batches(self, after: int, last: int) -> list[FreshBatch] | None:
+        """Return the entries that have made the revisions after one, up to `last`, which must be the last one of an
+        entry. Returns None if memory does not have them any more."""
+        if after == last:
+            return []
+        if not self._fresh or not self._fresh[0].first_revision - 1 <= after < last:
+            return None
+        return [batch for batch in self._fresh if after < batch.last_revision <= last]
 
     def read(self, place: Place) -> Generator[Changed, None, None]:
         """Yield every change from `place` on. Its revision must not be compacted. Each step may raise `StorageFailed`.
@@ -282,7 +294,7 @@ def _stored_changes(
         place = after
 
 
-def _parts(batch: _Batch, first: int, most: int, wanted: Set[bytes] | None) -> Sequence[Changed | LargeRevision]:
+def _parts(batch: FreshBatch, first: int, most: int, wanted: Set[bytes] | None) -> Sequence[Changed | LargeRevision]:
     """Return the changes of a batch from revision `first` on, as `Feed.fresh` promises them."""
     events = batch.events
     count = len(events) // 3
@@ -310,7 +322,7 @@ def _parts(batch: _Batch, first: int, most: int, wanted: Set[bytes] | None) -> S
 
 
 def _changes(
-    batch: _Batch, first: int, wanted: Set[bytes] | None, before: dict[bytes, bytes | None], begin: int, end: int
+    batch: FreshBatch, first: int, wanted: Set[bytes] | None, before: dict[bytes, bytes | None], begin: int, end: int
 ) -> list[Changed]:
     """Return the events from `begin` to `end` that have revision `first` or later, and one of the `wanted` keys.
 

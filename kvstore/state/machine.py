@@ -554,6 +554,11 @@ class Machine:
             return _ONLY_BY_COMMANDS
         return _FORBIDDEN if type(request) is RunCommands and is_forbidden(request, rights) else None
 
+    def mod_revision(self, key: bytes) -> int:
+        """Return the revision at which a record was last written, or 0 if there is none. Raises `StorageFailed`."""
+        packed = self._records.get(key)
+        return 0 if packed is None else layout.mod_revision_of(packed)
+
     def kept_answer(self, write: codec.Write, actor: int) -> bytes | None:
         """Return the answer that an earlier attempt of this write has got, or None."""
         session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)
@@ -598,9 +603,10 @@ class Machine:
         except Refused as refusal:
             return txn.refused(refusal)
 
-    def run_commands(self, request: RunCommands, actor: int, now_ms: int | None) -> bytes:
+    def run_commands(self, request: RunCommands, actor: int, now_ms: int | None, latest_ms: int | None = None) -> bytes:
         """Return the encoded result of Redis commands that change nothing. It may be a refusal. `now_ms` is what
-        Redis time would be now. If it is None, the commands are sent to the log. Raises `StorageFailed`."""
+        Redis time would be now. If it is None, the commands are sent to the log. `latest_ms` is the latest that the
+        real time may be. Raises `StorageFailed`."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
@@ -608,7 +614,8 @@ class Machine:
             return _FORBIDDEN
         self._reads += 1
         committed = self._position.redis_time or of_log_time(self._position.log_time_ms)
-        moment = Moment(None if now_ms is None else max(now_ms, committed.now_ms), committed, self._reads, writes=False)
+        now_ms = None if now_ms is None else max(now_ms, committed.now_ms)
+        moment = Moment(now_ms, committed, self._reads, writes=False, feed=self._feed, latest_ms=latest_ms)
         return run_reads(self._read_view(), request, rights, moment)
 
     def begin_export(self) -> Export:

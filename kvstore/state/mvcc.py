@@ -605,7 +605,7 @@ class Overlay:
         """Returns the packed record of a key, or None."""
 
     def prefetch(self, keys: Iterable[bytes]) -> None:
-        """Do the same as `Records` does. Call it before the first write."""
+        """Do the same as `Records` does. The entry must not have changed these keys."""
         self._base.prefetch(keys)
         self._known.update(dict.fromkeys(self._base.absent))
 

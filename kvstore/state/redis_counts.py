@@ -32,10 +32,11 @@ def after(counts: RedisCounts, changes: Iterable[Changed]) -> RedisCounts:
     """Return the counts after some changes. All of their keys must begin with `REDIS_ROOT`."""
     size_bytes, keys, expires = counts.size_bytes, counts.keys.copy(), counts.expires.copy()
     for key, before, record in changes:
-        size_bytes += len(record or b"") - len(before or b"")
-        if (before is None) is not (record is None):
+        if before is not None and record is not None:
+            size_bytes += len(record) - len(before)
+        elif (packed := before or record) is not None:
             more = 1 if before is None else -1
-            size_bytes += more * len(key)
+            size_bytes += more * (len(key) + len(packed))
             if (found := _match(key)) is not None:
                 (expires if found[1] else keys)[int(found[2])] += more
     return RedisCounts(size_bytes, keys, expires)

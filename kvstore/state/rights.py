@@ -121,6 +121,7 @@ class Rights:
     __slots__ = (
         "_owned",
         "appends",
+        "has_all_redis_keys",
         "has_some_redis_keys",
         "is_admin",
         "name",
@@ -152,6 +153,8 @@ class Rights:
             for prefix in (*self.reads.prefixes, *self.writes.prefixes)
         )
         reads_all = self.reads.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
+        self.has_all_redis_keys = has_all and reads_all and not self.appends.overlap(REDIS_ROOT, prefix_end(REDIS_ROOT))
+        """Whether the key may read, change and delete all records of a gateway."""
         self.only_commands_since = INT64_MAX
         """From this version of the cluster on, the key may not send requests that `could_forge`."""
         if self.has_some_redis_keys:

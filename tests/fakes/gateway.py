@@ -21,6 +21,7 @@ from kvstore.gateway.connection import Connection
 from kvstore.gateway.gateway import Gateway
 from kvstore.gateway.hints import Hints
 from kvstore.gateway.lua import Scripts
+from kvstore.gateway.mirror import Mirror
 from kvstore.gateway.runs import Outcome, Question, Task, carry_out
 from kvstore.gateway.sandbox import Answer, Sandboxes
 
@@ -38,13 +39,16 @@ class OwnSandbox:
     def __init__(self, seconds_max: float = _SCRIPT_SECONDS_MAX) -> None:
         self._scripts = Scripts(seconds_max=seconds_max)
         self._hints = Hints()
+        self._mirror = Mirror()
 
     async def start(self) -> None: ...
 
     async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
         stack = greenlet(carry_out)
         try:
-            report: Outcome | Question = stack.switch(task, self._scripts, self._hints, getcurrent().switch)
+            report: Outcome | Question = stack.switch(
+                task, self._scripts, self._hints, self._mirror, getcurrent().switch
+            )
             while isinstance(report, Question):
                 report = stack.switch(await answer(report))
             return report

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.requests import Command
-from kvstore.gateway.runs import EVAL, NO_SCRIPT, Part, keys_of
+from kvstore.gateway.runs import NO_SCRIPT, Part, keys_of
 from kvstore.gateway.store import NO_REVISION
-from kvstore.gateway.texts import BY_SHA, RUN_LUA, Texts, with_texts
+from kvstore.gateway.texts import RUN_LUA, with_texts
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import error
 
@@ -20,7 +20,7 @@ from kvstore.redis.reply import error
 @handler("EVALSHA_RO", -3)
 def run_script(connection: Connection, args: Command) -> bytes | None:
     keys, texts = keys_of(args), connection.backend.texts
-    if (command := _with_known_text(texts, args)) is not None:
+    if (command := texts.with_known_text(args)) is not None:
         run_code(connection, command, keys)
         return None
 
@@ -57,6 +57,10 @@ class _Pipeline:
         self._connection = connection
         self.parts: list[Part] = []
 
+    @property
+    def queued(self) -> int:
+        return self._connection.queued
+
     def join(self, most: int) -> None:
         self.parts += self._connection.join(most, self._part_of)
 
@@ -79,19 +83,8 @@ class _Pipeline:
             keys = keys_of(args)
         except CommandError:
             return None
-        command = _with_known_text(connection.backend.texts, args)
+        command = connection.backend.texts.with_known_text(args)
         return None if command is None else Part(connection.database, connection.protocol, [command], keys)
-
-
-def _with_known_text(texts: Texts, args: Command) -> Command | None:
-    """Return a call with the text of its script in the place of the SHA-1, or None if the gateway has no such text."""
-    name = args[0].upper()
-    if name in BY_SHA:
-        text = texts.known(args[1])
-        return None if text is None else [BY_SHA[name], text, *args[2:]]
-    if name in EVAL:
-        texts.remember(args[1])
-    return args
 
 
 @handler("SCRIPT", -2, subcommands="EXISTS FLUSH KILL LOAD")

@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.gateway.hints import Hints
 from kvstore.gateway.lua import Scripts
+from kvstore.gateway.mirror import Mirror
 from kvstore.gateway.runs import Done, Failed, Outcome, Part, Question, Run, Stale, carry_out
 from kvstore.protocol import versions
 from kvstore.protocol.model import ANYBODY, Block, RunCommands, SetAccess
@@ -34,7 +35,7 @@ class Sandbox:
 
     def run(self, *parts: Part) -> Outcome:
         self.requests = 0
-        return carry_out(Run(ROOT, 1, list(parts)), LUA, self.hints, self._ask)
+        return carry_out(Run(ROOT, 1, list(parts)), LUA, self.hints, Mirror(), self._ask)
 
     def done(self, *parts: Part) -> Done:
         outcome = self.run(*parts)

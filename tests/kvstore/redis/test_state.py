@@ -296,7 +296,7 @@ def test_scripts_without_keys_need_no_right() -> None:
 
 
 def test_each_new_command_has_a_version() -> None:
-    assert len(COMMANDS) == 195, "a new command needs a new version: see kvstore/protocol/versions.py"
+    assert len(COMMANDS) == 196, "a new command needs a new version: see kvstore/protocol/versions.py"
 
 
 @pytest.mark.parametrize(
