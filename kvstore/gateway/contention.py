@@ -78,7 +78,7 @@ class ScriptRun(Struct):
     `until` is when the client has to get its answer. `watched` are keys that must not have changed before.
     `runs_alone` is true if it has failed together with others. If it has lost an attempt, `lost_s` is how long that
     took. With `stays_here`, it is not delegated. If it has a `receipt`, it has come from another gateway, and
-    `answered` is called only if it has failed.
+    `answered` gets a revision above 0 only if it has taken effect.
     """
 
     database: int

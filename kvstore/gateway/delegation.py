@@ -22,9 +22,9 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from math import inf
-from typing import Any, NamedTuple, cast
+from typing import Annotated, Any, NamedTuple, cast
 
-from msgspec import DecodeError, Struct, msgpack
+from msgspec import DecodeError, Meta, Struct, msgpack
 
 from kvstore.client.arguments import lease_for
 from kvstore.client.turns import ask_leader
@@ -42,6 +42,8 @@ RECEIPTS = b"*receipts/"
 UNDER_WAY_MAX = 4
 # A usual batch takes some tens of milliseconds. After this time, the sender takes its scripts back.
 _WAIT_S = 1.0
+# A run of another gateway that has less time left has been taken back.
+TAKEN_BACK_S = TIMEOUT_S - _WAIT_S
 # Scripts are sent only if they would still have time to run here after that.
 _LEFT_MIN_S = _WAIT_S + 2.0
 # After a failure, the gateway takes turns by itself for this long. If the leader refuses, it does so for longer.
@@ -50,14 +52,18 @@ _PAUSE_S, _REFUSED_S = 0.5, 10.0
 _RECEIPT_TTL_S, _RECEIPT_USED_S = 120.0, 60.0
 # The texts of scripts that the executor has got. A job queue has about 50.
 _SENT_MAX = 128
+# An executor holds this many requests, which fill two batches. Further ones wait at the leader.
+_TAKEN_MAX = 128
+# The scripts in one request: more than a batch has. Reading many more would hold up the clients of other access keys.
+_PARTS_MAX = 128
 _BY_TEXT = {name: by_sha for by_sha, name in BY_SHA.items()}
 
 
-class _Scripts(Struct, array_like=True):
-    """What the executor gets: new `texts`, and the database, the protocol and the command of each part."""
+class _Scripts(Struct, array_like=True, forbid_unknown_fields=True):
+    """A request for the executor: new `texts`, and the database, the protocol and the command of each part."""
 
-    texts: list[bytes]
-    parts: list[tuple[int, int, list[bytes]]]
+    texts: Annotated[list[bytes], Meta(max_length=_PARTS_MAX)]
+    parts: Annotated[list[tuple[int, int, list[bytes]]], Meta(max_length=_PARTS_MAX)]
 
 
 class _Own(NamedTuple):
@@ -94,15 +100,21 @@ def packed_replies(receipt: Receipt, replies: list[bytes]) -> bytes:
 class Delegation:
     """Both roles of a gateway, for one access key.
 
-    `run` takes scripts that have to run here. `was_needed` is called when the executor has run some of this gateway's.
+    `run` takes a run of another gateway, and `run_first` takes own runs that have come back. `was_needed` is called
+    when the executor has run some scripts of this gateway.
     """
 
     def __init__(
-        self, store: Store, texts: Texts, run: Callable[[list[ScriptRun]], None], was_needed: Callable[[], object]
+        self,
+        store: Store,
+        texts: Texts,
+        run: Callable[[ScriptRun], None],
+        run_first: Callable[[list[ScriptRun]], None],
+        was_needed: Callable[[], object],
     ) -> None:
         self._store = store
         self._texts = texts
-        self._run = run
+        self._run, self._run_first = run, run_first
         self._was_needed = was_needed
         self._number = 0  # it names this gateway at the leader
         self._tasks: set[asyncio.Task[None]] = set()
@@ -112,6 +124,7 @@ class Delegation:
         self._sent: dict[bytes, bytes] = {}  # the SHA-1 by the text
         self._receipts: list[_Own] = []
         self._room = asyncio.Semaphore(UNDER_WAY_MAX)
+        self._room_to_take = asyncio.Semaphore(_TAKEN_MAX)
 
     def stop(self) -> None:
         """Leave all scripts without an answer."""
@@ -163,7 +176,7 @@ class Delegation:
         if found is None:
             for run in runs:
                 run.stays_here = True
-            self._run(runs)
+            self._run_first(runs)
             return
         self._was_needed()
         replies, revision = iter(found[0]), found[1]
@@ -202,7 +215,8 @@ class Delegation:
         with suppress(KvError):  # the log decides then
             request = Delegate(key, revision, scripts, round(_WAIT_S * 1000))
             record = _record_in(await ask_leader(client, request, _WAIT_S + _PAUSE_S / 2))
-            if record is not None and record.mod_revision != revision:
+            # A new leader may still have an older receipt, although the scripts have run under the leader before it.
+            if record is not None and record.mod_revision > revision:
                 return record
         self._pause()
         left_s = max(0.001, until - asyncio.get_running_loop().time())
@@ -210,6 +224,7 @@ class Delegation:
         if result.succeeded:
             return None
         if (record := _record_in(result.results[0])) is None:
+            self._receipts.clear()  # probably they are gone as well
             raise OutcomeUnknown("somebody has deleted its receipt")
         return record
 
@@ -255,23 +270,28 @@ class Delegation:
             self._has_executor = not result.revision
             if not result.answers:
                 return
+            until = asyncio.get_running_loop().time() + TIMEOUT_S
             for request in map(decode_delegation, result.answers):
-                self._take(cast(Delegate, request))
+                await self._room_to_take.acquire()
+                self._take(cast(Delegate, request), until)
 
-    def _take(self, request: Delegate) -> None:
+    def _take(self, request: Delegate, until: float) -> None:
         receipt = Receipt(request.receipt, request.revision)
 
-        def give_back(_answer: bytes = b"", _revision: int = 0) -> None:
-            self._begin(self._give_back(receipt))
+        def answered(_answer: bytes, revision: int) -> None:
+            if revision > 0:
+                self._room_to_take.release()
+            else:
+                self._begin(self._give_back(receipt)).add_done_callback(lambda _: self._room_to_take.release())
 
         parts = self._parts_in(request.scripts)
         if not parts:
-            give_back()
+            answered(b"", NO_REVISION)
             return
-        first, until = parts[0], asyncio.get_running_loop().time() + TIMEOUT_S
-        run = ScriptRun(first.database, first.protocol, first.commands, first.keys, give_back, until)
+        first = parts[0]
+        run = ScriptRun(first.database, first.protocol, first.commands, first.keys, answered, until)
         run.pipeline, run.receipt, run.stays_here = _Rest(parts[1:]), receipt, True
-        self._run([run])
+        self._run(run)
 
     def _parts_in(self, packed: bytes) -> list[Part]:
         """Return the parts of packed `_Scripts`. Returns none if one of them is not a script that is known here."""

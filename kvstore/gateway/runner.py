@@ -40,7 +40,7 @@ from msgspec.structs import replace
 from kvstore.client.turns import Turn
 from kvstore.gateway.contention import GATHER_S, Line, Lines, ScriptRun
 from kvstore.gateway.cursors import Cursors
-from kvstore.gateway.delegation import Delegation, packed_replies
+from kvstore.gateway.delegation import TAKEN_BACK_S, Delegation, packed_replies
 from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.pages import Snapshot
@@ -89,7 +89,7 @@ class Runner:
         self._sandboxes = sandboxes
         self._cursors = cursors
         self._lines = Lines(store.root)
-        self._delegation = Delegation(store, texts, self._add, self._lines.note_need)
+        self._delegation = Delegation(store, texts, self._add, self._again, self._lines.note_need)
         self._workers: dict[asyncio.Task[Any], Line] = {}
         self._reads: set[asyncio.Task[None]] = set()
         self._follows_from = -inf  # in the time of the loop
@@ -103,13 +103,12 @@ class Runner:
             self._reads.add(reading := loop.create_task(self._read(run)))
             reading.add_done_callback(self._reads.discard)
             return
-        self._add([run])
+        self._add(run)
 
-    def _add(self, runs: list[ScriptRun]) -> None:
-        for run in runs:
-            line = self._lines.of(run)
-            line.waiting.append(run)
-            self._go_on(line)
+    def _add(self, run: ScriptRun) -> None:
+        line = self._lines.of(run)
+        line.waiting.append(run)
+        self._go_on(line)
 
     async def check(self, code: bytes, until: float, *, is_library: bool) -> Library | None:
         """Return the library with this code, or None for a script. Raises `CommandError` or `KvError` if the code is
@@ -189,7 +188,7 @@ class Runner:
                     await self._wait_for_turn(line, turn)
                 runs = []
                 for run in line.take():
-                    if run.until - loop.time() < LEFT_MIN_S:
+                    if run.until - loop.time() < (LEFT_MIN_S if run.receipt is None else TAKEN_BACK_S):
                         run.answered(self._store.with_cause(_LATE), NO_REVISION)
                     else:
                         runs.append(run)
@@ -273,9 +272,7 @@ class Runner:
             assert isinstance(done, Done)
             replies = iter(done.replies)
             for run in runs:
-                reply = b"".join([next(replies) for _ in run.parts])
-                if run.receipt is None:
-                    run.answered(reply, revision)
+                run.answered(b"".join([next(replies) for _ in run.parts]), revision)
 
     async def _commit(
         self, done: Done, packed: bytes | None, seed: int, runs: list[ScriptRun], turn: Turn
@@ -294,7 +291,7 @@ class Runner:
 
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
         """Answer a run that has changed nothing with an error. If there are several, let each of them run alone."""
-        if len(runs) == len(runs[0].parts) == 1:
+        if len(runs) == len(runs[0].parts) == 1 and runs[0].receipt is None:
             runs[0].answered(self._store.with_cause(reply), revision)
             return
         runs = _without_delegated(runs)

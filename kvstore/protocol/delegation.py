@@ -39,7 +39,8 @@ class Execute(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     """Be the executor of this access key, unless it has another one. `number` names the gateway.
 
     The answer is a `CommandsResult`. Its `revision` is 1 if the gateway is the executor, and otherwise 0. Its `answers`
-    are encoded `Delegate` requests. It comes when there are some, or after `wait_ms`.
+    are encoded `Delegate` requests. It comes when there are some. After `wait_ms`, it comes without any, and the
+    gateway is no longer the executor.
     """
 
     number: int

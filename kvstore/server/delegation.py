@@ -5,6 +5,7 @@ Rules
   asks again within `_ASKS_AGAIN_S`, and while its connection is open.
 - Scripts go only to the executor of their own access key. That key must be allowed to read and write all Redis keys.
 - A `Delegate` is answered with its receipt, as the state has it. So the answer is true whatever the executor does.
+  That is a local read (`reads.py`): a new leader may answer with an older receipt.
 - Each access key has a share of the memory for these requests (`kvstore/shares.py`).
 
 All of this lives in the leader's memory alone. If it is lost, the gateways settle their receipts through the log.
@@ -20,9 +21,10 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.delegation import SCRIPTS_BYTES_MAX, Delegate, Execute, decode_delegation
-from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.errors import KvError, Refused
 from kvstore.redis.database import REDIS_ROOT
 from kvstore.server.admission import ended
+from kvstore.server.reads import Reads, Waiting
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used
 from kvstore.shares import Usage
 from kvstore.state.access import NOBODY
@@ -41,15 +43,15 @@ _CHANGED_MAX = 4096
 class _Delegated:
     """A `Delegate` that waits for its answer. `encoded` is empty as soon as the executor has it."""
 
-    def __init__(self, frame: codec.Read, request: Delegate, reply: Reply, actor: int, timer: Countdown) -> None:
-        self.id, self.reply, self.actor, self.timer = frame.id, reply, actor, timer
+    def __init__(self, frame: codec.Read, request: Delegate, read: Waiting, actor: int, timer: Countdown) -> None:
+        self.read, self.actor, self.timer = read, actor, timer
         self.receipt, self.revision = request.receipt, request.revision
         self.encoded = bytes(frame.request)
-        self.share = (0, 0)  # the caller, and the bytes that it holds
+        self.size_bytes = max(len(self.encoded), _REQUEST_BYTES_MIN)
 
 
 class _Executor:
-    """`asking` is its `Execute` that waits. `timer` ends that request, or else the executor."""
+    """`asking` is its `Execute` that waits. `timer` ends the executor, which has got nothing or has not asked again."""
 
     def __init__(self, number: int, timer: Countdown) -> None:
         self.number, self.timer = number, timer
@@ -62,10 +64,15 @@ class Delegations:
     """Each node has one. Only that of the leader is used."""
 
     def __init__(
-        self, env: Environment, machine: Callable[[], Machine], failure: Callable[[int, KvError], codec.Failure]
+        self,
+        env: Environment,
+        machine: Callable[[], Machine],
+        reads: Reads,
+        failure: Callable[[int, KvError], codec.Failure],
     ) -> None:
         self._scheduler = env.scheduler
         self._machine = machine
+        self._reads = reads
         self._failure = failure
         self._executors: dict[int, _Executor] = {}  # by actor
         self._waiting: dict[bytes, _Delegated] = {}  # by receipt
@@ -92,7 +99,8 @@ class Delegations:
         if isinstance(request, Execute):
             self._execute(frame.id, request, reply, actor, connection)
         else:
-            self._delegate(_Delegated(frame, request, reply, actor, Countdown(self._scheduler.call_later)), request)
+            read = Waiting(frame.id, model.Range(request.receipt), reply, connection, machine.access.caller(actor))
+            self._delegate(_Delegated(frame, request, read, actor, Countdown(self._scheduler.call_later)), request)
 
     def applied(self) -> None:
         """Answer the requests whose receipts have changed."""
@@ -122,22 +130,20 @@ class Delegations:
             reply(_executes(request_id, None))
             return
         before, executor.asking, executor.connection = executor.asking, (request_id, reply), connection
-        executor.timer.start(request.wait_ms / 1000, self._pass_on, actor)
+        executor.timer.start(request.wait_ms / 1000, self._end, actor)
         if executor.queue:
             self._pass_on(actor)
         if before is not None:  # the gateway has lost that connection
             before[1](_executes(before[0], ()))
 
     def _delegate(self, new: _Delegated, request: Delegate) -> None:
-        caller, size_bytes = self._machine().access.caller(new.actor), max(len(new.encoded), _REQUEST_BYTES_MIN)
-        executor = self._executors.get(new.actor)
+        read, executor = new.read, self._executors.get(new.actor)
         if executor is None or new.receipt in self._waiting or self._has_changed(new):
-            self._tell(new)
-        elif not self._usage.allows(WAITING_BYTES_MAX, caller, size_bytes):
-            new.reply(self._failure(new.id, share_used("scripts that wait for another gateway")))
+            self._reads.local(read, 0)
+        elif not self._usage.allows(WAITING_BYTES_MAX, read.caller, new.size_bytes):
+            read.reply(self._failure(read.id, share_used("scripts that wait for another gateway")))
         else:
-            self._usage.add(caller, size_bytes)
-            new.share = caller, size_bytes
+            self._usage.add(read.caller, new.size_bytes)
             self._waiting[new.receipt] = new
             new.timer.start(request.wait_ms / 1000, self._answer, new)
             executor.queue.append(new)
@@ -171,7 +177,7 @@ class Delegations:
     def _has_changed(self, delegated: _Delegated) -> bool:
         try:
             return self._machine().mod_revision(delegated.receipt) != delegated.revision
-        except OSError:  # the disk has failed, and `_tell` says so
+        except OSError:  # the disk has failed, and the read says so
             return True
 
     def _answer(self, delegated: _Delegated) -> None:
@@ -179,21 +185,11 @@ class Delegations:
             return
         del self._waiting[delegated.receipt]
         delegated.timer.stop()
-        self._usage.add(delegated.share[0], -delegated.share[1])
+        self._usage.add(delegated.read.caller, -delegated.size_bytes)
         if delegated.encoded:
             with suppress(KeyError):  # its executor has ended
                 self._executors[delegated.actor].queue.remove(delegated)
-        self._tell(delegated)
-
-    def _tell(self, delegated: _Delegated) -> None:
-        machine, request = self._machine(), model.Range(delegated.receipt)
-        try:
-            result = machine.refusal(request, delegated.actor) or machine.read(request)
-        except OSError as error:
-            failure = Unavailable(f"this node cannot read: {error}", code="storage_failed")
-            delegated.reply(self._failure(delegated.id, failure))
-        else:
-            delegated.reply(codec.Answer(delegated.id, Raw(result)))
+        self._reads.local(delegated.read, 0)
 
 
 def _executes(request_id: int, scripts: tuple[bytes, ...] | None) -> codec.Answer:

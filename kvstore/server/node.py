@@ -752,7 +752,7 @@ class ServerNode:
             self._slow,
         )
         self._turns = Turns(env, lambda: self.machine, self._batcher, self._failure)
-        self._delegations = Delegations(env, lambda: self.machine, self._failure)
+        self._delegations = Delegations(env, lambda: self.machine, self._reads, self._failure)
         self._watches = WatchHub(env, raft, lambda: self.machine, self._failure)
         self._relay = Relay(env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure)
         first_key = self.options.admin_key
