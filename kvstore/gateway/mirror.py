@@ -36,6 +36,10 @@ _ANSWERS_BYTES_MAX = 8 * 1024 * 1024
 _DECLARED_MAX, _DECLARED_BYTES_MAX = 2048, 128 * 1024
 # Times to live count from the moment of the read. If the effects come later than this, the scripts run again.
 _LATE_MS = 500
+# So a shorter time to live could lose more than a tenth. The store runs such commands, and counts from the commit.
+_LIFE_MS_MIN = 10 * _LATE_MS
+# The order also has names that scripts have written, and the store has never got. They slow down each scan.
+_UNTOLD_MAX = 4096
 # After this many batches without a wrong guess, only the commit checks the guesses. A wrong one then costs a batch.
 _TRUSTED_AFTER = 8
 # The first page of a table is as large as in the batch before, up to this many records.
@@ -105,7 +109,8 @@ class Mirror(Fetched):
         """Forget all records if they are too many, or if some are not raw."""
         self._ask = _nobody
         self.unsorted.clear()  # what the scripts have written
-        if self.answers_bytes > _ANSWERS_BYTES_MAX or not self._is_raw:
+        is_large = self.answers_bytes > _ANSWERS_BYTES_MAX or len(self._order) > len(self.records) + _UNTOLD_MAX
+        if is_large or not self._is_raw:
             self._forget()
 
     @property
@@ -121,9 +126,11 @@ class Mirror(Fetched):
         """Whether a key of this batch has expired. No log entry may have this time yet."""
         return bool(self._expired)
 
-    @property
-    def allows_effects(self) -> bool:
-        """Whether the commands of this batch have done to the records what a node would do."""
+    def allows_effects(self, relative_deadlines: Sequence[int]) -> bool:
+        """Return whether the commands of this batch have done to the records what a node would do. They have made these
+        deadlines from times to live."""
+        if relative_deadlines and min(relative_deadlines) < self.now_ms + _LIFE_MS_MIN:
+            return False
         is_time_sure = self.late_ms is not None and not self._has_moving_deadline
         return self._is_raw and is_time_sure and self._version == VERSION
 

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Literal
 
 import hiredis
-from msgspec import Struct
+from msgspec import DecodeError, Struct
 
 from kvstore.gateway.copy import Changed, Copy, Denied, Fetched, TooLarge, WrongGuess
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
@@ -27,7 +27,7 @@ from kvstore.gateway.store import INTERNAL_ERROR, refusal
 from kvstore.protocol.model import AT, WatchedKey
 from kvstore.redis import answers, effects
 from kvstore.redis.database import Shared
-from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
+from kvstore.redis.errors import DAMAGED, CommandError, RequestRefused, wrong_count
 from kvstore.redis.numbers import integer
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
@@ -174,6 +174,8 @@ def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: A
         return Checked(None)
     except (RequestRefused, CommandError, TooMuchWork) as refused:
         return Failed(error(refused.text))
+    except DecodeError:  # no node has looked into the records of a mirror, or into those of members
+        return Failed(error(DAMAGED))
     except MemoryError:
         raise
     except Exception:
@@ -286,7 +288,7 @@ class _Runner:
         is_large = (
             max(len(self._commands), len(copy.changes)) > effects.RECORDS_MAX or copy.work.done_us > _EFFECTS_US_MAX
         )
-        if is_large or not mirror.allows_effects:
+        if is_large or not mirror.allows_effects(shared.relative_deadlines):
             return None
         shared.is_time_sure = True
         shared.prolong(mirror.late_ms or 0)

@@ -500,7 +500,7 @@ class Database:
         relative = set(map(id, self.shared.relative_deadlines))  # an older deadline may be equal to one of them
         for key in self._keys.values():
             if key is not None and id(key.deadline_ms) in relative:
-                key.deadline_ms = min(INT64_MAX, key.deadline_ms + time_ms)
+                key.expire_at(min(INT64_MAX, key.deadline_ms + time_ms))
 
     def save(self) -> None:
         """Write the records of all keys that were changed."""

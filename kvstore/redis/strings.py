@@ -152,6 +152,8 @@ def getex(db: Database, args: Args) -> Reply:
     elif option and deadline_ms != key.deadline_ms:
         key.expire_at(deadline_ms)
         db.notify("g", "expire" if deadline_ms else "persist", args[0])
+    elif option:
+        key.deadline_ms = deadline_ms  # it is equal, but `Database.prolong` knows a new deadline by its identity
     return key.value
 
 

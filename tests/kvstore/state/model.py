@@ -65,7 +65,12 @@ class Call:
     actor: int = 0
 
 
-def entry(log_time_ms: int, calls: Iterable[Call | Any], version: int = versions.VERSION) -> bytes:
+def entry(
+    log_time_ms: int,
+    calls: Iterable[Call | Any],
+    version: int = versions.VERSION,
+    clocks: codec.ClockStamp | None = None,
+) -> bytes:
     """Return the payload of a log entry. A bare request has no session. `version`: the version whose rules apply."""
     items: list[codec.RawBatchItem | codec.RawActorItem] = []
     for call in calls:
@@ -73,7 +78,7 @@ def entry(log_time_ms: int, calls: Iterable[Call | Any], version: int = versions
         request = Raw(codec.encode_request(call.request))
         fields = call.session, call.seq, call.acked_below, request
         items.append(codec.RawActorItem(*fields, call.actor) if call.actor else codec.RawBatchItem(*fields))
-    return codec.encode_batch(log_time_ms, items, version)
+    return codec.encode_batch(log_time_ms, items, version, clocks)
 
 
 def code_of(result: Any) -> str:
