@@ -121,6 +121,21 @@ def test_effects_are_refused_if_what_the_scripts_have_seen_is_no_longer_true(mea
     assert not store.commit(done)
 
 
+@pytest.mark.parametrize("text", ["call('SET', 'b', call('EXISTS', 'a'))", "return call('EXISTS', 'a')"])
+def test_a_key_has_expired_only_if_the_log_gets_this_time(text: str) -> None:
+    store = Store("SET a 1 PX 100")
+    store.now_ms += 100
+    done = store.done(text, "a")
+    store.now_ms -= 1  # the clock of the next leader
+    assert not store.commit(done)
+
+
+def test_only_a_node_leaves_records_to_the_sweep() -> None:
+    store = Store(f"RPUSH l {numbers(700)}")
+    assert store.done("call('LTRIM', 'l', 1, -1)", "l").effects
+    assert store.done("call('LTRIM', 'l', 600, -1)", "l").commands
+
+
 @pytest.mark.parametrize(
     "text",
     [
