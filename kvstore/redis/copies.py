@@ -45,7 +45,7 @@ class Raw(Struct, array_like=True, gc=False):
 
 
 class Changes(Struct, array_like=True, gc=False):
-    """The records at `revision`. `version` is that of the cluster.
+    """The records at `revision`. `cluster_id` and `version` are those of the cluster.
 
     - `changed`: a packed `Raw` for each log entry after the revision that was named. None: the node cannot tell.
     - `asked`: a packed `Raw` with the keys that were named, and the settings.
@@ -54,6 +54,7 @@ class Changes(Struct, array_like=True, gc=False):
     """
 
     revision: int
+    cluster_id: str
     version: int
     changed: list[bytes] | None
     asked: bytes

@@ -750,6 +750,7 @@ class ServerNode:
             self._redis_time_ms,
             self._report,
             self._slow,
+            self.options.cluster_id,
         )
         self._turns = Turns(env, lambda: self.machine, self._batcher, self._failure)
         self._delegations = Delegations(env, lambda: self.machine, self._reads, self._failure)

@@ -91,11 +91,13 @@ class Reads:
         redis_time_ms: Callable[[], int | None],
         report: Callable[[int], model.NodeReport],
         slow: SlowRequests,
+        cluster_id: str = "",
     ) -> None:
         """`log_time_ms` returns what log time would be now, and `redis_time_ms` the time for `Machine.run_commands`.
         `report(actor)` returns the node's report for a client."""
         self._report = report
         self._slow = slow
+        self._cluster_id = cluster_id
         self._env = env
         self._log_time_ms = log_time_ms
         self._redis_time_ms = redis_time_ms
@@ -281,8 +283,9 @@ class Reads:
             if type(request) is model.Range:
                 result = self._machine().read(request)
             elif type(request) is model.RunCommands:
-                bounds = self._raft.real_time()
-                result = self._machine().run_commands(request, actor, self._redis_time_ms(), bounds and bounds.high_ms)
+                now_ms, bounds = self._redis_time_ms(), self._raft.real_time()
+                latest_ms = bounds and bounds.high_ms
+                result = self._machine().run_commands(request, actor, now_ms, latest_ms, self._cluster_id)
             elif type(request) is model.DescribeLease:
                 result = self._machine().read(request, self._log_time_ms())
             elif type(request) is model.Report:

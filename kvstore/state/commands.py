@@ -33,10 +33,9 @@ from kvstore.redis.touched import touched
 from kvstore.redis.view import STEP_US, TimeNotCommitted
 from kvstore.state import redis_counts
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
-from kvstore.state.feed import Feed
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay, ReadView
-from kvstore.state.redis_changes import read_changes
+from kvstore.state.redis_changes import Source, read_changes
 from kvstore.state.redis_time import RedisTime
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
@@ -86,15 +85,14 @@ class Moment(Struct, frozen=True):
     - `now_ms`: Redis time, or what it would be now. None: only the log can tell.
     - `committed`: the Redis time of the state.
     - `seed`: makes random numbers. 0: the revision does.
-    - `feed`, `latest_ms`: only for reads. The last changes, and the latest that the real time may be, if it is known.
+    - `source`: what `_CHANGES` needs. Only reads have it.
     """
 
     now_ms: int | None
     committed: RedisTime
     seed: int
     writes: bool
-    feed: Feed | None = None
-    latest_ms: int | None = None
+    source: Source | None = None
 
 
 def run_writes(view: Overlay, request: RunCommands, time: RedisTime) -> bytes:
@@ -277,9 +275,9 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     shared.lives_from_ms = max(now_ms, present_ms + (time.doubt_ms if shared.is_time_sure else 0))
     if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT and not records.is_past:
         shared.count_keys = records.count_keys
-    may_follow = rights.has_all_redis_keys and root == REDIS_ROOT and view.version >= versions.WITH_EFFECTS
-    if may_follow and moment.feed is not None and isinstance(view, ReadView):
-        shared.read_changes = partial(read_changes, view, moment.feed, time, now_ms, moment.latest_ms)
+    source = moment.source if rights.has_all_redis_keys else None
+    if source and root == REDIS_ROOT and view.version >= versions.WITH_EFFECTS and isinstance(view, ReadView):
+        shared.read_changes = partial(read_changes, view, source, time, now_ms)
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, commands)

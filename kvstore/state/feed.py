@@ -172,13 +172,12 @@ class Feed:
         return keys
 
     def fresh_batches(self, after: int, last: int) -> list[FreshBatch] | None:
-        """Return the entries that have made the revisions after one, up to `last`, which must be the last one of an
-        entry. Returns None if memory does not have them any more."""
+        """Return the entries that have made the revisions after one, up to `last`. Returns None if memory does not
+        have them any more, or if no entry ends with `last`."""
         if after == last:
             return []
-        if not self._fresh or not self._fresh[0].first_revision - 1 <= after < last:
-            return None
-        return [batch for batch in self._fresh if after < batch.last_revision <= last]
+        found = [batch for batch in self._fresh if after < batch.last_revision <= last]
+        return found if found and found[0].first_revision <= after + 1 and found[-1].last_revision == last else None
 
     def read(self, place: Place) -> Generator[Changed, None, None]:
         """Yield every change from `place` on. Its revision must not be compacted. Each step may raise `StorageFailed`.

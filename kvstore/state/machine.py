@@ -67,6 +67,7 @@ from kvstore.state.layout import FORMAT, M_EPOCHS, M_FORMAT, M_MEMBERS, M_POSITI
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
 from kvstore.state.prefetch import named_keys
+from kvstore.state.redis_changes import Source
 from kvstore.state.redis_time import RedisTime, advance, of_log_time
 from kvstore.state.rights import Rights, could_forge
 from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_answer
@@ -603,10 +604,12 @@ class Machine:
         except Refused as refusal:
             return txn.refused(refusal)
 
-    def run_commands(self, request: RunCommands, actor: int, now_ms: int | None, latest_ms: int | None = None) -> bytes:
+    def run_commands(
+        self, request: RunCommands, actor: int, now_ms: int | None, latest_ms: int | None = None, cluster_id: str = ""
+    ) -> bytes:
         """Return the encoded result of Redis commands that change nothing. It may be a refusal. `now_ms` is what
-        Redis time would be now. If it is None, the commands are sent to the log. `latest_ms` is the latest that the
-        real time may be. Raises `StorageFailed`."""
+        Redis time would be now. If it is None, the commands are sent to the log. `latest_ms` and `cluster_id` are
+        those of `Source`. Raises `StorageFailed`."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
@@ -615,7 +618,7 @@ class Machine:
         self._reads += 1
         committed = self._position.redis_time or of_log_time(self._position.log_time_ms)
         now_ms = None if now_ms is None else max(now_ms, committed.now_ms)
-        moment = Moment(now_ms, committed, self._reads, writes=False, feed=self._feed, latest_ms=latest_ms)
+        moment = Moment(now_ms, committed, self._reads, writes=False, source=Source(self._feed, cluster_id, latest_ms))
         return run_reads(self._read_view(), request, rights, moment)
 
     def begin_export(self) -> Export:

@@ -197,21 +197,21 @@ class Records:
             self._next_generation()
         return packed
 
-    def prefetch(self, keys: Iterable[bytes]) -> None:
+    def prefetch(self, keys: Iterable[bytes]) -> int:
         """Read records that `get` will soon be asked for. Together they cost about half of what they cost one by one.
 
-        Changes no answer. Raises `StorageFailed`.
+        Returns how many bytes it has read. Changes no answer. Raises `StorageFailed`.
         """
         hot, cold = self._hot, self._cold
         wanted = set(keys).difference(hot).difference(cold)
         self.absent.clear()
         if len(wanted) < 2:
-            return
+            return 0
         ordered = sorted(wanted)
         size_bytes = 0
         for at in range(0, len(ordered), _PREFETCHED_TOGETHER):
             if size_bytes > _PREFETCHED_BYTES_MAX:
-                return
+                break
             together = ordered[at : at + _PREFETCHED_TOGETHER]
             for key, packed in zip(together, self._get_many([CURRENT + key for key in together]), strict=True):
                 if packed is None:
@@ -222,6 +222,7 @@ class Records:
         self._hot_bytes += size_bytes
         if self._hot_bytes > CACHE_GENERATION_BYTES:
             self._next_generation()
+        return size_bytes
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Pairs:
         """Yield (key, packed record) in `[start, end)`. If `end` is b"", there is no upper bound."""
@@ -573,6 +574,7 @@ class Overlay:
         "_base_counts",
         "_base_revision",
         "_known",
+        "_prefetched_bytes",
         "_sorted",
         "access",
         "budget",
@@ -599,15 +601,20 @@ class Overlay:
         self.changes: dict[bytes, Change] = {}
         self.events: layout.Events = []
         self._sorted: list[bytes] | None = None  # the changed keys in order; made by the first scan
+        self._prefetched_bytes = 0
         self._known = _Known()
         self._known.base = base
         self.get: Callable[[bytes], bytes | None] = self._known.__getitem__
         """Returns the packed record of a key, or None."""
 
     def prefetch(self, keys: Iterable[bytes]) -> None:
-        """Do the same as `Records` does. The entry must not have changed these keys."""
-        self._base.prefetch(keys)
-        self._known.update(dict.fromkeys(self._base.absent))
+        """Do the same as `Records` does. The entry must not have changed these keys.
+
+        No budget can count this, because each replica has another cache. So all calls for one entry share one limit.
+        """
+        if self._prefetched_bytes <= _PREFETCHED_BYTES_MAX:
+            self._prefetched_bytes += self._base.prefetch(keys)
+            self._known.update(dict.fromkeys(self._base.absent))
 
     def write(self, records: dict[bytes, bytes | None], replaced: dict[bytes, bytes | None]) -> None:
         """Set packed records, and delete the keys with None. If this changes something, it takes the next revision.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from msgspec import msgpack
+from msgspec import Struct, msgpack
 
 from kvstore.redis.copies import Changes, Raw
 from kvstore.redis.database import REDIS_ROOT, SETTINGS
@@ -25,16 +25,21 @@ _RECORD_US = 4
 _MEMBERS = members_of(REDIS_ROOT, b"")
 
 
-def read_changes(
-    view: ReadView, feed: Feed, time: RedisTime, now_ms: int, latest_ms: int | None, after: int, keys: list[bytes]
-) -> bytes:
+class Source(Struct, frozen=True, gc=False):
+    """What a node knows beside its state. `latest_ms` is the latest that the real time may be, if that is known."""
+
+    feed: Feed
+    cluster_id: str
+    latest_ms: int | None
+
+
+def read_changes(view: ReadView, source: Source, time: RedisTime, now_ms: int, after: int, keys: list[bytes]) -> bytes:
     """Return the packed `Changes` after a revision, with the records of these keys.
 
-    `time` is that of the state, `now_ms` that of the read, and `latest_ms` the latest that the real time may be.
-    Raises `ReplyTooLarge` and `TooMuchWork`.
+    `time` is that of the state, and `now_ms` that of the read. Raises `ReplyTooLarge` and `TooMuchWork`.
     """
     # A recovery loses the last revisions, and then compacts them. The gateway may have seen them.
-    changed = _changed(feed.fresh_batches(after, view.revision)) if view.is_readable(after) else None
+    changed = _changed(source.feed.fresh_batches(after, view.revision)) if view.is_readable(after) else None
     asked, size_bytes = {}, 0
     for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_US):
         asked[key] = packed = view.get(key)
@@ -42,9 +47,12 @@ def read_changes(
         if size_bytes > _ASKED_BYTES_MAX:
             raise ReplyTooLarge
     view.budget.work.spend(size_bytes // BYTES_PER_US)
+    latest_ms = source.latest_ms
     is_sure = time.is_sure and latest_ms is not None and latest_ms - now_ms <= DOUBT_MS_MAX
     late_ms = max(0, (latest_ms or 0) - now_ms) if is_sure else None
-    return msgpack.encode(Changes(view.revision, view.version, changed, _packed(asked), now_ms, time.leapt_ms, late_ms))
+    return msgpack.encode(
+        Changes(view.revision, source.cluster_id, view.version, changed, _packed(asked), now_ms, time.leapt_ms, late_ms)
+    )
 
 
 def _changed(batches: list[FreshBatch] | None) -> list[bytes] | None:

@@ -40,7 +40,7 @@ def main() -> int:
     parser.add_argument("--scale", type=float, default=1, help="the share of the usual sizes, and of the usual work")
     parser.add_argument("--slack", type=float, default=1, help="allow this many times the time, on a busy machine")
     options = parser.parse_args()
-    names = options.names or [*inputs.SYNTAX, *inputs.NATIVE, *["Txn", "Range"] * 5]
+    names = options.names or [*inputs.SYNTAX, inputs.EFFECTS, *inputs.NATIVE, *["Txn", "Range"] * 5]
     limits = (HOLD_MS_MAX * options.slack, TOTAL_MS_MAX * options.slack * options.scale, MEMORY_MIB_MAX)
     chance, until = Random(options.seed), time.monotonic() + 60 * options.minutes
     worst: dict[str, Found] = {}

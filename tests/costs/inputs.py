@@ -11,9 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
+from msgspec import msgpack
+
 from kvstore.protocol import codec, model
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
+from kvstore.redis import effects
 from kvstore.server.batcher import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
 
 T = TypeVar("T")
@@ -21,6 +24,7 @@ Command = tuple[bytes, ...]
 GENES = 24
 ROOT = b"redis/"
 LEASE = 7
+EFFECTS = model.EFFECTS.decode()
 _MEGA = 1_000_000
 
 # How to call each command. A word in capitals stands for itself, and `a|b` is one of both. `( … )` is repeated, and `#`
@@ -76,6 +80,7 @@ XREADGROUP GROUP group member STREAMS ( stream ) ( 0|> ); XTRIM stream MAXLEN nu
 _EXPIRE; _FLUSHALL; _FLUSHDB; _GET_EVENTS; _KEYS 0 number; _MEMBERS set 1 0 9 0 number; _NEXT_CHORE; _RECORDS ( any )
 _REVISIONS ( any ); _SET_EVENTS value; _SWEEP; _READ_AGAIN XREAD STREAMS ( stream ) ( 0 )
 _WRITE_AGAIN BLPOP ( any ) 0; _ENDS number ( any ); _MEMBERS_AT set 1 ( member )
+_CHANGES number ( any )
 """
 SYNTAX: dict[str, list[list[str]]] = {}
 for _line in re.split(r"[;\n]", _SYNTAX.strip()):
@@ -127,8 +132,7 @@ def make(name: str, genes: Sequence[int], scale: float) -> Input:
     """Return the input for a command or a kind of request. `scale` is the share of the usual sizes."""
     choose = _Choices(genes, scale)
     is_narrow, events, copies = choose.of(False, True), choose.of(False, False, True), choose.of(1, 1, _MEGA)
-    one = (lambda: _commands(name, choose)) if name in SYNTAX else (lambda: NATIVE[name](choose))
-    request = one()
+    request = _commands(name, choose) if name in SYNTAX else {**NATIVE, EFFECTS: _effects}[name](choose)
     room = int(ENTRY_BYTES_MAX * scale) // (len(codec.encode_request(request)) + 32)
     return Input([request] * max(1, min(copies, room, ENTRY_OPERATIONS_MAX)), is_narrow, events)
 
@@ -164,6 +168,26 @@ def _commands(name: str, choose: _Choices) -> RunCommands:
     if has_blocks:
         return RunCommands(ROOT, tuple(Block(0, 2, (one,)) for one in [*first, *commands][: model.BLOCKS_MAX]))
     return RunCommands(ROOT, (Block(0, 2, (*first, *commands)),))
+
+
+def _effects(choose: _Choices) -> RunCommands:
+    """Return blocks that check or write many records, or large ones. Their first condition may fail."""
+    key = ROOT + choose.of(b"0/k%d", b"0/n%d", b"0/%d" + b"n" * 3700, b"fat/%d", b"fat/%d")
+    value, first = choose.of(None, b"", b"v" * 600), choose.of({}, {ROOT: 1})
+    count = choose.of(1, 32, 70, effects.RECORDS_MAX - 1, effects.RECORDS_MAX - 1)
+    count = min(count, effects.PACKED_BYTES_MAX // (2 * len(key) + len(value or b"") + 16))
+    reads, writes = choose.of((True, False), (False, True), (True, True))
+    cycle = choose.of(int(200 * choose.scale), _MEGA)  # the keys come again after this many
+    blocks: list[Block] = []
+    room = int(model.REQUEST_BYTES_MAX * choose.scale) - 1000
+    for start in range(0, count * choose.of(1, model.BLOCKS_MAX, model.BLOCKS_MAX), count):
+        keys = [key % (number % cycle) for number in range(start, start + count)]
+        read, written = first | dict.fromkeys(keys * reads, 0), dict.fromkeys(keys * writes, value)
+        packed = msgpack.encode(effects.Effects(read, written, 0, model.INT64_MAX))
+        if (room := room - len(packed) - 32) < 0 and blocks:
+            break
+        blocks.append(Block(0, 2, ((model.EFFECTS, packed),)))
+    return RunCommands(ROOT, tuple(blocks))
 
 
 def _size(command: Command) -> int:
@@ -313,6 +337,7 @@ def first_entries(scale: float) -> Iterator[list[Any]]:
     yield [model.GrantLease(1000, LEASE)]
     yield from puts(b"small/", scaled(110_000))
     yield from puts(b"fat/", scaled(70), b"v" * _MEGA)
+    yield from puts(ROOT + b"fat/", scaled(200), b"v" * _MEGA)  # more than the cache holds
     yield from puts(b"leased/", scaled(model.LEASE_KEYS_MAX - 1000), lease=LEASE)
     for _ in range(3):
         yield from puts(b"gone/", scaled(20_000))

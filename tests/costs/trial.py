@@ -91,7 +91,7 @@ def _link_or_copy(source: str, target: str) -> None:
 
 def _applying(machine: Machine, requests: list[Any], actor: int, now_ms: int = _NOW_MS) -> Callable[[], list[bytes]]:
     items = [codec.RawActorItem(0, 0, 0, msgspec.Raw(codec.encode_request(one)), actor) for one in requests]
-    payload = codec.encode_batch(now_ms, items, versions.VERSION)
+    payload = codec.encode_batch(now_ms, items, versions.VERSION, codec.ClockStamp(now_ms, now_ms, 0))
     return partial(machine.apply, machine.applied_index + 1, 1, DATA, payload)
 
 
