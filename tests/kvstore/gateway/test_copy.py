@@ -33,9 +33,9 @@ class Sandbox:
         self.look = self.node.look
         self.requests = 0
 
-    def run(self, *parts: Part) -> Outcome:
+    def run(self, *parts: Part, may_follow: bool = False) -> Outcome:
         self.requests = 0
-        return carry_out(Run(ROOT, 1, list(parts)), LUA, self.hints, Mirror(), self._ask)
+        return carry_out(Run(ROOT, 1, list(parts), may_follow), LUA, self.hints, Mirror(), self._ask)
 
     def done(self, *parts: Part) -> Done:
         outcome = self.run(*parts)
@@ -206,7 +206,8 @@ def test_scripts_run_in_a_cluster_that_is_not_upgraded_yet() -> None:
 
     box.look = look
     assert look(block("_ENDS 1 l"))[0].startswith(b"-ERR unknown command")
-    done = box.done(script("return call('HGET', KEYS[2], call('RPOP', KEYS[1]))", "l", "h"))
+    done = box.run(script("return call('HGET', KEYS[2], call('RPOP', KEYS[1]))", "l", "h"), may_follow=True)
+    assert isinstance(done, Done), done
     assert done.replies == [b"$1\r\n3\r\n"]
 
 
