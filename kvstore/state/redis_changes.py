@@ -26,7 +26,7 @@ _MEMBERS = members_of(REDIS_ROOT, b"")
 
 
 class Source(Struct, frozen=True, gc=False):
-    """What a node knows beside its state. `latest_ms` is the latest that the real time may be, if that is known."""
+    """The facts that are not in the records. `latest_ms` is the latest that the real time may be, if it is known."""
 
     feed: Feed
     cluster_id: str
