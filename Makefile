@@ -2,7 +2,12 @@
 # constraints.txt, and is installed again only when that file or pyproject.toml changes.
 # macOS has GNU make 3.81 and the tools of BSD: use nothing newer, and no option that only GNU's tools have.
 
-PYTHON ?= python3
+# A Python that was compiled without optimizations, as pyenv does by default, is much slower. So if the system has the same
+# version, that one is used. PYTHON=... chooses another.
+SLOW_VERSION = python3 -c 'import sys, sysconfig; \
+    print("--enable-optimizations" in sysconfig.get_config_var("CONFIG_ARGS") or sys.version_info[:2])'
+SYSTEM_VERSION = /usr/bin/python3 -c 'import ensurepip, sys; print(sys.version_info[:2])' 2> /dev/null
+PYTHON ?= $(shell test "$$($(SLOW_VERSION))" = "$$($(SYSTEM_VERSION) || echo none)" && echo /usr/bin/python3 || echo python3)
 VENV := .venv
 BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
@@ -64,7 +69,7 @@ help:
 define install
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed (PYTHON=... chooses another)"; exit 1; }
-	@test -x $(BIN)/python || { echo "Creating the virtual environment $(VENV)"; $(PYTHON) -m venv $(VENV); } \
+	@test -x $(BIN)/python || { echo "Creating the virtual environment $(VENV) with $(PYTHON)"; $(PYTHON) -m venv $(VENV); } \
 	    || { rm -rf $(VENV); echo "Install python3-venv, then try again"; exit 1; }
 	@echo "Installing kvstore[$(1)] and what it needs into $(VENV)"
 	@PIP_CONSTRAINT=constraints.txt PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --use-pep517 --no-compile \
@@ -117,7 +122,8 @@ SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 test: $(VENV)/installed-to-test
 	@$(MAKE) --no-print-directory -j 2 lint collect
 	@echo "pytest, six at a time: what is quick, and the pages in a browser"
-	@$(BIN)/python -m pytest -n 6 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
+	@TMPDIR="$$($(BIN)/python -m tests.in_memory)" \
+	    $(BIN)/python -m pytest -n 6 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
 	@echo "pytest, three at a time: clusters and simulation"
 	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/simulation
 

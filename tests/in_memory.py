@@ -1,0 +1,26 @@
+"""Prints a folder for the temporary files of the quick tests: one in memory, if the system has one with enough room.
+
+Most of these tests open a store, and none of them can tell whether its files reach a disk. The clusters use a real one.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+
+_IN_MEMORY = "/dev/shm"  # noqa: S108  # pytest makes a private folder in it
+# Six workers have some stores open at a time, and the files of failed tests stay. Containers often have only 64 MiB.
+_FREE_BYTES_MIN = 4 * 1024**3
+
+
+def folder() -> str:
+    """Return the folder. `TMPDIR` goes first."""
+    if "TMPDIR" not in os.environ and os.access(_IN_MEMORY, os.W_OK):
+        found = os.statvfs(_IN_MEMORY)
+        if found.f_bavail * found.f_frsize >= _FREE_BYTES_MIN and not found.f_flag & os.ST_NOEXEC:
+            return _IN_MEMORY
+    return tempfile.gettempdir()
+
+
+if __name__ == "__main__":
+    print(folder())
