@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from random import Random
 from typing import Any
@@ -60,9 +60,9 @@ class OwnSandbox:
 
 
 class OwnGateway(Gateway):
-    def __init__(self, client: Client, chance: Random) -> None:
+    def __init__(self, client: Client, chance: Random, sandbox: Callable[[], OwnSandbox] = OwnSandbox) -> None:
         """`client` stays open when the gateway is no longer used."""
-        super().__init__(lambda _: client, None, sandboxes=Sandboxes(OwnSandbox, 1))
+        super().__init__(lambda _: client, None, sandboxes=Sandboxes(sandbox, 1))
         self.backend.chance.seed(chance.getrandbits(64))
 
     @contextmanager

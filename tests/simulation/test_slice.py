@@ -125,7 +125,7 @@ def test_everything_that_a_campaign_counts_happened(reports: list[dict[str, Any]
 
 @pytest.mark.parametrize(
     "one",
-    [Options(seed=2, nodes=5, duration_s=length(short=12.0, long=25.0)), Options(seed=3, nodes=3, duration_s=15.0)],
+    [Options(seed=2, nodes=5, duration_s=length(short=12.0, long=25.0)), Options(seed=3, nodes=3, duration_s=12.0)],
 )
 def test_a_seed_decides_everything(one: Options) -> None:
     """Two processes tell the same story, even if one of them has run another seed before. The second run has programs

@@ -78,10 +78,10 @@ def all_workloads(
     return workloads
 
 
-def redis_workloads(history: History, chance: Random) -> list[Workload]:
+def redis_workloads(history: History, chance: Random, *, stall_share: float = 0.0) -> list[Workload]:
     """Return the workloads that use Redis's protocol. Finish them in this order, because the last one looks at the
-    records of all."""
-    gateways = Gateways(chance)
+    records of all. After the share `stall_share` of script runs, the gateway waits before it commits."""
+    gateways = Gateways(chance, stall_share)
     return [
         RedisKeysWorkload(history, gateways, hot=chance.randint(1, 3)),
         RedisLockWorkload(history, gateways, hot=chance.randint(1, 3)),

@@ -3,35 +3,58 @@ of its replies in a history."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
 from random import Random
 from typing import Any
 
 import hiredis
 
 from kvstore import Client
+from kvstore.gateway.runs import Outcome, Task
+from kvstore.gateway.sandbox import Answer
 from tests.checkers.history import Entry
-from tests.fakes.gateway import OwnGateway
+from tests.fakes.gateway import OwnGateway, OwnSandbox
 from tests.workloads.base import ATTEMPTS
 
 # The gateway's errors if the store surely did not run a command, and if nobody knows (`kvstore/gateway/store.py`).
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
 # While all disks are away, an empty cluster answers in place of ours. The client refuses it, so nothing has run.
 _OTHER_CLUSTER = "[wrong_cluster]"
+# In the short stalls, others write the keys of a script, or the keys expire. In the longest one, a gateway that has
+# sent its scripts to another one takes them back (`kvstore/gateway/delegation.py`).
+_STALLS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)
+
+
+class _StallingSandbox(OwnSandbox):
+    """Stands still after this share of its tasks. So time passes between the reads of a script and its commit."""
+
+    def __init__(self, chance: Random, share: float) -> None:
+        super().__init__()
+        self._chance = chance
+        self._share = share
+
+    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+        outcome = await super().run(task, answer, limit_s)
+        if self._chance.random() < self._share:
+            await asyncio.sleep(self._chance.choice(_STALLS_S))
+        return outcome
 
 
 class Gateways:
     """Each client of the store has a gateway of its own, as if it were a process."""
 
-    def __init__(self, chance: Random) -> None:
+    def __init__(self, chance: Random, stall_share: float) -> None:
         self._chance = chance
+        self._sandbox = partial(_StallingSandbox, chance, stall_share)
         self._by_client: dict[tuple[Client, int], OwnGateway] = {}
 
     def of(self, kv: Client, number: int = 0) -> OwnGateway:
         """Return the gateway of a client, or with another `number` a further one."""
         gateway = self._by_client.get((kv, number))
         if gateway is None:
-            gateway = self._by_client[kv, number] = OwnGateway(kv, self._chance)
+            gateway = self._by_client[kv, number] = OwnGateway(kv, self._chance, self._sandbox)
         return gateway
 
 

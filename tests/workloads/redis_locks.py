@@ -2,7 +2,8 @@
 that compares the token first.
 
 Some owners let their lock expire. Then they look again and again, and so do others, until it is gone and a little
-longer, because no node may show it again.
+longer, because no node may show it again. Others extend it at its last moment, so that it may expire between the read
+of their script and its commit.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ from tests.checkers.history import History
 from tests.checkers.linearizability import check
 from tests.checkers.redis_locks import Answer, Extend, LockModel, Look, Release, Take
 from tests.fakes.gateway import Command, RedisClient
-from tests.workloads.redis_calls import Gateways, answered, insist
+from tests.workloads.base import all_ended
+from tests.workloads.redis_calls import Gateways, answered, failure_in, insist
 
 OPERATIONS_PER_LOCK = 60
 TTLS_S = (0.2, 0.5, 2.0)
@@ -69,9 +71,13 @@ class RedisLockWorkload:
                 await asyncio.sleep(ttl_s * chance.random())
                 taken_at_s, ttl_s = self.history.now_s(), chance.choice(TTLS_S)
                 await self._change(redis, worker, Extend(lock, token, ttl_s, taken_at_s))
-            if chance.random() < 0.5:
+            if (kind := chance.random()) < 0.3:
                 await asyncio.sleep(ttl_s * chance.random())
                 await self._change(redis, worker, Release(lock, token))
+            elif kind < 0.6:
+                await asyncio.sleep(taken_at_s + ttl_s - _BEFORE_S / 2 - self.history.now_s())
+                late = Extend(lock, token, min(TTLS_S), self.history.now_s())
+                await all_ended([self._change(redis, worker, late), self._look_after_a_write(kv, worker, lock)])
             else:
                 self._ends_at_s[lock] = taken_at_s + ttl_s
                 await self._see_it_end(redis, worker, lock)
@@ -104,6 +110,14 @@ class RedisLockWorkload:
             await self._run(redis, worker, operation, (b"EVAL", EXTEND, b"1", *args, b"%d" % (operation.ttl_s * 1000)))
         else:
             await self._run(redis, worker, operation, (b"EVAL", RELEASE, b"1", *args))
+
+    async def _look_after_a_write(self, kv: Client, worker: int, lock: str) -> None:
+        """Look at a lock that may just have expired. The write moves Redis time on, so the look need not go through the
+        log. There it would delete the lock, and a late script would fail for that reason alone."""
+        await asyncio.sleep(_BEFORE_S)
+        with self._gateways.of(kv, 1).connected() as redis:
+            if not failure_in(await redis.run((b"SET", self._key("other"), b""))):
+                await self._look(redis, worker, lock)
 
     async def _see_it_end(self, redis: RedisClient, worker: int, lock: str) -> None:
         await asyncio.sleep(self._ends_at_s[lock] - _BEFORE_S - self.history.now_s())

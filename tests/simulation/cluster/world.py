@@ -26,6 +26,7 @@ from typing import Any, NoReturn
 from kvstore.client import watch as client_watch
 from kvstore.client.client import Client
 from kvstore.client.url import Credentials
+from kvstore.gateway import mirror
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member
@@ -61,7 +62,9 @@ WORKERS = 5
 # Programs beside them that use Redis's protocol, each with a gateway of its own. They do several things at a time, but
 # pause for longer.
 REDIS_WORKERS = 2
-REDIS_PAUSE_S = 0.5
+REDIS_PAUSE_S = 0.8
+# The share of script runs after which a sandbox stands still. With more, the programs would mostly wait.
+REDIS_STALL_SHARE = 0.1
 # Mean pause of a worker between two operations. All workers together make ten a second: enough for races, and cheap.
 PAUSE_S = 0.25
 # Rough number of steps per second when faults hold up half of the operations. Only used to size the workloads.
@@ -154,6 +157,8 @@ def _small_limits(chance: Random) -> Iterator[None]:
         (redis_counts, "BUCKET_NAMES", 1),
         (redis_counts, "CHILDREN_MAX", 3),
         (redis_elements, "SEARCHED_MAX", 4),
+        # Gateways soon leave it to the commit to check what their scripts have guessed.
+        (mirror, "_TRUSTED_AFTER", chance.choice([0, 1])),
     ]
     before = [(module, name, getattr(module, name)) for module, name, _ in values]
     try:
@@ -289,7 +294,7 @@ class World:
 
     async def _begin_redis(self) -> None:
         """Start the programs that use Redis's protocol."""
-        workloads = redis_workloads(self.history, Random(self.chance.getrandbits(64)))
+        workloads = redis_workloads(self.history, Random(self.chance.getrandbits(64)), stall_share=REDIS_STALL_SHARE)
         for workload in workloads:
             await workload.set_up(self.operator.client)
         self.workloads = [*self.workloads, *workloads]

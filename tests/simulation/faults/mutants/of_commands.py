@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from kvstore.gateway import runner
+from kvstore.gateway.copy import Copy
+from kvstore.gateway.delegation import Delegation
+from kvstore.gateway.mirror import Mirror
 from kvstore.gateway.watches import Watches
 from kvstore.raft.clocks import Clocks
 from kvstore.redis import copies
@@ -81,3 +85,45 @@ def one_clock_sets_redis_time(patches: Patches) -> None:
 def one_clock_makes_redis_time_sure(patches: Patches) -> None:
     """A leader whose clock is behind takes that clock for the real time."""
     patches.rewrite(Clocks, "bounds", ("if high_ms - EQUAL_MS <= wall_ms <=", "if wall_ms <="))
+
+
+@mutant("X18l")
+def effects_ignore_what_was_read(patches: Patches) -> None:
+    """The effects of scripts are written although a record that they have read was changed meanwhile."""
+    patches.rewrite(commands, "_write_effects", ("write_if(found.read,", "write_if({},"))
+
+
+@mutant("X18m")
+def effects_may_come_late(patches: Patches) -> None:
+    """The effects of scripts are written although a key that they have read has expired meanwhile."""
+    patches.rewrite(commands, "_write_effects", (" < found.until_ms", ""))
+
+
+@mutant("X18n")
+def trusted_guesses_are_never_checked(patches: Patches) -> None:
+    """The effects of scripts do not depend on the records that the gateway has guessed to be absent."""
+    patches.rewrite(Copy, "relied_on", (", *[one for one in self._guessed if type(one) is bytes]", ""))
+
+
+@mutant("X18o")
+def mirrors_miss_changes(patches: Patches) -> None:
+    """A mirror goes to the present revision, but leaves out the first entry that has changed records."""
+    patches.rewrite(Mirror, "follow", ("*(changes.changed or ())", "*(changes.changed or ())[1:]"))
+
+
+@mutant("X18p")
+def receipts_are_not_checked(patches: Patches) -> None:
+    """A gateway commits the scripts of another one, although that one has taken them back."""
+    patches.rewrite(runner, "_with_receipts", ("found.read[run.receipt.key] = run.receipt.revision", "pass"))
+
+
+@mutant("X18q")
+def senders_keep_their_receipts(patches: Patches) -> None:
+    """A gateway takes its scripts back and runs them, but does not delete their receipt first."""
+    patches.rewrite(Delegation, "_settled", ("[model.Delete(key)]", "[]"))
+
+
+@mutant("X18r")
+def receipts_get_the_replies_of_others(patches: Patches) -> None:
+    """Each receipt gets the first replies of the batch, and not those of its own scripts."""
+    patches.rewrite(runner, "_with_receipts", ("[at : (at := at + len(run.parts))]", "[: len(run.parts)]"))
