@@ -159,6 +159,9 @@ def _small_limits(chance: Random) -> Iterator[None]:
         (redis_elements, "SEARCHED_MAX", 4),
         # Gateways soon leave it to the commit to check what their scripts have guessed.
         (mirror, "_TRUSTED_AFTER", chance.choice([0, 1])),
+        # Also short times to live travel as effects. Late effects are refused only if something else is wrong.
+        (mirror, "_LIFE_MS_MIN", 0),
+        (mirror, "_LATE_MS", 5_000),
     ]
     before = [(module, name, getattr(module, name)) for module, name, _ in values]
     try:
