@@ -7,6 +7,7 @@ A key is *contested* if a script could not commit because of it: another client 
 - If the contested key was not declared, nobody knows which run of the batch has read it. So each script of the batch
   gets a line of its own. If it loses there again, that line learns the key.
 - A line that has contested keys takes a turn for them before each batch (`runner.py`).
+- If the turns of two lines have a key in common, they would wait for each other. So the two become one line.
 
 If no turn was needed for `_QUIET_S`, all of this is forgotten. That also happens after `_REMEMBERED_S`, so that scripts
 do not stay in a line which they no longer need.
@@ -42,7 +43,7 @@ _TOGETHER_BYTES_MAX = 8 * 1024 * 1024
 GATHER_S = 0.001
 """A client sends the scripts of a pipeline one by one, within about this time."""
 # A batch costs the nodes as much as ten scripts. So it is worth waiting for most of those that are expected.
-_EXPECTED_SHARE, _GATHER_S_MAX = 0.8, 0.012
+_EXPECTED_SHARE, _GATHER_S_MAX = 0.8, 0.03
 
 
 class Pipeline(Protocol):
@@ -112,6 +113,7 @@ class Line:
     def __init__(self) -> None:
         self.waiting: deque[ScriptRun] = deque()
         self.contested: dict[bytes, None] = {}  # keys of records; the newest one is last
+        self.last_turn: frozenset[bytes] = frozenset()  # its keys
         self.worker: asyncio.Task[None] | None = None
         self._expected, self._expected_until = 0.0, 0.0
 
@@ -181,7 +183,20 @@ class Lines:
     def wanted(self, line: Line) -> list[bytes]:
         """Return the keys for the next turn of a line. The most important ones are first."""
         declared = chain.from_iterable(map(self._declared, islice(line.waiting, _TOGETHER_MAX)))
-        return list(dict.fromkeys(chain(line.contested, islice(declared, 4 * TURN_KEYS_MAX))))
+        keys = list(dict.fromkeys(chain(line.contested, islice(declared, 4 * TURN_KEYS_MAX))))
+        line.last_turn = frozenset(keys[:TURN_KEYS_MAX])
+        for other in self._lines if line in self._lines else ():
+            if other is not line and not line.last_turn.isdisjoint(other.last_turn):
+                self._merge(other, line)
+                break
+        return keys
+
+    def _merge(self, old: Line, line: Line) -> None:
+        """Let the next runs of one line join another one. Those that wait in the old one still take their turns."""
+        self._lines.remove(old)
+        self._learn(line, list(old.contested))
+        self._by_key = {key: line if one is old else one for key, one in self._by_key.items()}
+        self._by_script = {script: line if one is old else one for script, one in self._by_script.items()}
 
     def note_loss(self, line: Line, runs: Sequence[ScriptRun], keys: Sequence[bytes]) -> None:
         """Note that a batch of this line could not commit because of these keys. They may be unknown."""

@@ -14,6 +14,7 @@ import pytest
 
 from kvstore.client.turns import HOLD_S_MIN, Turn
 from kvstore.gateway import contention
+from kvstore.gateway.contention import Lines, ScriptRun
 from kvstore.gateway.runs import Outcome, Task
 from kvstore.gateway.sandbox import Answer, Sandboxes
 from kvstore.redis import table as tables
@@ -291,3 +292,21 @@ def test_nothing_is_lost_or_done_twice_when_the_leader_changes(world: World) -> 
         world.cluster.network.cut("n1", name)
     world.cluster.until(work.done)
     assert sorted(number for numbers in work.result() for number in numbers) == list(range(1, 49))
+
+
+async def test_two_lines_whose_turns_have_a_key_in_common_become_one() -> None:
+    """Producers lose on their counter, and workers on their list. Both declare the queue."""
+    lines = Lines(b"redis/")
+    runs = [
+        ScriptRun(0, 2, [[b"EVAL", keys[0]]], keys, lambda *_: None, 0.0)
+        for keys in ([b"counter", b"queue"], [b"active", b"queue"], [b"other"])
+    ]
+    for run in runs:
+        lines.note_loss(lines.common, [run], [lines.record(0, run.keys[0])])
+    assert len(set(map(lines.of, runs))) == 3
+    for run in runs:
+        lines.of(run).waiting.append(run)
+        lines.wanted(lines.of(run))
+    producers, workers, others = map(lines.of, runs)
+    assert producers is workers is not others
+    assert set(workers.contested) == {b"redis/0/counter", b"redis/0/active"}
