@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import tempfile
 
-_IN_MEMORY = "/dev/shm"  # noqa: S108  # pytest makes a private folder in it
+_IN_MEMORY = "/dev/shm"  # pytest makes a private folder in it
 # Six workers have some stores open at a time, and the files of failed tests stay. Containers often have only 64 MiB.
 _FREE_BYTES_MIN = 4 * 1024**3
 
