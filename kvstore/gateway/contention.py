@@ -192,7 +192,7 @@ class Lines:
         return keys
 
     def _merge(self, old: Line, line: Line) -> None:
-        """Let the next runs of one line join another one. Those that wait in the old one still take their turns."""
+        """Let the next runs of one line join another one. Runs in the old one still take their turns."""
         self._lines.remove(old)
         self._learn(line, list(old.contested))
         self._by_key = {key: line if one is old else one for key, one in self._by_key.items()}
