@@ -34,6 +34,7 @@ ONLY_LINUX = {
 }
 """The beginnings of the names that are hidden."""
 F_FULLFSYNC, OPEN_MAX = 51, 10_240
+_OF_TESTS = "/dev/shm/pytest-of-"  # `make test` may keep its temporary files there
 full_syncs: list[int] = []
 """The inode of each file that got an F_FULLFSYNC."""
 _fcntl, _fsync, _setrlimit, _getrlimit = fcntl.fcntl, os.fsync, resource.setrlimit, resource.getrlimit
@@ -68,7 +69,8 @@ def _mac_setrlimit(which: int, limits: tuple[int, int]) -> None:
 
 def _no_proc(event: str, arguments: tuple[Any, ...]) -> None:
     if event in ("open", "os.listdir", "os.scandir") and isinstance(path := arguments[0], (str, bytes, os.PathLike)):
-        if (os.fsdecode(path) + "/").startswith(("/proc/", "/sys/", "/dev/shm/")):
+        name = os.fsdecode(path) + "/"
+        if name.startswith(("/proc/", "/sys/", "/dev/shm/")) and not name.startswith(_OF_TESTS):
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), path)
     elif event == "ctypes.dlsym" and arguments[1] in ("prctl", "malloc_trim"):
         raise AttributeError(f"symbol not found: {arguments[1]}")
