@@ -16,15 +16,17 @@ do not stay in a line which they no longer need.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
+from math import ceil
+from operator import itemgetter
 from typing import NamedTuple, Protocol
 
 from msgspec import Struct
 
 from kvstore.gateway.requests import Command
-from kvstore.gateway.runs import Part
+from kvstore.gateway.runs import More, Part
 from kvstore.gateway.store import Answered
 from kvstore.protocol.model import WatchedKey
 from kvstore.protocol.turns import TURN_KEYS_MAX
@@ -44,6 +46,8 @@ GATHER_S = 0.001
 """A client sends the scripts of a pipeline one by one, within about this time."""
 # A batch costs the nodes as much as ten scripts. So it is worth waiting for most of those that are expected.
 _EXPECTED_SHARE, _GATHER_S_MAX = 0.8, 0.03
+# Scripts join a batch for this long after its start. So its time is not much earlier than theirs.
+_GROWS_S = 0.05
 
 
 class Pipeline(Protocol):
@@ -102,44 +106,54 @@ class ScriptRun(Struct):
         return [first] if self.pipeline is None else [first, *self.pipeline.parts]
 
     @property
+    def size_bytes(self) -> int:
+        return sum([sum(map(len, command)) for command in self.commands])
+
+    @property
     def script(self) -> int:
         """A hash of the first commands with their first arguments. For EVAL, that is the text of the script."""
         return hash(tuple([word for command in self.commands[:4] for word in command[:2]]))
 
 
 class Line:
-    """Runs that go in batches, one batch after the other. `worker` is the task that takes the next batch."""
+    """Runs that go in batches, one batch after the other. `worker` is the task that takes the next batch.
+
+    `grows` is true if the sandbox has let further scripts join the last batch.
+    """
 
     def __init__(self) -> None:
         self.waiting: deque[ScriptRun] = deque()
         self.contested: dict[bytes, None] = {}  # keys of records; the newest one is last
         self.last_turn: frozenset[bytes] = frozenset()  # its keys
         self.worker: asyncio.Task[None] | None = None
+        self.grows = False
         self._expected, self._expected_until = 0.0, 0.0
 
     def expect(self, count: int, took_s: float) -> None:
         """Note that a batch of this many scripts has ended, and that their clients will probably send more at once."""
-        self._expected = min(_TOGETHER_MAX, _EXPECTED_SHARE * (count + self._size()))
+        self._expected = min(_TOGETHER_MAX, _EXPECTED_SHARE * (count + _size(self.waiting)))
         self._expected_until = asyncio.get_running_loop().time() + min(took_s / 2, _GATHER_S_MAX)
 
-    async def gather(self) -> None:
+    async def gather(self, taken: Sequence[ScriptRun] = ()) -> None:
         """Wait a moment for the expected scripts. Otherwise the clients would form two groups, which go by turns."""
         while asyncio.get_running_loop().time() < self._expected_until:
-            if self._size() >= self._expected:
+            if _size(chain(taken, self.waiting)) >= self._expected:
                 return
             await asyncio.sleep(GATHER_S)  # a pipeline grows without telling anybody
 
-    def _size(self) -> int:
-        runs = islice(self.waiting, _TOGETHER_MAX)
-        return sum([1 if run.pipeline is None else 1 + len(run.pipeline.parts) + run.pipeline.queued for run in runs])
-
     def take(self) -> list[ScriptRun]:
         """Remove and return the next runs that may go together."""
-        waiting, runs, size_bytes = self.waiting, list[ScriptRun](), 0
-        room = _TOGETHER_MAX
-        while waiting and room > 0:
+        runs = list[ScriptRun]()
+        self.add_to(runs, lambda _: True)
+        return runs
+
+    def add_to(self, runs: list[ScriptRun], may_join: Callable[[ScriptRun], bool]) -> None:
+        """Move the next runs to these ones, as far as all may go together. Let their pipelines join them."""
+        waiting, size_bytes = self.waiting, sum([run.size_bytes for run in runs[1:]])
+        room = _TOGETHER_MAX - sum([len(run.parts) for run in runs])
+        while waiting and room > 0 and may_join(waiting[0]):
             if runs:
-                size_bytes += sum([sum(map(len, command)) for command in waiting[0].commands])
+                size_bytes += waiting[0].size_bytes
                 if size_bytes > _TOGETHER_BYTES_MAX or runs[0].runs_alone or waiting[0].runs_alone:
                     break
                 # The store checks WATCH before the batch, so it would miss what the runs before this one write.
@@ -153,7 +167,50 @@ class Line:
                 room += len(run.pipeline.parts)
                 run.pipeline.join((room - len(run.pipeline.parts)) // (len(runs) - place))
                 room -= len(run.pipeline.parts)
-        return runs
+
+
+def _size(runs: Iterable[ScriptRun]) -> int:
+    """Return about how many scripts the first runs have, with those in their pipelines."""
+    runs = islice(runs, _TOGETHER_MAX)
+    return sum([1 if run.pipeline is None else 1 + len(run.pipeline.parts) + run.pipeline.queued for run in runs])
+
+
+class Batch:
+    """Runs of a line that go together. While a sandbox runs them, those that come meanwhile may join.
+
+    So the sandbox works on the first scripts while the others are still on their way.
+    """
+
+    def __init__(self, line: Line, runs: list[ScriptRun]) -> None:
+        """`runs` gets the runs that join."""
+        self._line, self._runs = line, runs
+        line.grows = False
+        self._began = asyncio.get_running_loop().time()
+        self._places = [place for place, run in enumerate(runs) for _ in run.parts]  # of the run of each part
+
+    async def grow(self, left_min_s: float) -> More:
+        """Let the next scripts join, if they have this much time left and have not lost before. Return them."""
+        self._line.grows = True
+        if not (more := self._join(left_min_s)).parts:
+            await self._line.gather(self._runs)
+            more = self._join(left_min_s)
+        return more
+
+    def _join(self, left_min_s: float) -> More:
+        now, runs = asyncio.get_running_loop().time(), self._runs
+        if now > self._began + _GROWS_S:
+            return More([])
+        known, parts = Counter(self._places), list[Part]()
+        self._line.add_to(runs, lambda run: run.lost_s is None and run.until >= now + left_min_s)
+        for place, run in enumerate(runs):
+            new = run.parts[known[place] :]
+            parts += new
+            self._places += [place] * len(new)
+        return More(parts, ceil(1000 * (now - self._began)))
+
+    def by_run(self, replies: list[bytes]) -> list[bytes]:
+        """Take the replies in the order in which their parts have run. Return them in the order of the runs."""
+        return [reply for _, reply in sorted(zip(self._places, replies, strict=True), key=itemgetter(0))]
 
 
 class Lines:

@@ -136,7 +136,7 @@ class Hints:
         self._runs = 0
 
     def expected(self, calls: Calls, db: Database) -> Iterator[bytes]:
-        """Yield the keys that the calls will probably read. No command may have changed `db` yet."""
+        """Yield the keys that the calls will probably read. `db` is as it is before them."""
         self._runs += 1
         if self._runs % _RUNS_MAX == 0:
             self._hints.clear()

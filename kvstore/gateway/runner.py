@@ -20,9 +20,10 @@ If other writers are faster, the runs go to a line that takes turns at the leade
 
 Turns only decide who is next. Whether a batch takes effect is always decided by the revisions of its keys.
 
-Two things make a busy queue cheaper, if the access key may read and write all Redis keys. A sandbox keeps its records
-between batches, and the commit has the resulting records in the place of the commands (`mirror.py`). And gateways that
-compete let one of them run the scripts of all (`delegation.py`). If either fails, the runs go the way above.
+Three things make a busy queue cheaper, if the access key may read and write all Redis keys. A sandbox keeps its records
+between batches, and the commit has the resulting records in the place of the commands (`mirror.py`). Scripts that come
+while such a batch runs still join it. And gateways that compete let one of them run the scripts of all
+(`delegation.py`). If one of these fails, the runs go the way above.
 """
 
 from __future__ import annotations
@@ -35,17 +36,16 @@ from math import inf
 from typing import Any, cast
 
 from msgspec import msgpack
-from msgspec.structs import replace
 
 from kvstore.client.turns import Turn
-from kvstore.gateway.contention import GATHER_S, Line, Lines, ScriptRun
+from kvstore.gateway.contention import GATHER_S, Batch, Line, Lines, ScriptRun
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.delegation import TAKEN_BACK_S, Delegation, packed_replies
 from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.pages import Snapshot
-from kvstore.gateway.runs import Check, Checked, Done, Failed, Outcome, Question, Run, Task
-from kvstore.gateway.sandbox import Sandboxes
+from kvstore.gateway.runs import Check, Checked, Done, Failed, More, Outcome, Question, Run, Task
+from kvstore.gateway.sandbox import TOGETHER_S, Sandboxes
 from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
 from kvstore.gateway.texts import Texts
 from kvstore.protocol.errors import KvError
@@ -61,9 +61,8 @@ _TURN_WAIT_S = 1.0
 _RUNS_IN_TURN_MAX = 8
 # A usual run takes milliseconds.
 _SLOW_S = 0.25
-# When a sandbox is killed. Lua itself stops a script after 4 s, if it can. If runs go together, the others must still
-# have time to run alone.
-_ALONE_S, _TOGETHER_S = 4.2, 1.5
+# When a sandbox is killed. Lua itself stops a script after 4 s, if it can.
+_ALONE_S = 4.2
 # A large read has more time than other commands: if its client gives up and sends it again, that does no harm.
 _READ_S, _READ_IN_SANDBOX_S = 30.0, 9.0
 # If the store tells no changes or takes no effects, it is not asked for this long. To ask costs one round trip.
@@ -182,7 +181,8 @@ class Runner:
                     await asyncio.sleep(GATHER_S)  # the rest of a pipeline would miss the batch
                     await self._delegation.send(line.take)
                     continue
-                await line.gather()
+                if not line.grows:
+                    await line.gather()
                 if line.contested:
                     self._delegation.note_competition()
                     await self._wait_for_turn(line, turn)
@@ -193,10 +193,10 @@ class Runner:
                     else:
                         runs.append(run)
                 if runs:
-                    began, count = loop.time(), sum([len(run.parts) for run in runs])
+                    began = loop.time()
                     await self._run(line, runs, turn)
                     if any(run.receipt for run in runs):
-                        line.expect(count, loop.time() - began)
+                        line.expect(sum([len(run.parts) for run in runs]), loop.time() - began)
                 turn.end()
         finally:
             turn.end()
@@ -218,10 +218,11 @@ class Runner:
         parts = [part for run in runs for part in run.parts]
         lost_s, began = max([run.lost_s for run in runs if run.lost_s is not None], default=None), loop.time()
         may_follow = lost_s is None and began >= self._follows_from and not any(run.watched for run in runs)
-        task = Run(self._store.root, self._store.chance.getrandbits(62), parts, may_follow)
-        limit_s = _ALONE_S if len(parts) == 1 else _TOGETHER_S
+        task = Run(self._store.root, self._store.chance.getrandbits(62), parts, may_follow, not runs[0].runs_alone)
+        batch = Batch(line, runs)
+        limit_s = _ALONE_S if len(parts) == 1 else TOGETHER_S
         for _ in range(_RUNS_IN_TURN_MAX):
-            outcome = await self._carry_out(task, until, limit_s, turn)
+            outcome = await self._carry_out(task, until, limit_s, turn, batch)
             if isinstance(outcome, Failed):
                 self._fail(runs, outcome.reply, NO_REVISION)
                 return
@@ -235,6 +236,7 @@ class Runner:
                 break
         answer, revision, is_shared = answers.CHANGED, 0, any(run.receipt for run in runs)
         if isinstance(done, Done):
+            done.replies = batch.by_run(done.replies)
             packed = _with_receipts(done, runs) if is_shared else done.effects
             if is_shared and not packed:
                 self._again(_without_delegated(runs))
@@ -250,7 +252,9 @@ class Runner:
         is_stuck = answer.startswith(answers.REFUSED) or (answer == answers.CHANGED and lost_s is not None)
         only_reads = not (is_shared or (isinstance(done, Done) and done.writes))
         if is_stuck and only_reads and not any(run.watched for run in runs):
-            read, read_at = await self._on_snapshot(replace(task, may_follow=False), until, limit_s)
+            parts = [part for run in runs for part in run.parts]
+            limit_s = limit_s if len(parts) == 1 else TOGETHER_S
+            read, read_at = await self._on_snapshot(Run(task.root, task.seed, parts), until, limit_s)
             if isinstance(read, Done) and not read.writes:
                 done, answer, revision = read, b"", read_at
         if answer == answers.CHANGED or answer.startswith(answers.DEFERRED):
@@ -341,7 +345,9 @@ class Runner:
         answer, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
         return answer != answers.CHANGED
 
-    async def _carry_out(self, task: Task, until: float, limit_s: float, source: _Source = None) -> Outcome:
+    async def _carry_out(
+        self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None
+    ) -> Outcome:
         """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its answer."""
         loop = asyncio.get_running_loop()
         try:
@@ -352,7 +358,7 @@ class Runner:
                 slow = loop.call_later(_SLOW_S, self._step_aside, cast("asyncio.Task[Any]", asyncio.current_task()))
                 try:
                     outcome = await sandbox.run(
-                        task, partial(self._answer, until=until, source=source), min(limit_s, left_s)
+                        task, partial(self._answer, until=until, source=source, batch=batch), min(limit_s, left_s)
                     )
                 finally:
                     slow.cancel()
@@ -361,7 +367,10 @@ class Runner:
         # If others have taken most of its time, it is not the fault of the script, and the client may try again.
         return Failed(_LATE) if isinstance(outcome, Failed) and outcome.is_late and left_s < limit_s / 2 else outcome
 
-    async def _answer(self, question: Question, until: float, source: _Source) -> bytes:
+    async def _answer(self, question: Question, until: float, source: _Source, batch: Batch | None) -> bytes | More:
+        if question.kind == "more":
+            assert batch is not None, "no other task may grow"
+            return await batch.grow(TAKEN_BACK_S)
         if question.kind == "store" and isinstance(source, Snapshot):
             return await source.ask(question.database, 3, question.commands)
         if question.kind == "store":

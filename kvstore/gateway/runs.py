@@ -7,13 +7,14 @@ they can travel between processes (`sandbox.py`). Nothing here changes the store
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import hiredis
 from msgspec import DecodeError, Struct
+from msgspec.structs import replace
 
 from kvstore.gateway.copy import Changed, Copy, Denied, Fetched, TooLarge, WrongGuess
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
@@ -42,6 +43,8 @@ _WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes
 # These commands change at most the members of their one key, and often nothing. Then three nodes need not run them. The
 # first of a kind is always sent, so the store checks the client's rights, and removes the key if it has expired.
 _OFTEN_IDLE = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
+# The replies of these commands tell the time. It must not be earlier than what a client has seen before.
+_TELL_TIME = frozenset({b"PTTL", b"TIME", b"TTL"})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
 _TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
 
@@ -67,13 +70,22 @@ class Part(Struct, array_like=True):
 class Run(Struct, array_like=True, tag=1):
     """Run the parts one after the other on one copy. The outcome is `Done`, `Stale` or `Failed`.
 
-    With `may_follow`, the records may come from the sandbox's mirror (`mirror.py`).
+    With `may_follow`, the records may come from the sandbox's mirror (`mirror.py`). If they do, and with `may_grow`,
+    the sandbox asks for `More` whenever it has run all parts.
     """
 
     root: bytes
     seed: int
     parts: list[Part]
     may_follow: bool = False
+    may_grow: bool = False
+
+
+class More(Struct, array_like=True, tag=8):
+    """Parts that have come while the others ran, at most `after_ms` after the start of the `Run`. No parts: it ends."""
+
+    parts: list[Part]
+    after_ms: int = 0
 
 
 class Check(Struct, array_like=True, tag=2):
@@ -84,16 +96,17 @@ class Check(Struct, array_like=True, tag=2):
 
 
 class Question(Struct, array_like=True, tag=3):
-    """A question to the gateway. The answer is bytes.
+    """A question to the gateway. The answer is bytes, or `More`.
 
     | `kind` | the answer |
     |---|---|
     | `store` | what the store answers to the block of `commands`, which only read, with this `at_ms` |
+    | `more` | `More` |
     | `libraries` | the packed libraries, or the bytes of an error |
     | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`) |
     """
 
-    kind: Literal["store", "libraries", "name", "number"]
+    kind: Literal["store", "more", "libraries", "name", "number"]
     args: Command = []
     database: int = 0
     commands: Sequence[Command] = ()
@@ -101,7 +114,7 @@ class Question(Struct, array_like=True, tag=3):
 
 
 class Done(Struct, array_like=True, tag=4):
-    """The reply to each part, and what the store has to do for them.
+    """The reply to each part, also to those of `More`, and what the store has to do for them.
 
     - `commands`, `watched`, `now_ms`: the commands that write, the keys that were read, and the time of the run.
     - `effects`: if there are packed effects, they take the place of the commands and the keys.
@@ -143,7 +156,11 @@ class Failed(Struct, array_like=True, tag=7):
 
 Task = Run | Check
 Outcome = Done | Stale | Checked | Failed
-Ask = Callable[[Question], bytes]
+Ask = Callable[[Question], bytes | More]
+
+
+class _TooEarly(Exception):  # it says what has happened
+    """A part of `More` needs the time or the libraries, and those of the run are from before the part has come."""
 
 
 def keys_of(args: Command) -> Sequence[bytes]:
@@ -167,7 +184,11 @@ def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: A
     """Do a task, and return its outcome. Raises `MemoryError`."""
     try:
         if isinstance(task, Run):
-            return _Runner(task, scripts, hints, mirror, ask).run()
+            runner = _Runner(task, scripts, hints, mirror, ask)
+            with suppress(_TooEarly):
+                return runner.run()
+            mirror.trim()
+            return _Runner(replace(task, parts=runner.parts, may_grow=False), scripts, hints, mirror, ask).run()
         if task.is_library:
             return Checked(scripts.check_library(task.code))
         scripts.check(task.code)
@@ -192,7 +213,8 @@ class _Runner:
         self._scripts = scripts
         scripts.while_busy = self._while_busy
         self._hints = hints
-        self._ask = ask
+        self._ask = cast("Callable[[Question], bytes]", ask)
+        self._ask_for_more = cast("Callable[[], More]", partial(ask, Question("more")))
         self._mirror = mirror
         self._keys: dict[int, list[bytes]] = {}  # the declared ones, by database
         for part in task.parts:
@@ -201,6 +223,10 @@ class _Runner:
         self._follows = task.may_follow and self._follow()
         self._fetched = mirror if self._follows else Fetched(self._ask_store, task.root)
         self._copy = Copy(self._fetched, task.root)
+        self.parts = list(task.parts)
+        """Those of the task, and those of `More`."""
+        self._may_grow = task.may_grow and self._follows and not _calls_functions(task.parts)
+        self._after_ms = 0  # when the last part has come
         self._effects: bytes | None = None
         self._has_cursors = False
         self._commands: list[tuple[bytes, ...]] = []
@@ -209,7 +235,7 @@ class _Runner:
         self._busy_at_us = -1  # the work that was done when Lua last told that it is busy
 
     def run(self) -> Done | Stale:
-        """Raises `RequestRefused`."""
+        """Raises `RequestRefused` and `_TooEarly`."""
         try:
             return self._run()
         except Changed:
@@ -224,25 +250,20 @@ class _Runner:
 
     def _run(self) -> Done:
         task, copy, fetched = self._task, self._copy, self._fetched
-        calls: dict[tuple[int, int], Calls] = {}
-        for part in task.parts:
-            if len(part.commands) == 1 and part.commands[0][0].upper() in _RUN_CODE:
-                place = hash(part.commands[0][1]), part.database
-                calls.setdefault(place, Calls(*place, [])).keys.append(part.keys)
         # This asks even without names: the store refuses a client that has no rights.
         for database, names in () if self._follows else self._keys.items():
             fetched.load(database, list(dict.fromkeys(names)), self._ends)
-        calls_functions = any(command[0].upper() in CALL_FUNCTIONS for part in task.parts for command in part.commands)
         # Each run reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
-        libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if calls_functions else []
-        shared = self._begin(may_guess=False)
-        for one in calls.values():
-            copy.expect(one.database, self._hints.expected(one, shared.database(one.database)))
+        libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if _calls_functions(task.parts) else []
+        self._expect(self._begin(may_guess=False), task.parts)
         while (replies := self._try(libraries)) is None:
             pass  # `Copy` limits the number of wrong guesses
         # A batch without the mirror may be one that has lost because of a wrong guess.
         self._mirror.note_guesses(were_right=self._follows and not copy.runs)
-        is_confirmed = fetched.requests == 1 and not (self._follows and self._mirror.has_met_expired)
+        # The first request was before the parts of `More`. So it may lack writes that their clients have seen.
+        is_confirmed = fetched.requests == 1 and not (
+            self._has_grown or (self._follows and self._mirror.has_met_expired)
+        )
         commands, watched = ([], ()) if self._effects else (self._commands, copy.watched)
         done = Done(
             replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows, self._has_cursors
@@ -251,9 +272,18 @@ class _Runner:
             watched = copy.watched
             shared = self._begin(may_guess=False)
             with suppress(Changed):  # then the result is too old as well, and the store will say so
-                for one in calls.values():
+                for one in _calls_in(self.parts):
                     self._hints.learn(one, shared.database(one.database), watched)
         return done
+
+    @property
+    def _has_grown(self) -> bool:
+        return len(self.parts) > len(self._task.parts)
+
+    def _expect(self, shared: Shared, parts: list[Part]) -> None:
+        """Name the keys that the next parts will probably read without declaring them."""
+        for one in _calls_in(parts):
+            self._copy.expect(one.database, self._hints.expected(one, shared.database(one.database)))
 
     def _begin(self, *, may_guess: bool) -> Shared:
         """Return the records as they are in the store."""
@@ -271,7 +301,7 @@ class _Runner:
                 shared = self._begin(may_guess=True)
                 replies = self._run_parts(shared, libraries)
                 self._effects = self._effects_of(shared) if self._follows and self._commands else None
-            except (WrongGuess, Changed):
+            except (WrongGuess, Changed, _TooEarly):
                 raise
             except Exception:
                 self._copy.check_guesses()  # after a wrong one, a command may fail in any way
@@ -291,7 +321,7 @@ class _Runner:
         if is_large or not mirror.allows_effects(shared.relative_deadlines):
             return None
         shared.is_time_sure = True
-        shared.prolong(mirror.late_ms or 0)
+        shared.prolong((mirror.late_ms or 0) + self._after_ms)  # no time to live begins before its script was sent
         shared.save()
         return None if copy.has_new_table else mirror.effects(copy.relied_on(), copy.changes)
 
@@ -303,10 +333,23 @@ class _Runner:
             self._copy.check_old_guesses()
         self._busy_at_us = work.done_us
 
+    def _all_parts(self, shared: Shared) -> Iterator[Part]:
+        """Yield the parts that are known, and then those that come meanwhile."""
+        yield from self.parts
+        while self._may_grow and (more := self._ask_for_more()).parts:
+            self.parts += more.parts
+            self._after_ms = more.after_ms
+            if _calls_functions(more.parts):
+                raise _TooEarly
+            for part in more.parts:
+                self._copy.expect(part.database, part.keys)
+            self._expect(shared, more.parts)
+            yield from more.parts
+        self._may_grow = False
+
     def _run_parts(self, shared: Shared, libraries: list[Library]) -> list[bytes]:
-        task = self._task
         all_replies, room_bytes = [], REPLY_BYTES_MAX
-        for part in task.parts:
+        for part in self._all_parts(shared):
             shared.selected = shared.database(part.database)
             replies = []
             for command in part.commands:
@@ -315,7 +358,7 @@ class _Runner:
                     replies.append(encode_all([reply], part.protocol, room_bytes))
                     room_bytes -= len(replies[-1])
                 except ReplyTooLarge:
-                    if len(task.parts) > 1:
+                    if len(self.parts) > 1:
                         raise RequestRefused(_TOO_LARGE) from None  # alone, it may fit
                     replies.append(error(_TOO_LARGE))
             all_replies.append(b"".join(replies))
@@ -350,6 +393,10 @@ class _Runner:
         writes = name in _WRITES
         if writes:
             shared.rewind_random()  # the store does not run the reads, so SPOP would take another member there
+        elif name in _TELL_TIME:
+            if self._has_grown:
+                raise _TooEarly
+            self._may_grow = False
         if name in _OFTEN_IDLE and len(args) > 1 and (number, name, args[1]) in self._sent:
             reply, writes = _run_and_compare(shared, args)
         elif name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
@@ -384,6 +431,19 @@ class _Runner:
             raise Denied("ERR this node is older than version 11")
         self._mirror.answers_bytes += len(answer)
         return _replies(answer, len(commands) - is_past)
+
+
+def _calls_in(parts: list[Part]) -> list[Calls]:
+    calls: dict[tuple[int, int], Calls] = {}
+    for part in parts:
+        if len(part.commands) == 1 and part.commands[0][0].upper() in _RUN_CODE:
+            place = hash(part.commands[0][1]), part.database
+            calls.setdefault(place, Calls(*place, [])).keys.append(part.keys)
+    return list(calls.values())
+
+
+def _calls_functions(parts: list[Part]) -> bool:
+    return any(command[0].upper() in CALL_FUNCTIONS for part in parts for command in part.commands)
 
 
 def _replies(answer: bytes, count: int) -> list[Any]:

@@ -22,7 +22,7 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar, cast
 
 from msgspec import DecodeError, Struct, msgpack, structs
 
@@ -30,7 +30,7 @@ from kvstore.gateway.hints import Hints
 from kvstore.gateway.lua import Scripts
 from kvstore.gateway.mirror import Mirror
 from kvstore.gateway.requests import Command
-from kvstore.gateway.runs import EVAL, Failed, Outcome, Question, Run, Task, carry_out
+from kvstore.gateway.runs import EVAL, Failed, More, Outcome, Question, Run, Task, carry_out
 from kvstore.gateway.store import GatewayBusy
 from kvstore.redis.reply import REPLY_BYTES_MAX, error
 from kvstore.shares import Caller, Usage
@@ -47,6 +47,8 @@ _START_S = 60.0
 # If the gateway was killed, the system ends a sandbox after this much processor time for one task.
 _ORPHAN_S = 10.0
 _IDLE_S = 60.0
+TOGETHER_S = 1.5
+"""How long scripts may run together. If they are killed then, each of them still has time to run alone."""
 # A sandbox keeps the texts of scripts, up to this size. Programs have some tens, and a large one has 50 kB.
 _TEXTS_BYTES_MAX = 8 * 1024 * 1024
 _TEXT_OVERHEAD_BYTES = 128
@@ -55,7 +57,8 @@ _GARBAGE_MAX, _GARBAGE_IN_TASK_MAX = 700, 20_000
 _TOO_LONG = error("ERR the script or command ran for too long, and was stopped; nothing was changed. Do less at a time")
 _CRASHED = error("ERR the script or command needed too much memory, or crashed; nothing was changed. Do less at a time")
 
-Answer = Callable[[Question], Awaitable[bytes]]
+Answer = Callable[[Question], Awaitable[bytes | More]]
+_Work = TypeVar("_Work", bound=Task | More)
 
 
 class _Order(Struct, array_like=True):
@@ -64,7 +67,7 @@ class _Order(Struct, array_like=True):
     The sandbox keeps the first `kept` texts of this list, and adds the new `texts`.
     """
 
-    task: Task
+    task: Task | More
     kept: int
     texts: list[bytes]
 
@@ -82,7 +85,8 @@ class Sandbox(Protocol):
         """Return when it is ready. Raises `OSError`."""
 
     async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
-        """Do a task. The time that `answer` takes does not count for `limit_s`."""
+        """Do a task. The time that `answer` takes does not count for `limit_s`. If more parts join the task, all of
+        them have at most `TOGETHER_S` from then on."""
 
     def close(self) -> None:
         """End it at once, even in the middle of a task."""
@@ -133,7 +137,10 @@ class SandboxProcess:
             if not isinstance(report, Question):
                 return report
             limit_s -= now() - began
-            message = await answer(report)
+            found = await answer(report)
+            if isinstance(found, More) and found.parts:
+                limit_s = min(limit_s, TOGETHER_S)
+            message = msgpack.encode(self._order(found)) if isinstance(found, More) else found
         self.close()
         return Failed(_TOO_LONG, is_late=True)
 
@@ -146,7 +153,7 @@ class SandboxProcess:
         else:
             self._writer.transport.abort()
 
-    def _order(self, task: Task) -> _Order:
+    def _order(self, task: Task | More) -> _Order:
         numbers, texts = self._numbers, list[bytes]()
         if self._texts_bytes > _TEXTS_BYTES_MAX:
             numbers.clear()
@@ -239,14 +246,14 @@ class Sandboxes:
         self._idle.clear()
 
 
-def _with_scripts(task: Task, change: Callable[[bytes], bytes]) -> Task:
+def _with_scripts(task: _Work, change: Callable[[bytes], bytes]) -> _Work:
     """Return the task with `change(script)` in the place of each script."""
 
     def changed(command: Command) -> Command:
         is_script = len(command) > 1 and command[0].upper() in EVAL
         return [command[0], change(command[1]), *command[2:]] if is_script else command
 
-    if not isinstance(task, Run):
+    if not isinstance(task, (Run, More)):
         return task
     parts = [structs.replace(part, commands=list(map(changed, part.commands))) for part in task.parts]
     return structs.replace(task, parts=parts)
@@ -279,10 +286,17 @@ def _read(source: socket.socket, size_bytes: int) -> bytearray:
     return data
 
 
-def _ask(gateway: socket.socket, question: Question) -> bytes:
+def _receive_order(gateway: socket.socket, texts: list[bytes]) -> Task | More:
+    """Return what the next `_Order` brings, with the texts of its scripts. Raises `OSError`."""
+    order = _decode_order(_receive(gateway))
+    texts[order.kept :] = order.texts
+    return _with_scripts(order.task, lambda number: texts[int(number)])
+
+
+def _ask(gateway: socket.socket, texts: list[bytes], question: Question) -> bytes | More:
     try:
         _send(gateway, msgpack.encode(question))
-        return bytes(_receive(gateway))
+        return cast(More, _receive_order(gateway, texts)) if question.kind == "more" else bytes(_receive(gateway))
     except OSError:
         sys.exit()  # the gateway has ended
 
@@ -302,11 +316,9 @@ def _serve() -> None:
         try:
             _send(gateway, b"")
             while True:
-                order = _decode_order(_receive(gateway))
-                texts[order.kept :] = order.texts
-                task = _with_scripts(order.task, lambda number: texts[int(number)])
+                task = cast(Task, _receive_order(gateway, texts))
                 signal.setitimer(signal.ITIMER_PROF, _ORPHAN_S)
-                _send(gateway, msgpack.encode(carry_out(task, scripts, hints, mirror, partial(_ask, gateway))))
+                _send(gateway, msgpack.encode(carry_out(task, scripts, hints, mirror, partial(_ask, gateway, texts))))
                 if gc.get_count()[0] > _GARBAGE_MAX or any(gc.get_count()[1:]):
                     gc.collect()
         except (OSError, MemoryError):
