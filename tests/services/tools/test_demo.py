@@ -122,7 +122,7 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
         assert order["id"] != placed["id"]
 
 
-async def test_the_demo_passes_twice_on_the_same_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each service has its own store. The second time, each process needs an access key, as with `make run`. Then the
     processes also see only what macOS has, if this machine has `ps` as macOS does. The short form has only the second
     time."""
