@@ -54,12 +54,15 @@ class TooMuchWork(Exception):  # it says what has happened
 
 
 class Work:
-    """Counts the work of requests that run one after the other. `done_us` is the sum. At first there is no limit."""
+    """Counts the work of requests that run one after the other. `done_us` is the sum. At first there is no limit.
 
-    __slots__ = ("_end_us", "_look_at_us", "_paced_us", "done_us")
+    These requests share one moment. `times_told` is how often they have asked for the time.
+    """
+
+    __slots__ = ("_end_us", "_look_at_us", "_paced_us", "done_us", "times_told")
 
     def __init__(self) -> None:
-        self.done_us = self._paced_us = self._look_at_us = 0
+        self.done_us = self._paced_us = self._look_at_us = self.times_told = 0
         self._end_us = _NO_LIMIT
 
     def allow(self, limit_us: int) -> None:

@@ -88,6 +88,13 @@ class Store(Node):
         return bytes(result.answers[0])
 
 
+def test_the_scripts_of_a_batch_get_different_times() -> None:
+    limiter = script("local now = call('TIME') return call('ZADD', KEYS[1], now[1], now[1] .. now[2])", "window")
+    done = Store().batch(limiter, limiter, limiter)
+    assert isinstance(done, Done)
+    assert done.replies == [b":1\r\n"] * 3
+
+
 def test_a_busy_queue_needs_one_read_for_each_batch() -> None:
     store = Store(f"RPUSH jobs {numbers(200)}")
     for number in range(12):

@@ -73,7 +73,8 @@ DIFFERS: Final = {
     "ROLE": "A gateway is always a master without replicas",
     "SCRIPT": "The store keeps 1,000 loaded scripts, or 64 MiB of them. Only their own gateway knows further ones",
     "SORT SORT_RO": "ALPHA compares bytes, whatever the language of the machine is",
-    "TIME": "It counts in milliseconds",
+    "TIME": "It counts in milliseconds. Up to 1,000 calls that run together get different microseconds. For a member "
+    "that must be unique, add a random part",
     "WAIT": "It returns at once, with the number of other nodes that surely have each write: one in a cluster of three",
     "XADD XTRIM": "With `~`, whole hundreds of entries are deleted",
     "XAUTOCLAIM XREAD XREADGROUP": "They return at most 1 MiB, and the next call returns the rest",

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.protocol import codec, limits, model
+from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
 from kvstore.redis import answers
@@ -45,6 +45,14 @@ def block(*commands: str, **more: Any) -> Block:
 def revision_of(node: Node, key: bytes) -> int:
     (record,) = node.read(model.Range(ROOT + b"0/" + key)).records
     return int(record.mod_revision)
+
+
+def test_calls_of_time_in_one_entry_differ_within_their_millisecond() -> None:
+    node = Node()
+    node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
+    microseconds = [int(reply.split()[4]) for reply in node.run(*[block("TIME")] * 1002)]
+    assert microseconds == [*range(1000), 999, 999]
+    assert node.look(block("TIME"), now_ms=node.now_ms) == [answers.NEEDS_LOG]  # a read would begin at 0 again
 
 
 def test_each_block_is_a_request_of_its_own() -> None:
