@@ -135,11 +135,14 @@ class Hints:
         self._hints: dict[int, dict[_Hint, None]] = {}
         self._runs = 0
 
-    def expected(self, calls: Calls, db: Database) -> Iterator[bytes]:
-        """Yield the keys that the calls will probably read. `db` is as it is before them."""
+    def count_run(self) -> None:
+        """Note that a batch begins."""
         self._runs += 1
         if self._runs % _RUNS_MAX == 0:
             self._hints.clear()
+
+    def expected(self, calls: Calls, db: Database) -> Iterator[bytes]:
+        """Yield the keys that the calls will probably read. `db` is as it is before them."""
         for place, queue, reverse, before, after in self._hints.get(calls.script, ()):
             words = [keys[place] for keys in calls.keys if place < len(keys)]
             if queue:

@@ -218,7 +218,9 @@ class Runner:
         parts = [part for run in runs for part in run.parts]
         lost_s, began = max([run.lost_s for run in runs if run.lost_s is not None], default=None), loop.time()
         may_follow = lost_s is None and began >= self._follows_from and not any(run.watched for run in runs)
-        task = Run(self._store.root, self._store.chance.getrandbits(62), parts, may_follow, not runs[0].runs_alone)
+        # If a script that joins is slow, the others need the time to run again.
+        may_grow = not runs[0].runs_alone and until >= began + TAKEN_BACK_S
+        task = Run(self._store.root, self._store.chance.getrandbits(62), parts, may_follow, may_grow)
         batch = Batch(line, runs)
         limit_s = _ALONE_S if len(parts) == 1 else TOGETHER_S
         for _ in range(_RUNS_IN_TURN_MAX):

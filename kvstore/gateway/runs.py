@@ -43,8 +43,8 @@ _WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes
 # These commands change at most the members of their one key, and often nothing. Then three nodes need not run them. The
 # first of a kind is always sent, so the store checks the client's rights, and removes the key if it has expired.
 _OFTEN_IDLE = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
-# The replies of these commands tell the time. It must not be earlier than what a client has seen before.
-_TELL_TIME = frozenset({b"PTTL", b"TIME", b"TTL"})
+# These commands tell the time, or use idle times. It must not be earlier than what a client has seen before.
+_TELL_TIME = frozenset({b"PTTL", b"TIME", b"TTL", b"XAUTOCLAIM", b"XCLAIM", b"XINFO", b"XPENDING", b"XREADGROUP"})
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
 _TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
 
@@ -160,7 +160,8 @@ Ask = Callable[[Question], bytes | More]
 
 
 class _TooEarly(Exception):  # it says what has happened
-    """A part of `More` needs the time or the libraries, and those of the run are from before the part has come."""
+    """A part of `More` needs something that is older than the part, and that no commit checks: the time, the libraries,
+    or the list of the keys."""
 
 
 def keys_of(args: Command) -> Sequence[bytes]:
@@ -255,6 +256,7 @@ class _Runner:
             fetched.load(database, list(dict.fromkeys(names)), self._ends)
         # Each run reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
         libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if _calls_functions(task.parts) else []
+        self._hints.count_run()
         self._expect(self._begin(may_guess=False), task.parts)
         while (replies := self._try(libraries)) is None:
             pass  # `Copy` limits the number of wrong guesses
@@ -292,6 +294,7 @@ class _Runner:
         self._commands, self._sent, self._selected = [], set(), 0
         shared = Shared(copy, task.root, self._fetched.now_ms, self._fetched.now_ms, task.seed, writes=True)
         shared.leapt_ms = self._fetched.leapt_ms
+        shared.lives_from_ms += self._after_ms
         return shared
 
     def _try(self, libraries: list[Library]) -> list[bytes] | None:
@@ -321,7 +324,7 @@ class _Runner:
         if is_large or not mirror.allows_effects(shared.relative_deadlines):
             return None
         shared.is_time_sure = True
-        shared.prolong((mirror.late_ms or 0) + self._after_ms)  # no time to live begins before its script was sent
+        shared.prolong(mirror.late_ms or 0)  # no time to live begins before its script was sent
         shared.save()
         return None if copy.has_new_table else mirror.effects(copy.relied_on(), copy.changes)
 
@@ -336,9 +339,9 @@ class _Runner:
     def _all_parts(self, shared: Shared) -> Iterator[Part]:
         """Yield the parts that are known, and then those that come meanwhile."""
         yield from self.parts
-        while self._may_grow and (more := self._ask_for_more()).parts:
+        while self._may_grow and not self._copy.has_listed_keys and (more := self._ask_for_more()).parts:
             self.parts += more.parts
-            self._after_ms = more.after_ms
+            self._after_ms, shared.lives_from_ms = more.after_ms, shared.now_ms + more.after_ms
             if _calls_functions(more.parts):
                 raise _TooEarly
             for part in more.parts:
@@ -346,6 +349,8 @@ class _Runner:
             self._expect(shared, more.parts)
             yield from more.parts
         self._may_grow = False
+        if self._copy.has_listed_keys and self._has_grown:
+            raise _TooEarly
 
     def _run_parts(self, shared: Shared, libraries: list[Library]) -> list[bytes]:
         all_replies, room_bytes = [], REPLY_BYTES_MAX
@@ -393,7 +398,7 @@ class _Runner:
         writes = name in _WRITES
         if writes:
             shared.rewind_random()  # the store does not run the reads, so SPOP would take another member there
-        elif name in _TELL_TIME:
+        if name in _TELL_TIME:
             if self._has_grown:
                 raise _TooEarly
             self._may_grow = False

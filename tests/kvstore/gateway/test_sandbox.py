@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.gateway.runs import Done, Failed, Part, Question, Run
+from kvstore.gateway.runs import Done, Failed, More, Part, Question, Run
 from kvstore.gateway.sandbox import Sandboxes, SandboxProcess
 from kvstore.protocol.errors import Unavailable
 from tests.fakes.gateway import OwnSandbox
 from tests.kvstore.gateway.test_gateway import client, gateway
+from tests.kvstore.gateway.test_mirror import Store
 from tests.patience import PATIENCE_S, until
 from tests.stores import embedded_store
 
@@ -63,6 +64,22 @@ async def test_a_sandbox_keeps_some_texts_and_is_killed_if_it_takes_too_long(mon
         assert isinstance(outcome, Failed)
         assert outcome.is_late
         assert not sandbox.is_open
+
+
+async def test_a_script_that_joins_has_only_the_time_of_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.gateway.sandbox.TOGETHER_S", 0.05)
+    store, asked = Store(), list[str]()
+
+    async def answer(question: Question) -> bytes | More:
+        asked.append(question.kind)
+        endless = Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])
+        return More([endless]) if question.kind == "more" else store._ask(question)
+
+    run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", b"return 1", b"0"]], [])], may_follow=True, may_grow=True)
+    async with Sandboxes().lent("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
+        outcome = await asyncio.wait_for(sandbox.run(run, answer, PATIENCE_S), PATIENCE_S / 4)
+    assert isinstance(outcome, Failed)
+    assert (outcome.is_late, asked) == (True, ["store", "more"])
 
 
 async def test_one_key_cannot_take_all_sandboxes() -> None:
