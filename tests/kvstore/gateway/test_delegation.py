@@ -13,8 +13,8 @@ from msgspec import msgpack
 
 from kvstore.client.turns import ask_leader
 from kvstore.gateway import delegation
-from kvstore.gateway.contention import Receipt
-from kvstore.gateway.runs import Outcome, Run, Task
+from kvstore.gateway.contention import Batch, Receipt
+from kvstore.gateway.runs import More, Outcome, Run, Task
 from kvstore.gateway.sandbox import Answer, Sandboxes
 from kvstore.protocol import model, versions
 from kvstore.protocol.delegation import Delegate
@@ -108,6 +108,30 @@ def test_the_executor_runs_a_pipeline_with_the_database_and_protocol_of_each_cli
     assert second[-1] == {b"n": 1}
     assert pair.ask(script("redis.call('FLUSHALL')"), COUNT) == [None, 1]
     assert pair.sender.ran == 0
+
+
+def test_scripts_of_another_gateway_join_a_batch_between_those_of_a_pipeline(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    grow, sent = Batch.grow, list[asyncio.Task[list[Any]]]()
+
+    async def grow_later(batch: Batch, left_min_s: float) -> More:
+        if not sent:
+            sent.append(asyncio.create_task(pair.sender.ask(COUNT, COUNT)))
+            await asyncio.sleep(0.03)
+        elif len(sent) == 1:
+            sent.append(asyncio.create_task(redis.run(COUNT)))
+            await asyncio.sleep(0)
+        return await grow(batch, left_min_s)
+
+    async def all_replies() -> list[list[Any]]:
+        return [await redis.run(COUNT), *await asyncio.gather(*sent)]
+
+    monkeypatch.setattr(Batch, "grow", grow_later)
+    pair.executor.runner._follows_from = 0  # its first batch may have had no mirror
+    with pair.executor.gateway.connected() as redis:
+        assert pair.cluster.do(all_replies()) == [[1], [2, 3], [4]]
+    assert (pair.executor.ran, pair.sender.ran) == (1, 0), "one batch, which has begun with one script"
 
 
 def test_what_the_executor_cannot_do_runs_once_at_the_sender_without_a_long_wait(pair: Pair) -> None:
