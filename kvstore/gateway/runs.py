@@ -324,7 +324,7 @@ class _Runner:
         if is_large or not mirror.allows_effects(shared.relative_deadlines):
             return None
         shared.is_time_sure = True
-        shared.prolong(mirror.late_ms or 0)  # no time to live begins before its script was sent
+        shared.prolong(mirror.late_ms or 0)
         shared.save()
         return None if copy.has_new_table else mirror.effects(copy.relied_on(), copy.changes)
 
