@@ -21,7 +21,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from types import TracebackType
 
@@ -71,6 +71,18 @@ def free_ports(count: int) -> list[int]:
     finally:
         for each in sockets:
             each.close()
+
+
+def free_base_port(other_than: int = 0) -> int:
+    """Return a base port at which `kvstore dev` finds the ports of three nodes free. They lie as low as those of
+    `free_ports`, so no outgoing connection takes one meanwhile."""
+    for base in random.SystemRandom().sample(range(20_000, 30_000, 40), 50):
+        with ExitStack() as held, suppress(OSError):
+            for offset in (0, 1, 2, 10, 11, 12, 30, 31, 32):  # for peers, clients and metrics
+                held.enter_context(socket.socket()).bind(("127.0.0.1", base + offset))
+            if base != other_than:
+                return base
+    raise AssertionError("no free ports in fifty draws")
 
 
 def limited(command: list[str], descriptors_max: int) -> list[str]:

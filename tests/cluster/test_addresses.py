@@ -11,8 +11,8 @@ from functools import partial
 from pathlib import Path
 
 import kvstore
-from tests.cluster.harness import ROOT, free_ports, run_command, until
-from tests.cluster.test_processes import free_base, refusal
+from tests.cluster.harness import ROOT, free_base_port, free_ports, run_command, until
+from tests.cluster.test_processes import refusal
 from tests.patience import PATIENCE_S
 
 
@@ -39,7 +39,7 @@ async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) ->
 
     base = 0
     for start in (1, 2):
-        base = free_base(3, after=base)
+        base = free_base_port(other_than=base)
         async with running("dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
             await until(started, PATIENCE_S, "all nodes are started")
             endpoints = json.loads((data / "cluster.json").read_text())["endpoints"]

@@ -17,7 +17,7 @@ import pytest
 
 import kvstore
 from kvstore import KvError, OutcomeUnknown
-from tests.cluster.harness import ROOT, ClusterProcesses, free_ports, run_command, until
+from tests.cluster.harness import ROOT, ClusterProcesses, free_base_port, free_ports, run_command, until
 from tests.patience import PATIENCE_S
 
 
@@ -273,7 +273,7 @@ async def test_wrong_usage_is_exit_code_2(arguments: list[str], tmp_path: Path) 
 
 
 async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Path) -> None:
-    base = free_base(3)
+    base = free_base_port()
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", "3", "--data-dir", str(tmp_path / "data"),
         "--base-port", str(base), "--restart-after", "0.5",
@@ -329,7 +329,7 @@ async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Pa
 
 
 async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp_path: Path) -> None:
-    base = str(free_base(1))
+    base = str(free_base_port())
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", "1", "--data-dir", str(tmp_path / "data"),
         "--base-port", base, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
@@ -341,7 +341,7 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
         async with kvstore.connect(json.loads(before)["endpoints"], timeout_s=20) as client:
             await client.put(b"k", b"v")
         # The same directory with other ports.
-        elsewhere = str(free_base(1))
+        elsewhere = str(free_base_port())
         code, out, err = await run_command(
             "dev", "--nodes", "1", "--data-dir", str(tmp_path / "data"), "--base-port", elsewhere
         )
@@ -371,7 +371,7 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
 async def test_the_nodes_of_a_killed_kvstore_dev_also_end(tmp_path: Path) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", "1", "--data-dir", str(tmp_path / "data"),
-        "--base-port", str(free_base(1)), cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+        "--base-port", str(free_base_port()), cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
     )  # fmt: skip
     cluster_json = tmp_path / "data" / "cluster.json"
     await until(lambda: _exists(cluster_json), PATIENCE_S, "the node is started")
@@ -399,21 +399,3 @@ def _is_alive(pid: int) -> bool:
     except OSError:
         return False
     return state not in "ZX"
-
-
-def free_base(nodes: int, after: int = 0) -> int:
-    """Return a base port above `after` at which `kvstore dev` with this many nodes finds all its ports free."""
-    for base in range(max(after, 20_000 + os.getpid() % 20_000) + 20, 60_000, 20):
-        wanted = [base + offset for offset in (*range(nodes), *range(10, 10 + nodes), *range(30, 30 + nodes))]
-        if all(_can_bind(port) for port in wanted):
-            return base
-    raise AssertionError("no free ports")
-
-
-def _can_bind(port: int) -> bool:
-    with socket.socket() as probe:
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
-    return True

@@ -12,8 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import free_ports
-from tests.cluster.test_processes import free_base
+from tests.cluster.harness import free_base_port, free_ports
 from tests.patience import PATIENCE_S
 from tests.reader import examples, expected
 
@@ -52,7 +51,7 @@ def test_the_ten_lines_of_the_readme_print_the_shown_output(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("text", [GUIDE, REDIS], ids=["guide", "redis"])
 def test_the_examples_of_a_page_print_the_shown_output(text: str, tmp_path: Path) -> None:
-    base, (redis_port,) = free_base(3), free_ports(1)
+    base, (redis_port,) = free_base_port(), free_ports(1)
     others: dict[str, str] = {}
 
     def free(port: re.Match[str]) -> str:

@@ -18,9 +18,8 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from services.shared.private_files import access_key
 from tests.browser import QUIET, WIDE, chromium
-from tests.cluster.harness import ROOT, free_ports
+from tests.cluster.harness import ROOT, free_base_port, free_ports
 from tests.patience import PATIENCE_S, block_until
-from tests.services.tools.test_demo import free_base_port
 
 
 @dataclass(frozen=True)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import random
 import re
 import secrets
 import shutil
 import signal
-import socket
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -23,31 +21,12 @@ from services.pages.demo.local_cluster import DemoFailed, LocalCluster, _runs_kv
 from services.shared.local_shop import USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.master_keys import MASTER_KEY
-from tests.cluster.harness import ROOT, free_ports
+from tests.cluster.harness import ROOT, free_base_port, free_ports
 from tests.length import length
 from tests.patience import PATIENCE_S
 from tests.services.helpers.processes import ServiceProcess, WorkerProcess
 
 KILL_TO_ORDER_MS_MAX = 3000  # the promise is a median of half of that, which a single run cannot prove
-
-
-def free_base_port() -> int:
-    """Return a base port for `kvstore dev` with three nodes. It uses the ports 0 to 2 above it for peers, and 10 to
-    12 above it for clients."""
-    for base in random.SystemRandom().sample(range(20_000, 30_000, 20), 50):
-        sockets = []
-        try:
-            for offset in (0, 1, 2, 10, 11, 12):
-                sockets.append(socket.socket())
-                sockets[-1].bind(("127.0.0.1", base + offset))
-        except OSError:
-            continue
-        else:
-            return base
-        finally:
-            for each in sockets:
-                each.close()
-    raise AssertionError("no six free ports in fifty draws")
 
 
 @asynccontextmanager
@@ -131,7 +110,7 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
     data, killed = tmp_path / "data", []
     for directory in (data, tmp_path / "users"):
         directory.mkdir()
-    users_port = next(port for port in iter(free_base_port, None) if port != base_port)
+    users_port = free_base_port(other_than=base_port)
     for has_keys in length(short=(True,), long=(False, True)):
         if has_keys and Path("/bin/ps").exists():
             monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/fakes/macos"), prepend=":")
