@@ -15,6 +15,7 @@ from hypothesis.internal.conjecture import engine
 
 from kvstore.cli import GC_THRESHOLDS
 from tests.environment import SECRETS
+from tests.in_memory import use_short_segments
 from tests.length import length
 from tests.loops import CheckedLoop, IdleClockLoop
 
@@ -29,6 +30,7 @@ engine.MAX_SHRINKING_SECONDS = 10
 hypothesis.settings.register_profile("kvstore", report_multiple_bugs=False, max_examples=length(short=40, long=100))
 hypothesis.settings.load_profile("kvstore")
 os.environ.update(SECRETS)
+use_short_segments()
 # No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.
 # httpx refuses an empty file.
 os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "fakes" / "nobody.crt")

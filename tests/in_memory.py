@@ -11,6 +11,7 @@ import tempfile
 _IN_MEMORY = "/dev/shm"  # pytest makes a private folder in it
 # Six workers have some stores open at a time, and the files of failed tests stay. Containers often have only 64 MiB.
 _FREE_BYTES_MIN = 4 * 1024**3
+_SEGMENT_BYTES = 1024 * 1024
 
 
 def folder() -> str:
@@ -20,6 +21,16 @@ def folder() -> str:
         if found.f_bavail * found.f_frsize >= _FREE_BYTES_MIN and not found.f_flag & os.ST_NOEXEC:
             return _IN_MEMORY
     return tempfile.gettempdir()
+
+
+def use_short_segments() -> None:
+    """Let the stores of this process reserve little room for their logs, if their files are in memory.
+    There, to reserve 64 MiB takes longer than most tests."""
+    from kvstore.raft.log.wal import Wal
+    from kvstore.server import identity
+
+    if tempfile.gettempdir() == _IN_MEMORY:
+        vars(identity)["SEGMENT_BYTES"] = vars(Wal)["open"].__func__.__kwdefaults__["segment_bytes"] = _SEGMENT_BYTES
 
 
 if __name__ == "__main__":
