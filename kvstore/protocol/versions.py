@@ -26,6 +26,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | 11 | a gateway may follow the changes of Redis keys (`_CHANGES`), and commit the effects of scripts (`_EFFECTS`) |
 | | the leader passes scripts from one gateway to another |
 | | the calls of TIME in one entry get different microseconds |
+| | the writes of a script are refused if its time is much later than that of their entry |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 

@@ -42,9 +42,12 @@ class RedisClock:
         bounds = self._raft.real_time()
         if bounds is None or self._applied is None:
             return None
-        now_ms = max(bounds.low_ms, self._applied.now_ms + self._steady_ms() - self._applied_at_ms - 1)  # 1: rounding
-        # If the leader was in doubt as well, the log would not know better.
-        return now_ms if bounds.high_ms - now_ms <= DOUBT_MS_MAX or not self._applied.is_sure else None
+        steady_ms = self._applied.now_ms + self._steady_ms() - self._applied_at_ms - 1  # 1: rounding
+        now_ms = max(bounds.low_ms, steady_ms)
+        if self._applied.is_sure:
+            return now_ms if bounds.high_ms - now_ms <= DOUBT_MS_MAX else None
+        # The leader was in doubt, so the log would not know better. But only the leader's clocks may make the time leap.
+        return now_ms if now_ms - steady_ms <= DOUBT_MS_MAX else None
 
     def _steady_ms(self) -> int:
         """Return the reading of a clock that is never faster than real time."""

@@ -36,7 +36,7 @@ from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTE
 from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay, ReadView
 from kvstore.state.redis_changes import Source, read_changes
-from kvstore.state.redis_time import RedisTime
+from kvstore.state.redis_time import DOUBT_MS_MAX, RedisTime
 from kvstore.state.rights import Rights
 from kvstore.state.txn import count_read, count_replaced, next_record
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
@@ -260,6 +260,9 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
         return answers.CHANGED
     if block.at_ms:
+        # The script has got its time from other clocks than this entry. Its keys would live longer by the difference.
+        if moment.writes and block.at_ms > present_ms + DOUBT_MS_MAX and view.rules >= versions.WITH_EFFECTS:
+            return answers.CHANGED
         now_ms = committed_ms = block.at_ms
         seed = block.seed
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.

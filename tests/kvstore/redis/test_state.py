@@ -55,6 +55,13 @@ def test_calls_of_time_in_one_entry_differ_within_their_millisecond() -> None:
     assert node.look(block("TIME"), now_ms=node.now_ms) == [answers.NEEDS_LOG]  # a read would begin at 0 again
 
 
+def test_a_script_whose_time_the_log_has_never_had_runs_again() -> None:
+    node = Node()
+    node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
+    assert node.run(block("SET lock 1 PX 200", at_ms=node.now_ms + 3_600_000)) == [answers.CHANGED]
+    assert node.run(block("SET lock 1 NX PX 200", at_ms=node.now_ms + 100), block("EXISTS lock")) == [b"", b":1\r\n"]
+
+
 def test_each_block_is_a_request_of_its_own() -> None:
     node = Node()
     replies = node.run(block("SET a 1", "INCR a", "NOPE"), block("GET a"), block("INCR a"))

@@ -160,3 +160,15 @@ def test_keys_from_before_an_upgrade_keep_the_time_that_they_have_left() -> None
     assert cluster.ttl("old") == 57
     cluster.wait(57)
     assert cluster.write("_EXPIRE").answers == (b":1\r\n",)
+
+
+def test_a_read_takes_no_leap_that_the_log_has_not_taken() -> None:
+    """A follower may reach other clocks than the leader. A script would count its times to live from their time."""
+    cluster = Cluster(up="ab", b=HOUR_MS, c=HOUR_MS)
+    cluster.write("SET k 1")
+    assert cluster.clock.now_ms() is not None
+    cluster.up = "abc"
+    cluster.wait(1)
+    assert cluster.clock.now_ms() is None
+    cluster.write("SET k 2")
+    assert abs((cluster.clock.now_ms() or 0) - cluster.wall_ms("b")) < 1000
