@@ -46,7 +46,7 @@ class RedisClock:
         now_ms = max(bounds.low_ms, steady_ms)
         if self._applied.is_sure:
             return now_ms if bounds.high_ms - now_ms <= DOUBT_MS_MAX else None
-        # The leader was in doubt, so the log would not know better. But only the leader's clocks may make the time leap.
+        # The leader was in doubt, so the log would not know better. But only the log may make the time leap.
         return now_ms if now_ms - steady_ms <= DOUBT_MS_MAX else None
 
     def _steady_ms(self) -> int:
