@@ -46,7 +46,7 @@ GATHER_S = 0.001
 """A client sends the scripts of a pipeline one by one, within about this time."""
 # A batch costs the nodes as much as ten scripts. So it is worth waiting for most of those that are expected.
 _EXPECTED_SHARE, _GATHER_S_MAX = 0.8, 0.03
-# Scripts join a batch for this long after its start. So its time is not much earlier than theirs.
+# Scripts join a batch for this long after its start. They use its time, which must not be too old.
 _GROWS_S = 0.05
 
 
@@ -148,7 +148,7 @@ class Line:
         return runs
 
     def add_to(self, runs: list[ScriptRun], may_join: Callable[[ScriptRun], bool]) -> None:
-        """Move the next runs to these ones, as far as all may go together. Let their pipelines join them."""
+        """Move waiting runs to `runs`, as many as may go together. Then add the scripts of their pipelines."""
         waiting, size_bytes = self.waiting, sum([run.size_bytes for run in runs[1:]])
         room = _TOGETHER_MAX - sum([len(run.parts) for run in runs])
         while waiting and room > 0 and may_join(waiting[0]):
@@ -182,11 +182,11 @@ class Batch:
     """
 
     def __init__(self, line: Line, runs: list[ScriptRun]) -> None:
-        """`runs` gets the runs that join."""
+        """Runs that join are appended to `runs`."""
         self._line, self._runs = line, runs
         line.grows = False
         self._began = asyncio.get_running_loop().time()
-        self._places = [place for place, run in enumerate(runs) for _ in run.parts]  # of the run of each part
+        self._places = [place for place, run in enumerate(runs) for _ in run.parts]  # for each part, its run
 
     async def grow(self, left_min_s: float) -> More:
         """Let the next scripts join, if they have this much time left and have not lost before. Return them."""

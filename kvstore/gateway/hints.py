@@ -142,7 +142,7 @@ class Hints:
             self._hints.clear()
 
     def expected(self, calls: Calls, db: Database) -> Iterator[bytes]:
-        """Yield the keys that the calls will probably read. `db` is as it is before them."""
+        """Yield the keys that the calls will probably read. The calls have not run on `db` yet."""
         for place, queue, reverse, before, after in self._hints.get(calls.script, ()):
             words = [keys[place] for keys in calls.keys if place < len(keys)]
             if queue:

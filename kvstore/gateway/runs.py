@@ -82,7 +82,10 @@ class Run(Struct, array_like=True, tag=1):
 
 
 class More(Struct, array_like=True, tag=8):
-    """Parts that have come while the others ran, at most `after_ms` after the start of the `Run`. No parts: it ends."""
+    """Parts that have come while the others ran, at most `after_ms` after the start of the `Run`.
+
+    If `parts` is empty, the sandbox does not ask again.
+    """
 
     parts: list[Part]
     after_ms: int = 0
@@ -225,7 +228,7 @@ class _Runner:
         self._fetched = mirror if self._follows else Fetched(self._ask_store, task.root)
         self._copy = Copy(self._fetched, task.root)
         self.parts = list(task.parts)
-        """Those of the task, and those of `More`."""
+        """The parts of the task, and the parts that have joined it."""
         self._may_grow = task.may_grow and self._follows and not _calls_functions(task.parts)
         self._after_ms = 0  # when the last part has come
         self._effects: bytes | None = None

@@ -46,7 +46,7 @@ class RedisClock:
         now_ms = max(bounds.low_ms, steady_ms)
         if self._applied.is_sure:
             return now_ms if bounds.high_ms - now_ms <= DOUBT_MS_MAX else None
-        # The leader was in doubt, so the log would not know better. But only the log may make the time leap.
+        # The leader was in doubt, so this node may be too. But it may reach other clocks, so it takes no leap alone.
         return now_ms if now_ms - steady_ms <= DOUBT_MS_MAX else None
 
     def _steady_ms(self) -> int:
