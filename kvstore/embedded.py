@@ -329,7 +329,8 @@ class EmbeddedChannel:
 
     def push(self, frame: SentFrame) -> None:
         if isinstance(frame, RawWatchEvents):
-            frame = WatchEvents(frame.id, frame.revision, decode_events(frame.events), frame.size_bytes, frame.more)
+            events = decode_events(frame.events)
+            frame = WatchEvents(frame.id, frame.revision, events, frame.size_bytes, frame.more, frame.fingerprint)
         self._loop.call_soon(self._deliver, frame)
 
     def _deliver(self, frame: ServerFrame) -> None:

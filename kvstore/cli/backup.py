@@ -234,6 +234,7 @@ def _write_file(file: str, force: bool, recipients: tuple[str, ...], output: str
         f"bytes, digest {digest}"
     )
     document = {"file": file, **asdict(made), "digest": digest}
+    del document["checksum"]  # only a follower needs it
     if is_stream:
         say(json.dumps(document) if output == "json" else text, err=True)
     else:
@@ -260,6 +261,16 @@ def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
 )
 @click.option("--revision", type=Integer(0), help="Of a directory: the state at this revision.")
 @click.option(
+    "--chain", type=Integer(1), help="Of a directory with a gap: use only this part of it. --check lists the chains."
+)
+@click.option(
+    "--take-key",
+    "taken_keys",
+    multiple=True,
+    metavar="NAME",
+    help="Of a directory: also restore this access key, as the backup last saw it. May be repeated.",
+)
+@click.option(
     "--name",
     help="The node that the directory is for. Without it, the directory is for `kvstore.open_embedded`.",
 )
@@ -281,6 +292,8 @@ def restore(
     file: str,
     at_ms: int | None,
     revision: int | None,
+    chain: int | None,
+    taken_keys: tuple[str, ...],
     name: str | None,
     data_dir: str,
     peers: str | None,
@@ -300,6 +313,9 @@ def restore(
 
     \b
       kvstore restore backups --at 2030-01-31T13:00:00Z --data-dir shop.data
+
+    You get the access keys of that moment, but a key that was removed later stays removed. So do later revocations,
+    new secrets and losses of rights. Keys that were made later are only listed, because a thief may have made them.
 
     For a cluster of one node:
 
@@ -333,8 +349,10 @@ def restore(
     is_directory = file != "-" and os.path.isdir(file)
     if at_ms is not None and revision is not None:
         raise click.UsageError("give --at or --revision, but not both")
-    if not is_directory and (at_ms is not None or revision is not None):
-        raise click.UsageError("a file has only one state; --at and --revision need a directory of `backup --follow`")
+    if not is_directory and (at_ms is not None or revision is not None or chain or taken_keys):
+        raise click.UsageError(
+            "a file has only one state; --at, --revision, --chain and --take-key need a directory of `backup --follow`"
+        )
     try:
         if file != "-":
             check_private(file)
@@ -349,7 +367,9 @@ def restore(
         keys = None if identity is None else Identity(identity)
         source: BinaryIO | Replay
         if is_directory:
-            source = DirectoryReader(file, keys).replay(revision=revision, at_ms=at_ms)
+            source = DirectoryReader(file, keys).replay(
+                revision=revision, at_ms=at_ms, chain=chain or 0, taken_keys=taken_keys
+            )
         else:
             source = stack.enter_context(clear_text(stack.enter_context(_open(file)), keys))
         restored = offline.restore(
@@ -364,11 +384,21 @@ def restore(
         )
     if restored.access_keys:
         say(
-            f"the access keys of the backup are valid in the new cluster: {', '.join(restored.access_keys)}. If you "
-            "have removed one since, remove it again: `kvstore access remove`. The same holds for "
+            f"these access keys are valid in the new cluster: {', '.join(restored.access_keys)}. If you have removed "
+            "one after the end of the backup, remove it again: `kvstore access remove`. The same holds for "
             "`kvstore certs revoke`",
             err=True,
         )
+    for key, change in sorted(restored.changed_keys.items()):
+        say(f"the access key {key} was changed after the moment, and {change}", err=True)
+    if restored.later_keys:
+        say(
+            f"warning: these access keys were made or got more rights after the moment, which is not restored: "
+            f"{', '.join(restored.later_keys)}. If you trust one, restore again with --take-key NAME",
+            err=True,
+        )
+    if restored.lacks_admin:
+        say("warning: no admin key is left. When the cluster runs, make one with `kvstore access rescue`", err=True)
     document = {
         "data_dir": data_dir,
         "ancestors": restored.ancestors,
@@ -377,6 +407,8 @@ def restore(
         "leases": restored.leases,
         "digest": restored.digest.hex(),
         "access_keys": restored.access_keys,
+        "later_keys": restored.later_keys,
+        "changed_keys": restored.changed_keys,
     }
     text = (
         f"{data_dir}: {restored.records} records and {restored.leases} leases at revision {restored.revision}, "

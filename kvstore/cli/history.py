@@ -15,7 +15,16 @@ from kvstore.cli.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.text import as_json, for_people, is_output_lost, key_for_people, print_json, print_result, say
+from kvstore.cli.text import (
+    as_json,
+    for_people,
+    is_output_lost,
+    key_for_people,
+    print_json,
+    print_result,
+    progress,
+    say,
+)
 from kvstore.client.client import Client
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
@@ -101,12 +110,15 @@ def compact(revision: int | None, output: str, connection: Connection) -> None:
 
     After that, nobody can read or watch older revisions. You rarely need this: the cluster keeps an hour of history, a
     million log entries or 1 GiB, whichever is least, and forgets the rest by itself.
+
+    If a follower of backups has not saved these revisions yet, the command waits for it, for up to a minute.
     """
 
     async def forget(client: Client) -> int:
         return (await client.compact(revision)).revision if revision else await forget_history(client)
 
-    forgotten = connection.call(forget)
+    with progress("compacting, as soon as the follower of backups has these revisions"):
+        forgotten = connection.call(forget)
     print_result(output, {"compacted_revision": forgotten}, f"compacted up to revision {forgotten}")
 
 

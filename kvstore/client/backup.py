@@ -273,7 +273,7 @@ async def _write(
 ) -> BackupResult:
     writer = BackupWriter(file)
     leased: set[int] = set()
-    done_bytes = revision = 0
+    done_bytes = revision = checksum = 0
 
     def write(records: Sequence[Record]) -> None:
         nonlocal done_bytes
@@ -288,7 +288,7 @@ async def _write(
         async with aclosing(pages):
             async for page in pages:
                 if listing is None:
-                    revision = page.revision
+                    revision, checksum = page.revision, page.checksum
                     writer.header(replace(header, revision=revision), access_keys, revoked)
                     # Leases are read as they are now, not as of that revision. If one was granted since, it has no
                     # records in this backup.
@@ -306,7 +306,7 @@ async def _write(
         leases[lease] = SavedLease(lease, LEASE_TTL_MS_MIN, 0)
     writer.leases(tuple(leases[lease] for lease in sorted(leases)))
     end = writer.end()
-    return BackupResult(revision, end.records, end.leases, writer.size_bytes, end.digest)
+    return BackupResult(revision, end.records, end.leases, writer.size_bytes, end.digest, checksum)
 
 
 async def _leases(client: Source) -> dict[int, SavedLease]:
@@ -320,7 +320,7 @@ async def _leases(client: Source) -> dict[int, SavedLease]:
             if error.code != "lease_not_found":
                 raise
             return  # it has ended since it was listed
-        leases[lease] = SavedLease(lease, status.ttl_ms, status.remaining_ms)
+        leases[lease] = SavedLease(lease, status.ttl_ms, status.remaining_ms, status.owner)
 
     for at in range(0, len(ids), _LEASES_AT_ONCE):
         await asyncio.gather(*(look(lease) for lease in ids[at : at + _LEASES_AT_ONCE]))

@@ -11,7 +11,8 @@ Rules:
 - The hash of a frame covers the hash of the frame before it. So no frame can be dropped, moved or taken from elsewhere.
 - Each step is encrypted by itself, so it is whole as soon as it is written. The manifest is not encrypted, and the
   hashes are over encrypted bytes. So the follower can go on, and a check works, without the private key.
-- A **chain** is a row of segments without a gap, with its bases. After a gap, the follower begins a new chain.
+- A **chain** is a row of segments without a gap, with its bases. After a gap, the follower begins a new chain. It
+  does the same if the cluster has lost what the chain has. Two chains may then have other states for one revision.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ import re
 import zlib
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from io import BufferedReader
 from itertools import pairwise
-from typing import BinaryIO
+from typing import BinaryIO, TypeVar
 
 import msgspec
 from isal import isal_zlib
@@ -33,15 +35,18 @@ from msgspec import Struct
 
 from kvstore.client.backup import new_file, sync_directory_of
 from kvstore.protocol.backup import End, Header, Records, read_backup
-from kvstore.protocol.backup_changes import Replay, Step, show_time
+from kvstore.protocol.backup_changes import AccessStep, Replay, Step, show_time
 from kvstore.protocol.errors import Refused, StartupError
-from kvstore.protocol.model import BackupResult, Commit
+from kvstore.protocol.model import BackupResult, Commit, Fingerprint
 from kvstore.system import disk
 from kvstore.system.encryption import MAGIC, Identity, decrypting, encrypter, is_encrypted
 from kvstore.system.env import SystemFiles
 from kvstore.system.private import make_private_directories, private
 
-FORMAT = 1
+_Step = TypeVar("_Step", Step, AccessStep)
+
+# Format 1 has no fingerprints. A directory keeps that number until it has a base whose history is proved.
+FORMAT = 2
 MANIFEST = "MANIFEST"
 # A segment is closed at this size. So a tool that copies the directory has little to copy again.
 SEGMENT_BYTES = 64 * 1024 * 1024
@@ -69,6 +74,7 @@ class Chain(Struct):
     - `time_ms`: all commits up to this time are saved. `lag_ms`: how far log time was behind when nothing was left.
     - `renewed_ms`, `access_digest`: the log time since which leases are still to be saved, and the saved access keys.
     - `leaps`: from when to when the clock moved on and log time did not. That was an outage, or a wrong clock.
+    - `fingerprint`: the cluster's at the last poll. `is_lost`: the cluster no longer had it, so the chain has ended.
     """
 
     bases: list[Base]
@@ -82,15 +88,19 @@ class Chain(Struct):
     renewed_ms: int = 0
     access_digest: bytes = b""
     leaps: tuple[tuple[int, int], ...] = ()
+    fingerprint: Fingerprint | None = None
+    is_lost: bool = False
 
 
 class Manifest(Struct):
-    """`ancestors` begin with the cluster itself. `recipients` are the public keys that the follower last had."""
+    """`ancestors` begin with the cluster itself. `recipients` are the public keys that the follower last had.
+    `problem` is the reason for an alarm that the cluster has not heard of yet."""
 
     format: int
     ancestors: tuple[str, ...]
     recipients: tuple[str, ...]
     chains: list[Chain]
+    problem: str = ""
 
 
 class _AnyManifest(Struct):
@@ -174,13 +184,13 @@ class DirectoryWriter:
     def chain(self) -> Chain:
         return self.manifest.chains[-1]
 
-    def begin_chain(self, revision: int, time_ms: int, lag_ms: int) -> None:
-        """Begin a chain with the changes after `revision`. Call `begin_base` next."""
+    def begin_chain(self, after: Fingerprint, time_ms: int, lag_ms: int) -> None:
+        """Begin a chain with the changes after a revision. Call `begin_base` next."""
         chains = self.manifest.chains
         segment = chains[-1].segment if chains else 0
         self.manifest.chains = [
             *(chain for chain in chains if chain.bases),
-            Chain([], segment, revision, time_ms, lag_ms),
+            Chain([], segment, after[0], time_ms, lag_ms, fingerprint=after),
         ]
 
     def begin_base(self) -> tuple[int, str]:
@@ -319,12 +329,28 @@ class DirectoryReader:
             if chain.bases
         ]
 
-    def replay(self, *, revision: int | None = None, at_ms: int | None = None) -> Replay:
-        """Return the state at a revision or at a time. Without both, return the newest."""
+    def replay(
+        self, *, revision: int | None = None, at_ms: int | None = None, chain: int = 0, taken_keys: Sequence[str] = ()
+    ) -> Replay:
+        """Return the state at a revision or at a time. Without both, return the newest.
+
+        With `chain`, look only in the chain with this number, from 1. `taken_keys` are those of `Replay`.
+        """
         chains = self.manifest.chains
+        if chain > len(self.spans):
+            raise self._lacks(f"a chain {chain}")
+        if chain:
+            chains = chains[chain - 1 : chain]
         if revision is not None:
             what = f"revision {revision}"
             fit = [(c, base) for c in chains for base in c.bases if base.revision <= revision <= c.revision]
+            last = fit[-1][0] if fit else None
+            if last and any(c.is_lost or c.revision > last.bases[0].revision for c, _ in fit if c is not last):
+                raise Refused(
+                    f"the cluster has had revision {revision} twice, because its disks were rolled back to an earlier "
+                    f"copy. Add --chain with a number, or use --at. {self._path} can restore {self._restorable()}",
+                    code="backup_revision_unclear",
+                )
         elif at_ms is not None:
             what = f"the state at {show_time(at_ms)}"
             fit = [(c, base) for c in chains for base in c.bases if base.time_ms <= at_ms <= c.time_ms]
@@ -336,9 +362,38 @@ class DirectoryReader:
                 revision, at_ms = chains[-1].revision, chains[-1].time_ms
         if not fit:
             raise self._lacks(what)
-        chain, base = fit[-1]
-        records, steps = self._records(base), self._steps(chain, base)
-        return Replay(self.manifest.ancestors, base.revision, records, steps, revision=revision, at_ms=at_ms)
+        found, base = fit[-1]
+        # A base at the wanted revision may be much later than its commit. Earlier steps know the access keys better.
+        if at_ms is None:
+            base = ([one for one in found.bases if one.revision < (revision or 0)] or found.bases[:1])[-1]
+        parts = self._records(base), self._steps(found, base), partial(self._to_the_end, found, base)
+        ancestors = self.manifest.ancestors
+        return Replay(ancestors, base.revision, *parts, revision=revision, at_ms=at_ms, taken_keys=taken_keys)
+
+    def _to_the_end(self, own: Chain, first: Base, warn: Callable[[str], None]) -> Iterator[tuple[AccessStep, bool]]:
+        """Yield all steps from a base on, also those of later chains, each with whether it is of the chain `own`.
+
+        If later steps cannot be read, warn, and go on at the next base. Its first step has all access keys again.
+        """
+        step = None
+        for chain in self.manifest.chains:
+            for base, following in pairwise([*chain.bases, None]):
+                if base is None or base.segment < first.segment:
+                    continue
+                try:
+                    for name, body in self._frames(chain, base):
+                        if following is not None and name == _segment_name(following.segment):
+                            break
+                        step = self._step(name, body, AccessStep)
+                        yield step, chain is own
+                except (Refused, StartupError, KeyNeeded) as error:
+                    if step is None:
+                        raise
+                    why = "They are encrypted: give --identity" if isinstance(error, KeyNeeded) else error.message
+                    warn(
+                        f"some changes after {show_time(step.until_ms)} cannot be read. If you have removed an access "
+                        f"key or revoked a certificate since then, do it again. {why}"
+                    )
 
     def _of_one_clock(self, fit: list[tuple[Chain, Base]], at_ms: int) -> list[tuple[Chain, Base]]:
         """Return those of `fit` that really saw this time. Raises `Refused` unless one chain did.
@@ -355,7 +410,7 @@ class DirectoryReader:
         if fit and not (seen and seen[0][0] is seen[-1][0]):
             raise Refused(
                 f"a clock of the cluster was wrong, so the state at {show_time(at_ms)} is not known. Use --revision, "
-                f"or name another time. {self._path} can restore {'; and '.join(map(str, self.spans))}",
+                f"or name another time. {self._path} can restore {self._restorable()}",
                 code="backup_time_unclear",
             )
         return seen
@@ -384,7 +439,7 @@ class DirectoryReader:
                 if self._identity is None and body.startswith(MAGIC):
                     is_read, revision = False, None
                     continue
-                step = self._step(name, body)
+                step = self._step(name, body, Step)
                 revisions = sorted({timed.commit.revision for timed in step.commits})
                 if revision is not None and revisions != list(range(revision + 1, revision + 1 + len(revisions))):
                     raise self._damaged(name, f"lacks changes after revision {revision}")
@@ -394,12 +449,19 @@ class DirectoryReader:
         if not self.spans or not self.manifest.chains[-1].bases:
             raise self._lacks("a base for its newest changes")
         for before, after in pairwise(self.spans):
-            raise self._lacks(f"the changes from {show_time(before.last_ms)} to {show_time(after.first_ms)}")
+            why = ": the cluster's disks were rolled back to an earlier copy" * self.manifest.chains[0].is_lost
+            raise self._lacks(f"the changes from {show_time(before.last_ms)} to {show_time(after.first_ms)}{why}")
         return is_read
 
     def _lacks(self, what: str) -> Refused:
-        has = "; and ".join(map(str, self.spans)) or "nothing yet: wait until the follower has written a base"
-        return Refused(f"{self._path} does not have {what}. It can restore {has}", code="backup_incomplete")
+        return Refused(
+            f"{self._path} does not have {what}. It can restore {self._restorable()}", code="backup_incomplete"
+        )
+
+    def _restorable(self) -> str:
+        if len(self.spans) > 1:
+            return "; and ".join(f"{span} (chain {number})" for number, span in enumerate(self.spans, 1))
+        return str(self.spans[0]) if self.spans else "nothing yet: wait until the follower has written a base"
 
     def _damaged(self, name: str, why: str) -> Refused:
         return Refused(
@@ -430,7 +492,7 @@ class DirectoryReader:
         step = None
         try:
             for name, body in self._frames(chain, base):
-                step = self._step(name, body)
+                step = self._step(name, body, Step)
                 yield step
         except Refused as error:
             if step is None or step.revision < base.revision:
@@ -456,12 +518,12 @@ class DirectoryReader:
         if link != chain.link:
             raise self._damaged(name, f"does not end as {MANIFEST} says")
 
-    def _step(self, name: str, body: bytes) -> Step:
+    def _step(self, name: str, body: bytes, kind: type[_Step]) -> _Step:
         if body.startswith(MAGIC):
             if self._identity is None:
                 raise KeyNeeded
             body = self._identity.decrypt(body)
         try:
-            return msgspec.msgpack.decode(zlib.decompressobj().decompress(body, _STEP_BYTES_MAX), type=Step)
+            return msgspec.msgpack.decode(zlib.decompressobj().decompress(body, _STEP_BYTES_MAX), type=kind)
         except (zlib.error, msgspec.DecodeError) as error:
             raise self._damaged(name, f"cannot be read ({error})") from None

@@ -2,6 +2,9 @@
 
 A base is read while the polls go on. So a large base does not delay the changes.
 
+A revision does not prove one history: if the disks of a cluster are rolled back to an earlier copy, it uses the lost
+revisions again. So each poll shows the fingerprint of the poll before, and each base must show its own.
+
 The time of a commit is its log time, plus how far log time is behind the clock. That lag grows when the whole cluster
 is down, and then shrinks slowly. If it has changed since the follower last had everything, the commits in between get
 two times: the earliest and the latest that is possible.
@@ -10,16 +13,20 @@ two times: the earliest and the latest that is possible.
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
+from msgspec.structs import replace
+
 from kvstore.client.backup import back_up_to
-from kvstore.client.backup_directory import Base, DirectoryWriter, file_sha256
+from kvstore.client.backup_directory import FORMAT, Base, DirectoryWriter, file_sha256
 from kvstore.client.client import Client
-from kvstore.protocol.backup_changes import SavedAccess, Step, TimedCommit, access_digest, show_time
+from kvstore.protocol.backup_access import SavedAccess, access_digest
+from kvstore.protocol.backup_changes import Step, TimedCommit, show_time
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.protocol.model import INT64_MAX, ChangesPage, ReadChanges, Renewal
+from kvstore.protocol.model import INT64_MAX, ChangesPage, Fingerprint, ReadChanges, Renewal
 from kvstore.system.env import Log, SystemClock
 
 T = TypeVar("T")
@@ -41,14 +48,18 @@ _BASE_FAILURES_MAX = 5
 _SAME_LAG_MS = 1_000
 # Clocks of nodes differ by less. If the time goes back by more, the times in the chain were wrong.
 _CLOCK_BACK_MS = 60_000
-# Asks only for the revision and the time.
+# Asks only for the revision, the time, and when each access key was changed.
 _NOTHING = ReadChanges(renewed_ms=INT64_MAX)
+_ROLLED_BACK = (
+    "the cluster has lost changes, because its disks were rolled back to an earlier copy. The backup still has them, "
+    "up to revision {}. Access keys that you removed lately may be valid again"
+)
 
 
 class _Making(NamedTuple):
-    """A base that is being written. The task returns its revision and its hash."""
+    """A base that is being written. The task returns its fingerprint and its hash."""
 
-    task: asyncio.Task[tuple[int, bytes]]
+    task: asyncio.Task[tuple[Fingerprint, bytes]]
     segment: int
     link: bytes
 
@@ -59,11 +70,11 @@ class Follower:
     ) -> None:
         self._client, self._writer, self._log = client, writer, log
         self._keep_ms, self._base_every_ms = int(keep_s * 1000), int(base_every_s * 1000)
+        self._number = secrets.randbits(62)
         self._making: _Making | None = None
         self._is_checked = False
-        self._needs_chain = not writer.manifest.chains or not writer.chain.bases
+        self._needs_chain = not writer.manifest.chains or not writer.chain.bases or writer.chain.is_lost
         self._renewals: tuple[Renewal, ...] = ()  # of the last poll
-        self._problem = ""  # that the cluster has not heard of yet
         self._committed_ms = self._base_failures = 0
         self._note_at = self._base_at = self._tidy_at = 0.0
 
@@ -89,7 +100,7 @@ class Follower:
                 if has_all:
                     await asyncio.sleep(POLL_S)
         except OSError as error:
-            self._problem = f"the directory of backups cannot be written: {error.strerror}"
+            self._writer.manifest.problem = f"the directory of backups cannot be written: {error.strerror}"
             await self._note(is_fresh=False)
             raise
         finally:
@@ -108,27 +119,32 @@ class Follower:
         if self._needs_chain:
             await self.stop_base()
             page, asked_ms = await self._page(_NOTHING)
-            writer.begin_chain(page.revision, asked_ms, page.lag_ms)
+            writer.begin_chain((page.revision, page.checksum), asked_ms, page.lag_ms)
             self._needs_chain, self._base_at = False, 0.0
         if self._making is None and now() >= self._base_at and self._is_base_due():
             self._begin_base()
         try:
             has_all = await self._save_page()
+            if has_all and self._making is not None and self._making.task.done():
+                await self._end_base(self._making)
         except Refused as error:
-            if error.code not in ("revision_compacted", "revision_in_future"):
+            if error.code not in ("revision_compacted", "revision_in_future", "history_diverged"):
                 raise
             await self._check_cluster()
-            self._break(f"the cluster no longer has the changes after revision {writer.chain.revision}")
+            if error.code == "revision_compacted":
+                self._break(f"the cluster no longer has the changes after revision {writer.chain.revision}")
+            else:
+                writer.chain.is_lost = True
+                self._break(_ROLLED_BACK.format(writer.chain.revision))
+                await self._commit()
             return False
-        if has_all and self._making is not None and self._making.task.done():
-            await self._end_base(self._making)
         is_whole = bool(writer.chain.bases) and not self._needs_chain
         if is_whole and now() >= self._tidy_at:
             self._tidy_at = now() + _NOTE_S
             await self._drop_old()
         # Under load, the first poll after a pause seldom has all. So a note waits for one that has.
         is_fresh = is_whole and has_all
-        if now() >= self._note_at and (is_fresh or self._problem):
+        if now() >= self._note_at and (is_fresh or writer.manifest.problem):
             self._note_at = now() + _NOTE_S
             await self._note(is_fresh=is_fresh)
         return has_all
@@ -156,7 +172,7 @@ class Follower:
         now = asyncio.get_running_loop().time
         sent = now()
         try:
-            cluster_id, page = await self._client.changes(request)
+            cluster_id, page = await self._client.changes(replace(request, follower=self._number))
         except Refused as error:
             if error.code != "invalid_request":
                 raise
@@ -166,10 +182,11 @@ class Follower:
 
     async def _note(self, *, is_fresh: bool) -> None:
         """Tell the cluster how the backup is. If that fails, its alarm comes by itself."""
+        manifest = self._writer.manifest
         try:
-            if self._problem:
-                await self._client.note_backup_failure(self._problem, timeout=_NOTE_TIMEOUT_S)
-                self._problem = ""
+            if manifest.problem:
+                await self._client.note_backup_failure(manifest.problem, timeout=_NOTE_TIMEOUT_S)
+                manifest.problem = ""
             if is_fresh:
                 await self._client.note_backup(self._writer.chain.revision, following=True, timeout=_NOTE_TIMEOUT_S)
         except KvError as error:
@@ -177,25 +194,28 @@ class Follower:
 
     def _break(self, why: str) -> None:
         self._log.error("the backup has a gap; a new base begins", why=why, after=show_time(self._writer.chain.time_ms))
-        self._problem, self._needs_chain, self._note_at = f"the backup has a gap: {why}", True, 0.0
+        self._writer.manifest.problem, self._needs_chain, self._note_at = f"the backup has a gap: {why}", True, 0.0
 
     # --- changes ------------------------------------------------------------------------------------------------------
 
     async def _save_page(self) -> bool:
         chain = self._writer.chain
-        page, asked_ms = await self._page(ReadChanges(chain.revision + 1, chain.skip, chain.renewed_ms))
+        request = ReadChanges(chain.revision + 1, chain.skip, chain.renewed_ms, fingerprint=chain.fingerprint)
+        page, asked_ms = await self._page(request)
         renewals, renewed_ms = list(page.renewals), page.log_time_ms
         while page.more_renewals:  # this ends, because a page has more leases than a cluster renews meanwhile
             last = renewals[-1]
-            page, asked_ms = await self._page(ReadChanges(chain.revision + 1, chain.skip, last.log_time_ms, last.lease))
+            page, asked_ms = await self._page(replace(request, renewed_ms=last.log_time_ms, after_lease=last.lease))
             renewals += page.renewals
         if page.clock_ms < chain.time_ms - _CLOCK_BACK_MS:
             self._break("the clock of the cluster went back")
             return False
-        access = None
+        access, fingerprint = None, (page.revision, page.checksum)
         if page.access_digest != chain.access_digest:
-            access = SavedAccess(await self._client.access_list(), await self._client.certificates_revoked())
-            await self._check_cluster()
+            keys, revoked = await self._client.access_list(), await self._client.certificates_revoked()
+            # The times are read after the keys. So a key that changes in between seems newer than it is, never older.
+            later, _ = await self._page(replace(_NOTHING, fingerprint=fingerprint))
+            access = SavedAccess(keys, revoked, later.access_changes)
         leapt_ms = (await self._client.status()).redis_leapt_ms if page.commits or access else None
         commits = self._timed(page)
         has_all = page.next_revision > page.revision
@@ -218,6 +238,7 @@ class Follower:
             until_ms,
             renewed_ms,
         )
+        chain.fingerprint = fingerprint
         if has_all:
             chain.lag_ms = page.lag_ms
         if access is not None:
@@ -250,7 +271,7 @@ class Follower:
 
     def _is_base_due(self) -> bool:
         writer, chain = self._writer, self._writer.chain
-        if not chain.bases or writer.recipients != writer.manifest.recipients:
+        if not chain.bases or (writer.recipients, FORMAT) != (writer.manifest.recipients, writer.manifest.format):
             return True
         return chain.time_ms - chain.bases[-1].time_ms >= self._base_every_ms
 
@@ -259,31 +280,34 @@ class Follower:
         segment, path = writer.begin_base()
         chain.renewed_ms, chain.access_digest = 0, b""  # so the next step has all leases and all access keys
 
-        async def write() -> tuple[int, bytes]:
+        async def write() -> tuple[Fingerprint, bytes]:
             made = await back_up_to(
                 self._client, path, overwrite=True, progress=lambda done, total: None, recipients=writer.recipients
             )
             await self._check_cluster()
-            return made.revision, await asyncio.to_thread(file_sha256, path)
+            return (made.revision, made.checksum), await asyncio.to_thread(file_sha256, path)
 
         self._making = _Making(asyncio.create_task(write()), segment, chain.link)
 
     async def _end_base(self, making: _Making) -> None:
-        """Add a base to the chain, as soon as the chain has reached its revision."""
+        """Add a base to the chain, as soon as the chain has reached its revision. Raises `Refused`
+        (`history_diverged`) if the two are not of one history."""
         writer, chain = self._writer, self._writer.chain
         try:
-            revision, sha256 = making.task.result()
+            (revision, checksum), sha256 = making.task.result()
         except (Refused, Unavailable) as error:
             self._log.warning("a base failed, and begins again", error=str(error))
             self._making, self._base_at = None, asyncio.get_running_loop().time() + _BASE_RETRY_S
             self._base_failures += 1
             if self._base_failures > _BASE_FAILURES_MAX:
-                self._problem = f"{self._base_failures} bases in a row have failed: {error}"
+                writer.manifest.problem = f"{self._base_failures} bases in a row have failed: {error}"
             return
         if chain.revision < revision or self._needs_chain:
             return
+        for fingerprint in ((revision, checksum), chain.fingerprint):
+            await self._page(replace(_NOTHING, fingerprint=fingerprint))
         chain.bases.append(Base(making.segment, making.link, revision, chain.time_ms, sha256))
-        writer.manifest.recipients, self._base_failures = writer.recipients, 0
+        writer.manifest.recipients, writer.manifest.format, self._base_failures = writer.recipients, FORMAT, 0
         self._making, self._note_at, self._tidy_at = None, 0.0, 0.0
         await self._commit()
         await _in_thread(writer.remove_unused)

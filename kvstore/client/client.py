@@ -136,6 +136,7 @@ TRANSACTION_ATTEMPTS = 32
 TRANSACTION_BACKOFF_MIN_S, TRANSACTION_BACKOFF_MAX_S = 0.002, 0.250
 # A thousand small records take some 100 KiB. A page of large ones is cut at the limit of a result, 1 MiB.
 SCAN_PAGE_RECORDS = 1000
+_COMPACT_AGAIN_S = 0.1  # a follower of backups polls five times a second
 _KEYS_AT_ONCE = 256  # this many of the longest keys fit into a request
 
 _T = TypeVar("_T")
@@ -383,9 +384,20 @@ class Client:
 
         Reads and watches at an older revision then raise `Refused` with the code `revision_compacted`. The store also
         forgets old history by itself, so you rarely need this.
+
+        If a follower of backups has not saved these revisions yet, the call waits for it, for up to a minute. `timeout`
+        does not count that wait. If leaders keep changing, it may end with `Refused` and the code `backup_behind`.
         """
         check_int("revision", revision)
-        return expect(await self._write(Compact(revision), timeout), CompactResult)
+        now = asyncio.get_running_loop().time
+        deadline = now() + 2 * model.COMPACTION_WAIT_S  # a new leader begins the wait anew
+        while True:
+            try:
+                return expect(await self._write(Compact(revision), timeout), CompactResult)
+            except Refused as refusal:
+                if refusal.code != "backup_behind" or now() > deadline:
+                    raise
+            await asyncio.sleep(_COMPACT_AGAIN_S)
 
     # --- collections --------------------------------------------------------------------------------------------------
 
@@ -824,7 +836,7 @@ class Client:
     async def changes(self, request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
         """Return the id of the cluster, and one page of its changes. `kvstore backup --follow` uses this. Programs use
         `watch`."""
-        result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, None, Route.ANY)
+        result = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, None, Route.LEADER)
         return self._cluster_met, expect(result, model.ChangesPage)
 
     # --- watches ------------------------------------------------------------------------------------------------------
@@ -836,6 +848,7 @@ class Client:
         *,
         prefix: Key | None = None,
         from_revision: int = 0,
+        fingerprint: model.Fingerprint | None = None,
         prev: bool = False,
         puts: bool = True,
         deletes: bool = True,
@@ -853,6 +866,7 @@ class Client:
         `range`.
 
         - `from_revision`: begin with the changes of this revision. 0 means from now on.
+        - `fingerprint`: that of the watch which this one continues (`Watch.fingerprint`).
         - `future`: wait if the store has not reached `from_revision`. Without it, that raises `Refused` with the code
           `revision_in_future`, because a new store may have fewer revisions than the old one had.
         - `prev`: also return each record as it was before.
@@ -860,15 +874,23 @@ class Client:
         - `marks`: `Watch.revisions` also says up to which revision nothing has happened.
         - `timeout`: raise `Unavailable` if no node serves the watch for this many seconds.
 
-        Raises `Refused` with the code `revision_compacted` if the history from there on is forgotten.
+        Raises `Refused` with the code `revision_compacted` if the history from there on is forgotten. It raises
+        the same if the store has lost changes that the watch has seen, as after a restore.
         """
         start, end = bounds(start, end, prefix)
         check_int("from_revision", from_revision)
         if not puts and not deletes:
             raise ValueError("a watch needs puts, deletes, or both")
         limits.check_watch(start, end, from_revision, model.WATCH_WINDOW_BYTES_MAX)
+        if fingerprint is not None:
+            revision, checksum = fingerprint
+            check_int("the revision of fingerprint", revision)
+            check_int("the checksum of fingerprint", checksum)
+            if not (0 <= revision <= model.INT64_MAX and 0 <= checksum <= model.INT64_MAX):
+                raise ValueError(f"{fingerprint} is not the fingerprint of a watch")
+            fingerprint = revision, checksum  # JSON gives a list
         state = self._loop_state()
-        what = What(start, end, from_revision, bool(prev), bool(puts), bool(deletes), bool(future))
+        what = What(start, end, from_revision, bool(prev), bool(puts), bool(deletes), bool(future), fingerprint)
         stream = Stream(state.loop, state.pool, state.chance, what, self._timeout(timeout), state.streams.pop)
         state.streams[stream] = None
         stream.begin()
@@ -1278,6 +1300,7 @@ class Client:
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     async def _answer(self, call: Call, request: object = None) -> object:
+        seen = self._revision
         try:
             result = await call.future
         except asyncio.CancelledError:
@@ -1289,6 +1312,8 @@ class Client:
         revision: int = getattr(result, "revision", 0)
         if revision > self._revision:
             self._revision = revision
+        elif revision < seen == self._revision and isinstance(result, (RangeResult, TxnResult)):
+            self._revision = revision  # the disks were rolled back. Local reads must not wait for lost revisions
         return result
 
     async def _status(self, address: str, digest: bool, timeout: float | None) -> NodeStatus:

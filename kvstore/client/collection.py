@@ -33,6 +33,7 @@ from kvstore.protocol.model import (
     Delete,
     DeleteResult,
     Event,
+    Fingerprint,
     Put,
     PutResult,
     Range,
@@ -79,7 +80,9 @@ class CollectionCalls(Protocol):
         self, start: Key, end: Key, *, revision: int, reverse: bool, level: Level, timeout: float | None
     ) -> AsyncIterator[Record]: ...
 
-    def watch(self, *, prefix: Key, from_revision: int, prev: bool, timeout: float | None) -> Watch: ...
+    def watch(
+        self, *, prefix: Key, from_revision: int, fingerprint: Fingerprint | None, prev: bool, timeout: float | None
+    ) -> Watch: ...
 
 
 class Layout(Generic[T]):
@@ -363,11 +366,19 @@ class Collection(CollectionParts[T]):
         return Page(tuple([Item(self._layout, record) for record in page.records]), page.cursor, page.revision)
 
     def watch(
-        self, *, prefix: ItemKey = (), from_revision: int = 0, prev: bool = False, timeout: float | None = None
+        self,
+        *,
+        prefix: ItemKey = (),
+        from_revision: int = 0,
+        fingerprint: Fingerprint | None = None,
+        prev: bool = False,
+        timeout: float | None = None,
     ) -> CollectionWatch[T]:
         """Return an iterator over the changes of the collection, or of its keys that begin with `prefix`."""
         below = self._layout.below(prefix)
-        watch = self._client.watch(prefix=below, from_revision=from_revision, prev=prev, timeout=timeout)
+        watch = self._client.watch(
+            prefix=below, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
+        )
         return CollectionWatch(watch, self._layout)
 
     def within(self, txn: Transaction) -> TransactionCollection[T]:
@@ -461,6 +472,11 @@ class CollectionWatch(AsyncBlock, Generic[T]):
     def next_revision(self) -> int:
         """See `Watch.next_revision`."""
         return self._watch.next_revision
+
+    @property
+    def fingerprint(self) -> Fingerprint | None:
+        """See `Watch.fingerprint`."""
+        return self._watch.fingerprint
 
     async def close(self) -> None:
         """End the watch. May be called twice."""

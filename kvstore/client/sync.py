@@ -47,7 +47,7 @@ from kvstore.client.turns import Attempts
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
-from kvstore.protocol.model import Event, Put, TxnResult
+from kvstore.protocol.model import Event, Fingerprint, Put, TxnResult
 
 if TYPE_CHECKING:  # type checkers bring this module with them
     from typing_extensions import TypeForm
@@ -663,6 +663,11 @@ class SyncWatch(_Part[Watch]):
         """See `Watch.next_revision`."""
         return self._part.next_revision
 
+    @property
+    def fingerprint(self) -> Fingerprint | None:
+        """See `Watch.fingerprint`."""
+        return self._part.fingerprint
+
     def close(self) -> None:
         """End the watch. May be called twice. A loop over it ends, also in another thread."""
         _leave(self._thread, self._part.close)
@@ -815,11 +820,19 @@ class SyncCollection(CollectionParts[T]):
     page = _blocking(Collection.page)
 
     def watch(
-        self, *, prefix: ItemKey = (), from_revision: int = 0, prev: bool = False, timeout: float | None = None
+        self,
+        *,
+        prefix: ItemKey = (),
+        from_revision: int = 0,
+        fingerprint: Fingerprint | None = None,
+        prev: bool = False,
+        timeout: float | None = None,
     ) -> SyncCollectionWatch[T]:
         """Return an iterator over the changes of the collection, or of its keys that begin with `prefix`."""
         below = self._layout.below(prefix)
-        watch = self._client.watch(prefix=below, from_revision=from_revision, prev=prev, timeout=timeout)
+        watch = self._client.watch(
+            prefix=below, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
+        )
         return SyncCollectionWatch(watch, self._layout)
 
     def within(self, txn: SyncTransaction) -> SyncTransactionCollection[T]:
@@ -871,6 +884,11 @@ class SyncCollectionWatch(Generic[T]):
     def next_revision(self) -> int:
         """See `Watch.next_revision`."""
         return self._watch.next_revision
+
+    @property
+    def fingerprint(self) -> Fingerprint | None:
+        """See `Watch.fingerprint`."""
+        return self._watch.fingerprint
 
     def close(self) -> None:
         """End the watch. May be called twice."""

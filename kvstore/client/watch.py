@@ -3,7 +3,8 @@
 A user iterates over a `Watch`. Its `Stream` keeps the connection. The stream knows one number: the next revision that
 it needs. If its node stops, falls silent or has no leader, the stream asks another node to go on from that revision. So
 nothing is missed and nothing comes twice. The changes of a revision are passed on when all of them have arrived. A
-revision that was interrupted is asked for again.
+revision that was interrupted is asked for again. The stream also shows the last fingerprint that it has got, so it
+never continues in another history.
 
 The node sends at most a window of bytes ahead of the reader. So a program that stops reading costs itself that much
 memory, and costs the cluster nothing. If it goes on only after the history that it needs was compacted, it gets
@@ -38,7 +39,7 @@ from kvstore.protocol.codec import (
 )
 from kvstore.protocol.codec import Watch as WatchFrame
 from kvstore.protocol.errors import UNAVAILABLE_CODES, InternalError, KvError, Refused, Unavailable, error_for
-from kvstore.protocol.model import ErrorResult, Event
+from kvstore.protocol.model import ErrorResult, Event, Fingerprint
 from kvstore.system.backoff import backoff_s
 from kvstore.system.countdown import Countdown
 
@@ -60,6 +61,7 @@ class What(Struct, frozen=True):
     puts: bool
     deletes: bool
     future: bool
+    fingerprint: Fingerprint | None = None
 
 
 class Stream:
@@ -99,6 +101,7 @@ class Stream:
         """The first revision of the watch. 0 until the first node has named it."""
         self.next = what.from_revision
         """The first revision whose events are still missing. 0 until the first node has named the first one."""
+        self.fingerprint = what.fingerprint
         self.ready: deque[tuple[tuple[Event, ...], int, int]] = deque()
         """For each complete revision: its events, its number, and its bytes in the window."""
         self.error: KvError | None = None
@@ -183,6 +186,7 @@ class Stream:
                 what.deletes,
                 future,
                 self._room,
+                self.fingerprint,
             ),
             self,
         )
@@ -269,13 +273,16 @@ class Stream:
         if self._link is None:
             return
         if type(frame) is WatchEvents:
+            self.fingerprint = frame.fingerprint
             self._on_events(frame)
         elif type(frame) is WatchProgress:
             # Ignore progress that the node sent before it served this watch: it is about other watches.
             if self._is_served and self._frame_id not in frame.behind and not self._partial:
+                self.fingerprint = frame.fingerprint
                 self._complete((), frame.revision, 0)
         elif type(frame) is Watching:
             self.stands = self._is_served = True
+            self.fingerprint = frame.fingerprint
             self.first = self.first or frame.from_revision
             self.next = self.next or frame.from_revision
             self._give_up.stop()
@@ -418,6 +425,15 @@ class Watch(AsyncBlock):
         continues there: no event is missed and none comes twice.
         """
         return self._next or self._stream.first
+
+    @property
+    def fingerprint(self) -> Fingerprint | None:
+        """Two numbers that identify the history of the events so far. None until a node serves the watch.
+
+        If you keep `next_revision` outside the store, keep this with it, and pass both to `kv.watch`. Then the watch
+        raises `RevisionCompacted` if the disks of the cluster were rolled back to an earlier copy meanwhile.
+        """
+        return self._stream.fingerprint
 
     def __aiter__(self) -> AsyncIterator[Event]:
         return self

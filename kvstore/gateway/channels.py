@@ -161,8 +161,11 @@ class Channels:
 
     async def _receive(self, feed: _Feed, from_revision: int) -> None:
         client, record = feed.store.client, feed.store.root + MESSAGES
+        fingerprint = None
         while True:
-            watch = client.watch(prefix=record, from_revision=from_revision, deletes=False, future=True)
+            watch = client.watch(
+                prefix=record, from_revision=from_revision, fingerprint=fingerprint, deletes=False, future=True
+            )
             try:
                 async for event in watch:
                     from_revision = event.revision + 1
@@ -177,7 +180,7 @@ class Channels:
                         connection.abort()
                 else:
                     _log.warning("messages may be missing: %s", failure)
-                from_revision = 0 if is_forgotten else from_revision
+                from_revision, fingerprint = (0, None) if is_forgotten else (from_revision, watch.fingerprint)
                 await asyncio.sleep(_RETRY_S)
             finally:
                 await watch.close()

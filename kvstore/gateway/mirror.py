@@ -56,7 +56,7 @@ class Mirror(Fetched):
         super().__init__(_nobody, REDIS_ROOT)
         self.revision = self.answers_bytes = self._version = 0
         self.late_ms: int | None = None
-        self._cluster_id = ""
+        self._history = "", 0  # the id of the cluster, and the checksum at `revision`
         self._has_kept_up = False  # the store knew the changes when it was last asked
         self._right_batches = 0
         self._begin_batch()
@@ -92,9 +92,9 @@ class Mirror(Fetched):
         if type(found) is not bytes:  # the client lacks a right, or the cluster is older than version 11
             return False
         changes = decode_changes(found)
-        # A new or restored cluster may have taken the place of the old one. It uses the same revisions again.
-        self._has_kept_up = changes.changed is not None and changes.cluster_id == self._cluster_id
-        self._cluster_id = changes.cluster_id
+        # A new cluster uses the same revisions again, and so does one whose disks were rolled back.
+        self._has_kept_up = changes.changed is not None and (changes.cluster_id, changes.checksums[0]) == self._history
+        self._history = changes.cluster_id, changes.checksums[1]
         if not self._has_kept_up:
             self._forget()
             if len(asked) < len(names):

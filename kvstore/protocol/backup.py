@@ -78,6 +78,7 @@ class SavedLease(Struct, array_like=True, frozen=True, gc=False):
     id: int
     ttl_ms: int
     remaining_ms: int
+    owner: int = 0  # the number of its access key. Backups of 1.0.0 do not have it
 
 
 class Leases(Struct, array_like=True, frozen=True, tag=1):

@@ -4,29 +4,26 @@ The follower polls the cluster. If anything has changed, the poll becomes a `Ste
 renewed, and the access keys if they differ. The first step after the beginning of a base has all leases and all access
 keys. So a restore takes only the records from the base.
 
-Records are exact, because the cluster keeps their history. Leases and access keys have no history. A restore takes them
-from the first poll at or after its moment. So no lease ends too early, and no key comes back that was removed before.
+Records are exact, because the cluster keeps their history. Leases have no history. A restore takes them from the first
+poll at or after its moment, so no lease ends too early. `backup_access.py` has the rules for access keys.
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from functools import partial
 
-from msgspec import Struct, msgpack
+from msgspec import Raw, Struct
 
+from kvstore.protocol.backup import SavedLease
+from kvstore.protocol.backup_access import RestoredAccess, SavedAccess
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import LEASE_TTL_MS_MIN, AccessKey, Commit, Renewal
+from kvstore.protocol.model import LEASE_TTL_MS_MIN, Commit, Renewal
 
 # The leader ends leases once a second. If records outlive their lease by much more, the lease was renewed.
 _EXPIRY_LATE_MS = 5_000
-
-
-class SavedAccess(Struct, array_like=True, frozen=True):
-    keys: tuple[AccessKey, ...]
-    revoked: dict[str, int]
 
 
 class TimedCommit(Struct, array_like=True, frozen=True, gc=False):
@@ -58,10 +55,17 @@ class Step(Struct, array_like=True, frozen=True):
     redis_leapt_ms: int | None = None
 
 
-def access_digest(keys: Iterable[AccessKey], revoked: Mapping[str, int]) -> bytes:
-    """Return a hash of access keys and revoked certificates. Their order does not matter."""
-    ordered = sorted(keys, key=lambda key: key.name), sorted(revoked.items())
-    return hashlib.sha256(msgpack.encode(ordered)).digest()
+class AccessStep(Struct, array_like=True, frozen=True):
+    """A `Step` whose commits and renewals are not decoded."""
+
+    revision: int
+    since_ms: int
+    until_ms: int
+    seen_ms: int
+    lag_ms: int
+    commits: Raw
+    renewals: Raw
+    access: SavedAccess | None
 
 
 def show_time(time_ms: int) -> str:
@@ -79,20 +83,25 @@ class Replay:
         base_revision: int,
         base: Generator[Commit, None, None],
         steps: Generator[Step, None, None],
+        to_the_end: Callable[[Callable[[str], None]], Iterable[tuple[AccessStep, bool]]],
         *,
         revision: int | None,
         at_ms: int | None,
+        taken_keys: Sequence[str] = (),
     ) -> None:
         """With `revision` alone, the moment is its commit. With `at_ms` alone, it is that time. With both, it is the
-        end of the steps, which has this revision and time. The base and the steps must cover the moment."""
+        end of the steps, which has this revision and time. The base and the steps must cover the moment.
+
+        `to_the_end(warn)` yields all steps of the backup from the base on, each with whether it is of the base's chain.
+        `taken_keys` are the names for `RestoredAccess.take`.
+        """
         self.ancestors = ancestors
-        self._base, self._steps = base, steps
+        self._base, self._steps, self._to_the_end, self._taken_keys = base, steps, to_the_end, taken_keys
         self._wanted, self._at_ms = revision, at_ms
         self.revision = base_revision
         self.time_ms = 0
         self.log_time_ms = 0
         self.redis_leapt_ms: int | None = None
-        self.access = SavedAccess((), {})
         self.warnings: list[str] = []
         """Each warning names a part that may differ from the state at that moment."""
         self._seen_ms = 0
@@ -105,7 +114,6 @@ class Replay:
         wanted, at_ms, base_revision = self._wanted, self._at_ms, self.revision
         yield from self._base
         last: Step | None = None
-        changed: dict[str, tuple[int, int]] = {}  # by key or certificate: between which times it last changed
         with closing(self._steps):
             for step in self._steps:
                 if last is not None and wanted is None and at_ms is not None and step.since_ms >= at_ms:
@@ -122,9 +130,7 @@ class Replay:
                 yield step.renewals
                 if step.redis_leapt_ms is not None:
                     self.redis_leapt_ms = step.redis_leapt_ms
-                if last is not None and step.access is not None:
-                    changed |= dict.fromkeys(_differing(self.access, step.access), (step.since_ms, step.seen_ms))
-                last, self.access, self._seen_ms = step, step.access or self.access, step.seen_ms
+                last, self._seen_ms = step, step.seen_ms
                 if step.revision >= wanted if at_ms is None and wanted is not None else self._ends(step):
                     break
             assert last is not None, "a base is only used with the step that began it"
@@ -133,13 +139,34 @@ class Replay:
             self.log_time_ms = max(self.log_time_ms, self.time_ms - last.lag_ms)
         if wanted is not None and self.revision != wanted:
             raise _gap(self.revision)
-        # A follower that catches up sees the change with its first page, which may be long before that of the moment.
-        if late := {name: times for name, times in changed.items() if times[1] > self.time_ms}:
-            since_ms, seen_ms = min(late.values())[0], max(late.values())[1]
-            self.warnings.append(
-                f"the access keys or certificates of {', '.join(sorted(late))} changed between {show_time(since_ms)} "
-                f"and {show_time(seen_ms)}. They are restored as they were after that: check them"
-            )
+
+    def access(self, progress: Callable[[int], object] = lambda steps: None) -> RestoredAccess:
+        """Return the access keys and revocations for the moment. Call it after `read`. It reads the backup to its end.
+
+        Raises `Refused`: `backup_damaged`, `access_key_unknown`.
+        """
+        access, is_first = RestoredAccess(), True
+        for count, (step, is_same_chain) in enumerate(self._to_the_end(self.warnings.append)):
+            if step.access is not None:
+                is_early = partial(self._is_early, step, is_first) if is_same_chain else lambda name: False
+                access.see(step.access, step.seen_ms - step.lag_ms, is_early)
+                is_first = False
+            if not count % 1000:
+                progress(count)
+        access.take(self._taken_keys)
+        return access
+
+    def _is_early(self, step: AccessStep, is_first: bool, name: str | None) -> bool:
+        """Return whether a step's state of an access key was surely there at the moment. None means the whole state."""
+        assert step.access is not None
+        if self._wanted is not None and self._at_ms is not None:
+            return True
+        if name not in step.access.changed_at:
+            return is_first or step.seen_ms <= self.time_ms
+        revision, log_time_ms = step.access.changed_at[name]
+        if revision != self.revision or self._at_ms is None:
+            return revision < self.revision
+        return log_time_ms + step.lag_ms <= self._at_ms
 
     def _ends(self, step: Step) -> bool:
         return self._wanted is None and self._at_ms is not None and step.until_ms >= self._at_ms
@@ -160,8 +187,8 @@ class Replay:
             )
         return timed.latest_ms <= self._at_ms
 
-    def leases(self, renewals: Mapping[int, Renewal | None]) -> list[tuple[int, int, int]]:
-        """Return (id, ttl_ms, remaining_ms) of the leases with these last renewals, in order."""
+    def leases(self, renewals: Mapping[int, Renewal | None]) -> tuple[SavedLease, ...]:
+        """Return the leases with these last renewals, in order."""
         leases, unseen = [], 0
         for lease, renewal in sorted(renewals.items()):
             left_ms = 0 if renewal is None else renewal.log_time_ms + renewal.ttl_ms - self.log_time_ms
@@ -170,19 +197,13 @@ class Replay:
                 left_ms = max(0, self._seen_ms - self.time_ms)
                 unseen += 1
             ttl_ms = max(LEASE_TTL_MS_MIN, left_ms) if renewal is None else renewal.ttl_ms
-            leases.append((lease, ttl_ms, max(0, min(ttl_ms, left_ms))))
+            leases.append(SavedLease(lease, ttl_ms, max(0, min(ttl_ms, left_ms)), renewal.owner if renewal else 0))
         if unseen:
             self.warnings.append(
                 f"{unseen} leases had ended before the follower of backups saw how long they last. Their records are "
                 f"restored, but end within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s after the nodes start"
             )
-        return leases
-
-
-def _differing(before: SavedAccess, after: SavedAccess) -> set[str]:
-    """Return the names of the access keys and certificates that differ."""
-    names = {key.name for key in set(before.keys) ^ set(after.keys)}
-    return names | {name for name, _ in before.revoked.items() ^ after.revoked.items()}
+        return tuple(leases)
 
 
 def _gap(revision: int) -> Refused:

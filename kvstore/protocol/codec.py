@@ -162,12 +162,15 @@ class TransferLeader(Struct, array_like=True, forbid_unknown_fields=True, frozen
     name: str = ""
 
 
-class Watch(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=9):
+class Watch(Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=9):
     """Ask for the events of a key or range, from a revision on (0: from now on).
 
     The answer is `Watching`. The events follow in frames with the same id, until a `Failure` or a `WatchCancel` ends
     the watch. `future` allows a `from_revision` that the store has not reached yet. `window_bytes` is how many bytes of
     events the node may send before a `WatchCredit` gives some back.
+
+    A watch that continues an earlier one shows the last `fingerprint` that it has got. If the history does not have it,
+    the watch is refused with `revision_compacted`. Nodes send fingerprints since version 12.
     """
 
     id: int
@@ -179,6 +182,7 @@ class Watch(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
     deletes: bool
     future: bool
     window_bytes: int
+    fingerprint: model.Fingerprint | None = None
 
 
 class WatchCredit(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=10):
@@ -283,14 +287,17 @@ class AdminAnswer(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     members: tuple[model.Member, ...] = ()
 
 
-class Watching(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=6):
+class Watching(Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=6):
     """The watch is open. Its first event has `from_revision` or a later one."""
 
     id: int
     from_revision: int
+    fingerprint: model.Fingerprint | None = None
 
 
-class WatchEvents(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=7):
+class WatchEvents(
+    Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=7
+):
     """Events of watch `id`, in order. `size_bytes` is how much they take of the window.
 
     The client now has every event up to `revision`. If `more` is true, `revision` has further events: they follow in
@@ -302,20 +309,24 @@ class WatchEvents(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     events: tuple[model.Event, ...]
     size_bytes: int
     more: bool = False
+    fingerprint: model.Fingerprint | None = None
 
 
-class WatchProgress(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=8):
+class WatchProgress(
+    Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=8
+):
     """All watches of this connection have their events up to `revision`, except for those in `behind`. `id` is 0."""
 
     id: int
     revision: int
     behind: tuple[int, ...] = ()
+    fingerprint: model.Fingerprint | None = None
 
 
 ServerFrame = Union[Welcome, Answer, Failure, StatusAnswer, AdminAnswer, Watching, WatchEvents, WatchProgress]
 
 
-class RawWatchEvents(Struct, array_like=True, frozen=True, gc=False, tag=7):
+class RawWatchEvents(Struct, array_like=True, omit_defaults=True, frozen=True, gc=False, tag=7):
     """A `WatchEvents` whose events are still encoded. The watch hub sends these."""
 
     id: int
@@ -323,6 +334,7 @@ class RawWatchEvents(Struct, array_like=True, frozen=True, gc=False, tag=7):
     events: list[Raw]
     size_bytes: int
     more: bool = False
+    fingerprint: model.Fingerprint | None = None
 
 
 SentFrame = Union[ServerFrame, RawWatchEvents]

@@ -205,6 +205,8 @@ REFUSED_CODES = frozenset(
         "too_many_watches",  # on one connection
         "revision_compacted",
         "revision_in_future",
+        "history_diverged",  # the cluster has lost revisions that a follower of backups has seen
+        "backup_behind",  # a compaction would forget changes that a follower of backups has not saved yet
         "export_ended",  # the node from which a backup is read has closed its export
         "session_expired",  # unknown or expired session
         "stale_sequence",  # the client has said before that it needs no answer to this request
@@ -226,6 +228,7 @@ REFUSED_CODES = frozenset(
         "backup_format_older",
         "backup_incomplete",  # the directory of backups does not have the state that was asked for
         "backup_time_unclear",  # a commit may have been before the time that was asked for, or after it
+        "backup_revision_unclear",  # the cluster has had this revision twice, because its disks were rolled back
     }
 )
 UNAVAILABLE_CODES = frozenset(
@@ -248,6 +251,7 @@ UNAVAILABLE_CODES = frozenset(
 )
 _PASSING_CODES = frozenset(
     {"conflict", "revision_compacted", "quota_exceeded", "too_many_leases", "too_many_sessions", "wrong_cluster"}
+    | {"backup_behind"}
 )
 UNKNOWN_CODES = frozenset({"outcome_unknown"})
 STARTUP_CODES = frozenset(

@@ -102,6 +102,12 @@ INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
 # restore: 10,000 writes a second need eleven days for it. The ids of leases are made of log indexes and have 63 bits.
 # They have room for ten thousand restores.
 RESTORED_AHEAD = 10**10
+# A compaction waits this long for a follower of backups. After that, the space matters more than a gap.
+COMPACTION_WAIT_S = 60.0
+
+Fingerprint = tuple[int, int]
+"""A revision, and a checksum of all writes up to it. If the disks of a cluster are rolled back to an earlier copy, it
+uses the lost revisions again, but with other checksums. So a reader shows its last fingerprint when it continues."""
 
 
 def prefix_end(prefix: Key) -> bytes:
@@ -597,12 +603,16 @@ class ReadChanges(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     - The page begins in `revision`, after `skip` of its changes. With `revision` 0, it has no changes.
     - It also has the leases that were granted or renewed at the log time `renewed_ms` or later. Of those at exactly
       that time, it has only the ids above `after_lease`.
+    - If the history does not have `fingerprint`, the request is refused with `history_diverged`.
+    - `follower` is a random number of the reader. Compactions wait for it, so only the leader takes this request.
     """
 
     revision: int = 0
     skip: int = 0
     renewed_ms: int = 0
     after_lease: int = 0
+    fingerprint: Fingerprint | None = None
+    follower: int = 0
 
 
 class Report(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=61):
@@ -838,13 +848,15 @@ class LeaseResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class LeaseStatus(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=23):
-    """The answer to DescribeLease. `key_count` is the number of its records; `keys` is empty unless asked for."""
+    """The answer to DescribeLease. `key_count` is the number of its records; `keys` is empty unless asked for.
+    `owner` is the number of the access key that has granted the lease."""
 
     lease: int
     ttl_ms: int
     remaining_ms: int
     key_count: int
     keys: tuple[bytes, ...] = ()
+    owner: int = 0
 
 
 class LeaseList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=24):
@@ -864,24 +876,27 @@ class DigestResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class BackupResult(Struct, frozen=True, gc=False):
-    """A finished backup of the store at `revision`. `digest` is the same that `kvstore verify` shows."""
+    """A finished backup of the store at `revision`. `digest` is the same that `kvstore verify` shows. `checksum` is
+    that of the revision's `Fingerprint`."""
 
     revision: int
     records: int
     leases: int
     size_bytes: int
     digest: bytes
+    checksum: int = 0
 
 
 class ExportPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=26):
     """The answer to Export. `revision` is that at which the export began. `size_bytes` is the size of all its records
-    together. `more` is true if another page follows."""
+    together. `more` is true if another page follows. `checksum` is that of the revision's `Fingerprint`."""
 
     revision: int
     export: int
     size_bytes: int
     records: tuple[Record, ...]
     more: bool
+    checksum: int = 0
 
 
 class Commit(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -894,14 +909,15 @@ class Commit(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 
 
 class Renewal(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, order=True):
-    """The grant of a lease, or its last keep-alive."""
+    """The grant of a lease, or its last keep-alive. `owner` is that of `LeaseStatus`."""
 
     log_time_ms: int
     lease: int
     ttl_ms: int
+    owner: int = 0
 
 
-class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=60):
+class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=60):
     """The answer to ReadChanges.
 
     - `revision`, `log_time_ms`: those of the store's last entry.
@@ -909,6 +925,9 @@ class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     - `access_digest`: changes whenever an access key or a revoked certificate does.
     - `more_renewals`: further leases follow. The page has no `commits` then.
     - `next_revision`, `next_skip`: where the next page begins. If that is above `revision`, nothing else has changed.
+    - `checksum`: that of the `Fingerprint` of `revision`.
+    - `access_changes`: the store's revision and log time at the last change of each access key. Only a page for
+      `revision` 0 has them.
     """
 
     revision: int
@@ -921,6 +940,8 @@ class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     commits: tuple[Commit, ...]
     next_revision: int
     next_skip: int
+    checksum: int
+    access_changes: dict[str, tuple[int, int]]
 
 
 class AccessList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=27):

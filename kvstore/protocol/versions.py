@@ -27,6 +27,8 @@ So members can be upgraded one after the other, in any order. As long as one old
 | | the leader passes scripts from one gateway to another |
 | | the calls of TIME in one entry get different microseconds |
 | | the writes of a script are refused if its time is much later than that of their entry |
+| 12 | history has a checksum, and the ids of sessions and leases depend on it |
+| | each access key has the time of its last change |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 
@@ -40,7 +42,7 @@ from __future__ import annotations
 from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError, Unavailable
 
-VERSION = 11
+VERSION = 12
 OLDEST = 6
 UNAGREED = 1
 WITH_SHARES = 7
@@ -51,6 +53,7 @@ WITH_BACKUP_NOTES = 9
 WITH_TTL = 9
 WITH_REDIS_LOAD = 10
 WITH_EFFECTS = 11
+WITH_CHECKSUM = 12
 _SINCE: dict[type, int] = {
     model.RevokeCertificates: WITH_REVOCATION,
     model.SetAppendAccess: WITH_APPEND,

@@ -47,6 +47,7 @@ class Raw(Struct, array_like=True, gc=False):
 class Changes(Struct, array_like=True, gc=False):
     """The records at `revision`. `cluster_id` and `version` are those of the cluster.
 
+    - `checksums`: those of history (`Fingerprint`) at the revision that was named, and at `revision`.
     - `changed`: a packed `Raw` for each log entry after the revision that was named. None: the node cannot tell.
     - `asked`: a packed `Raw` with the keys that were named, and the settings.
     - `now_ms`, `leapt_ms`: those of `Shared`.
@@ -61,6 +62,7 @@ class Changes(Struct, array_like=True, gc=False):
     now_ms: int
     leapt_ms: int
     late_ms: int | None
+    checksums: tuple[int, int] = (0, 0)
 
 
 decode_raw = msgpack.Decoder(Raw).decode

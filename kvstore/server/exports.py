@@ -71,7 +71,7 @@ class Exports:
             export = found.export
             records, more = export.page(request.limit or PAGE_RECORDS)
             found.answer = codec.encode_result(
-                model.ExportPage(export.revision, name, export.size_bytes, records, more)
+                model.ExportPage(export.revision, name, export.size_bytes, records, more, export.checksum)
             )
             found.page = request.page
             if not more:

@@ -17,6 +17,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model, versions
 from kvstore.raft.node import RaftNode
 from kvstore.server.admin_keys import AdminKeys
+from kvstore.server.backup_followers import BackupFollowers
 from kvstore.server.batcher import Batcher
 from kvstore.server.log_clock import LogClock
 from kvstore.state.access import NODE
@@ -43,6 +44,7 @@ class Maintenance:
         batcher: Batcher,
         log: Log,
         admin_keys: AdminKeys,
+        followers: BackupFollowers,
     ) -> None:
         self._env = env
         self._raft = raft
@@ -51,6 +53,7 @@ class Maintenance:
         self._batcher = batcher
         self._log = log
         self._admin_keys = admin_keys
+        self._followers = followers
         self._countdown = Countdown(env.scheduler.call_later)
         self._under_way: set[str] = set()
         self._looked_at = 0.0
@@ -85,7 +88,7 @@ class Maintenance:
                 self._begin("writing down log time", _EXPIRE_LEASES)  # it ends only leases that are due
             self._expire_sessions()
             revision = self._machine().compaction_due(now_ms)
-            if revision is not None:
+            if revision is not None and not self._followers.hold_back(revision):
                 self._begin("compacting history", Raw(codec.encode_request(model.Compact(revision))))
             self._care_for_access()
 

@@ -128,9 +128,9 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     admin_key: model.SetAccess | None = None
 
 
-# A client cannot put these into the log, or not as it has sent them.
+# A client cannot put these into the log, or not at any time, or not as it has sent them.
 _NOT_AS_SENT = frozenset(
-    {model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions, model.NoteBackup}
+    {model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions, model.NoteBackup, model.Compact}
 )
 
 RaftFactory = Callable[[ServerOptions, Environment, str, Log], RaftNode]
@@ -423,7 +423,7 @@ class ServerNode:
             mutation = codec.decode_mutation(frame.request)
             limits.check_mutation(mutation, len(frame.request))
             if type(mutation) in _NOT_AS_SENT:
-                frame = self._with_own_time(frame, mutation)
+                frame = self._as_proposed(frame, mutation, actor)
             if self._quota.exceeded:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
@@ -452,8 +452,14 @@ class ServerNode:
         else:
             self._screening.submit(frame, mutation, reply, actor)
 
-    def _with_own_time(self, frame: codec.Write, mutation: model.Mutation) -> codec.Write:
-        """Return the note of a backup with this node's time. Raises `Refused` for other requests."""
+    def _as_proposed(self, frame: codec.Write, mutation: model.Mutation, actor: int) -> codec.Write:
+        """Return a compaction that need not wait, or the note of a backup with this node's time. Otherwise raises
+        `Refused`."""
+        if isinstance(mutation, model.Compact):
+            if self._access.caller(actor) == ADMINS and self._reads.followers.hold_back(mutation.revision):
+                why = "a follower of backups has not saved these revisions yet; ask again in a moment"
+                raise Refused(why, code="backup_behind")
+            return frame
         if not isinstance(mutation, model.NoteBackup):
             raise Refused("only the leader itself may propose this")
         note = msgspec.structs.replace(mutation, clock_ms=self._env.clock.wall_ms())
@@ -473,6 +479,9 @@ class ServerNode:
                 (self._turns if is_turn(frame.request) else self._delegations).handle(frame, reply, connection)
             else:
                 reply(self._failure(frame.id, not_leading(self._raft)))
+            return
+        if type(request) is model.ReadChanges and not self._raft.is_leader:
+            reply(self._failure(frame.id, not_leading(self._raft)))
             return
         read = Waiting(frame.id, request, reply, connection, self.caller(connection))
         if frame.level != codec.ReadLevel.LOCAL:
@@ -652,7 +661,9 @@ class ServerNode:
         self._log_clock.observe(self.machine.log_time_ms, self.machine.stamped_index)
         self._log_clock.forget_own()
         self._redis_clock.leadership_changed()
-        if not leading:
+        if leading:
+            self._reads.followers.began_to_lead()
+        else:
             self._turns.end_all(not_leading(self._raft))
             self._delegations.end_all()
         self._batcher.leadership_changed(leading)
@@ -760,7 +771,14 @@ class ServerNode:
         self._admission = Admission(env, raft, lambda: self.machine, needs_key=first_key is not None)
         admin_keys = AdminKeys(env.files, env.clock, self._log, self.options.data_dir, first_key)
         self._maintenance = Maintenance(
-            env, raft, lambda: self.machine, self._log_clock, self._batcher, self._log, admin_keys
+            env,
+            raft,
+            lambda: self.machine,
+            self._log_clock,
+            self._batcher,
+            self._log,
+            admin_keys,
+            self._reads.followers,
         )
         self._quota = Quota(self.options.quota_bytes, lambda: self.machine, self._log)
         self._quota.look()

@@ -33,7 +33,8 @@ from kvstore.system.env import Chance, Files
 
 
 class Restored(Struct, frozen=True):
-    """`ancestors` begin with the cluster of the backup."""
+    """`ancestors` begin with the cluster of the backup. `later_keys` and `changed_keys` are `later` and `changed` of
+    `RestoredAccess`."""
 
     ancestors: tuple[str, ...]
     backup_sha256: bytes
@@ -43,6 +44,9 @@ class Restored(Struct, frozen=True):
     digest: bytes
     made_ms: int
     access_keys: tuple[str, ...] = ()
+    later_keys: tuple[str, ...] = ()
+    changed_keys: dict[str, str] = {}
+    lacks_admin: bool = False
 
 
 def restore(
@@ -154,23 +158,34 @@ def _fill_by_replay(filling: Restoring, replay: Replay, members: bytes, progress
             if done % 1000 < len(part.records) + len(part.deleted):
                 progress(done)
     hashed, renewals = filling.attach()
-    leases, access = tuple(backup.SavedLease(*lease) for lease in replay.leases(renewals)), replay.access
+    leases, access = replay.leases(renewals), replay.access(lambda steps: progress(done + steps))
+    keys = access.keys(replay.log_time_ms)
     filling.leases(leases, replay.log_time_ms)
-    if access.keys:
-        filling.access(access.keys)
+    if keys:
+        filling.access(keys)
     if access.revoked:
         filling.revoked(access.revoked)
     filling.end(replay.revision, replay.log_time_ms, members, replay.redis_leapt_ms)
     # Members may only meet if they have the same state.
     digest = hashed.digest()
+    revoked = sorted(access.revoked.items())
     state = hashlib.sha256(
-        msgpack.encode((replay.ancestors, replay.revision, replay.log_time_ms, digest, leases, access))
+        msgpack.encode((replay.ancestors, replay.revision, replay.log_time_ms, digest, leases, keys, revoked))
     )
     if replay.redis_leapt_ms is not None:
         state.update(b"%d" % replay.redis_leapt_ms)
-    names = tuple(key.name for key in access.keys)
     return Restored(
-        replay.ancestors, state.digest(), replay.revision, hashed.count, len(leases), digest, replay.log_time_ms, names
+        replay.ancestors,
+        state.digest(),
+        replay.revision,
+        hashed.count,
+        len(leases),
+        digest,
+        replay.log_time_ms,
+        access_keys=tuple(key.name for key in keys),
+        later_keys=tuple(access.later),
+        changed_keys=access.changed,
+        lacks_admin=bool(keys) and not any(key.admin for key in keys),
     )
 
 

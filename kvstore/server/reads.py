@@ -4,7 +4,8 @@
   through a barrier (`read_index`). All reads of one turn share a barrier. While `ROUNDS_MAX` barriers are under way,
   further reads wait for the next one. A read never uses a barrier that began before the read came.
 - A **local** read is answered at once from this replica. If the client has already seen a later revision, the read
-  waits up to `CATCH_UP_S` until the replica has it.
+  waits up to `CATCH_UP_S` until the replica has it. If the leader itself lacks it, the disks may have been rolled back.
+  The read then becomes linearizable, so it gets the newest state that there is.
 
 A read is judged when it is answered, by the access keys of the same state. So a right that was taken away is gone for
 every linearizable read that begins later.
@@ -31,6 +32,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
+from kvstore.server.backup_followers import BackupFollowers
 from kvstore.server.exports import Exports
 from kvstore.server.long_reads import Job, LongReads
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
@@ -106,6 +108,7 @@ class Reads:
         self._failure = failure
         self._exports = Exports(env, machine)
         self.long = LongReads(env, machine)
+        self.followers = BackupFollowers(env.clock, machine)
         self._collecting: list[Waiting] = []
         self._rounds = 0
         self._under_way = 0
@@ -293,6 +296,7 @@ class Reads:
             elif type(request) is model.Export:
                 result = self._exports.read(request, read.caller)
             elif type(request) is model.ReadChanges:
+                self.followers.asked(request)
                 result = self._machine().changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
             else:
                 result = self._machine().read(request)
@@ -331,6 +335,9 @@ class Reads:
             held = self._machine().revision
             for entry in late:
                 self._usage.add(entry.read.caller, -1)
+                if self._raft.is_leader:
+                    self.linearizable(entry.read)
+                    continue
                 message = f"this replica holds revision {held}, the read asks for {entry.min_revision}; use another"
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
         if self._behind:

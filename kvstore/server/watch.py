@@ -26,6 +26,9 @@ Without a leader, a watch would only look as if nothing happened.
 
 A watch needs the right to read its range. It is judged when it opens, and again whenever access keys change, before the
 changes of the same entry or a later one are sent.
+
+Each frame has the fingerprint of the node's history. A watch that continues shows its last one. If the disks were
+rolled back meanwhile, the history does not have it, and the watch is refused: its client has seen undone changes.
 """
 
 from __future__ import annotations
@@ -101,13 +104,15 @@ class _Watcher:
         "connection",
         "gathered_bytes",
         "line",
+        "machine",
         "told_revision",
         "waits_for_room",
         "watches",
     )
 
-    def __init__(self, connection: ClientConnection, caller: int) -> None:
-        self.caller = caller
+    def __init__(self, connection: ClientConnection, machine: Callable[[], Machine]) -> None:
+        self.caller = machine().access.caller(connection.actor)
+        self.machine = machine
         self.connection = connection
         self.watches: dict[int, _Watch] = {}
         self.gathered_bytes = 0  # events for its watches that are not sent yet
@@ -185,7 +190,10 @@ class _Watch:
         through = revision if more else revision - 1
         self.credit -= size_bytes
         self.watcher.gathered_bytes -= size_bytes
-        self.watcher.connection.push(codec.RawWatchEvents(self.id, through, self._pending, size_bytes, more))
+        frame = codec.RawWatchEvents(
+            self.id, through, self._pending, size_bytes, more, self.watcher.machine().fingerprint
+        )
+        self.watcher.connection.push(frame)
         self._pending = []
         self._pending_bytes = 0
         self.has_part = more
@@ -337,7 +345,7 @@ class WatchHub:
             reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
         elif not self._usage.allows(WATCHES_MAX, caller):
             reply(self._failure(frame.id, share_used("the watches of this node")))
-        elif 0 < frame.from_revision <= self._revision + 1:
+        elif 0 < frame.from_revision <= self._revision + 1 and (frame.fingerprint or (0,))[0] <= self._revision:
             self._open_now(frame, reply, connection)
         else:
             self._arriving[connection, frame.id] = frame, reply, caller
@@ -422,11 +430,22 @@ class WatchHub:
 
     def _open_now(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
         pace(_WATCH_US)
+        try:
+            is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
+        except OSError as error:
+            reply(self._failure(frame.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
+            return
         newest = self._machine().revision
         first = frame.from_revision or newest + 1
         try:
             self._check_rights(frame.start, frame.end, connection)
             self._check_room(frame, connection)
+            if is_lost:
+                raise Refused(
+                    "the cluster has lost changes that this watch may have seen, because its disks were rolled back to "
+                    "an earlier copy: read the records again, and watch from there",
+                    code="revision_compacted",
+                )
             if first > newest + 1 and not frame.future:
                 raise Refused(
                     f"revision {first} is in the future; the newest is {newest}, and a watch from {newest + 1} on "
@@ -440,14 +459,14 @@ class WatchHub:
             return
         watcher = self._watchers.get(connection)
         if watcher is None:
-            watcher = self._watchers[connection] = _Watcher(connection, self._machine().access.caller(connection.actor))
+            watcher = self._watchers[connection] = _Watcher(connection, self._machine)
         watch = _Watch(frame, watcher, first, next(self._serials))
         watcher.watches[watch.id] = watch
         watcher.told_revision = -1  # the next sweep tells its position, even if nothing happens on its keys
         self._count += 1
         self._usage.add(watcher.caller)
         self._index.add(watch)
-        reply(codec.Watching(frame.id, first))
+        reply(codec.Watching(frame.id, first, self._machine().fingerprint))
         if first > self._revision:
             watch.state = _State.LIVE
         else:
@@ -733,7 +752,7 @@ class WatchHub:
             if watcher.told_revision < self._revision and not watcher.connection.congested:
                 behind = tuple(watch.id for watch in watcher.watches.values() if watch.state is not _State.LIVE)
                 watcher.told_revision = -1 if behind else self._revision
-                watcher.connection.push(codec.WatchProgress(0, self._revision, behind))
+                watcher.connection.push(codec.WatchProgress(0, self._revision, behind, self._machine().fingerprint))
 
     def _look_for_leader(self) -> None:
         if self._raft.leader:

@@ -28,7 +28,7 @@ from typing import cast
 from msgspec.structs import astuple, replace
 
 from kvstore.protocol import model
-from kvstore.protocol.backup_changes import access_digest
+from kvstore.protocol.backup_access import access_digest
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
     ANYBODY,
@@ -55,14 +55,19 @@ AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret | model.RevokeC
 
 class Access:
     """All access keys after some request. `last_number` is the highest number that was ever given. `revoked` has
-    for some names the time before which their certificates are revoked, in seconds since 1970."""
+    for some names the time before which their certificates are revoked, in seconds since 1970.
 
-    __slots__ = ("_digest", "_hashes", "_rights", "_without", "by_name", "last_number", "revoked")
+    `changed_at` has for each key the store's revision and log time at its last change. From this, a restore learns
+    whether a key is older than its moment. It lacks the keys that are from a backup, or from before version 12.
+    """
+
+    __slots__ = ("_digest", "_hashes", "_rights", "_without", "by_name", "changed_at", "last_number", "revoked")
 
     def __init__(self, by_name: dict[str, AccessKey], last_number: int, revoked: dict[str, int] | None = None) -> None:
         self.by_name = by_name
         self.last_number = last_number
         self.revoked = revoked or {}
+        self.changed_at: dict[str, tuple[int, int]] = {}
         self._digest = b""
         self._without = None if by_name else EVERYTHING
         self._rights: dict[int, Rights] = {}
@@ -78,13 +83,13 @@ class Access:
 
     @classmethod
     def load(cls, storage: Storage) -> Access:
-        by_name: dict[str, AccessKey] = {}
-        for _, encoded in storage.scan(ACCESS, family_end(ACCESS)):
-            record = layout.decode_access_record(encoded)
+        records = [layout.decode_access_record(encoded) for _, encoded in storage.scan(ACCESS, family_end(ACCESS))]
+        for record in records:
             check_format(record.format)
-            by_name[record.key.name] = record.key
         revoked = {key[1:].decode(): int(before) for key, before in storage.scan(REVOKED, family_end(REVOKED))}
-        return cls(by_name, int(storage.get(M_ACCESS) or NODE), revoked)
+        access = cls({record.key.name: record.key for record in records}, int(storage.get(M_ACCESS) or NODE), revoked)
+        access.changed_at = {record.key.name: record.changed_at for record in records if record.changed_at}
+        return access
 
     # --- who may ----------------------------------------------------------------------------------------------------
 
@@ -147,8 +152,9 @@ class Access:
 
     # --- changing ---------------------------------------------------------------------------------------------------
 
-    def after(self, request: AccessRequest, log_time_ms: int) -> Access:
-        """Return the access keys as the request leaves them. Raises `Refused`."""
+    def after(self, request: AccessRequest, log_time_ms: int, revision: int | None = None) -> Access:
+        """Return the access keys as the request leaves them. With the store's `revision`, the change is noted in
+        `changed_at`. Raises `Refused`."""
         if isinstance(request, model.RevokeCertificates):
             return self._after_revoking(request)
         by_name, last = dict(self.by_name), self.last_number
@@ -194,7 +200,11 @@ class Access:
                 "there would be no admin key, and then nobody could change access any more: create one first",
                 code="admin_key_needed",
             )
-        return Access(by_name, last, self.revoked)
+        after = Access(by_name, last, self.revoked)
+        after.changed_at = {name: at for name, at in self.changed_at.items() if name in by_name}
+        if revision is not None and by_name.get(request.name) not in (None, key):
+            after.changed_at[request.name] = revision, log_time_ms
+        return after
 
     def _after_revoking(self, request: model.RevokeCertificates) -> Access:
         after = copy(self)
@@ -223,12 +233,14 @@ class Access:
 
     def prepare(self, batch: Batch, before: Access) -> None:
         """Put all changes since `before` into the write batch of the storage."""
-        for name in self.changed_since(before):
+        undone = {name for name, _ in self.changed_at.items() - before.changed_at.items()}  # within one entry
+        for name in sorted(undone.union(self.changed_since(before))):
             key = self.by_name.get(name)
             if key is None:
                 batch.delete(ACCESS + name.encode())
             else:
-                batch.put(ACCESS + name.encode(), layout.encode(AccessRecord(FORMAT, _shortest(key))))
+                record = AccessRecord(FORMAT, _shortest(key), self.changed_at.get(name))
+                batch.put(ACCESS + name.encode(), layout.encode(record))
         if self.revoked is not before.revoked:
             for name in sorted(before.revoked.keys() - self.revoked.keys()):
                 batch.delete(REVOKED + name.encode())

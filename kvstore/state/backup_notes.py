@@ -60,6 +60,10 @@ class BackupNotes(Struct, array_like=True, frozen=True):
         is_late = _LATE_MS < now_ms - self.followed_ms < _FORGOTTEN_MS and self.followed_ms
         return (BACKUP_FAILED,) * bool(has_failed) + (BACKUP_LATE,) * bool(is_late)
 
+    def is_followed(self, now_ms: int) -> bool:
+        """Return whether a follower of backups has reported lately."""
+        return bool(self.followed_ms) and now_ms - self.followed_ms <= _LATE_MS
+
     def statistics(self, now_ms: int) -> dict[str, float]:
         """Return the ages in seconds, and the revision. Without such a backup, they are left out."""
         found: dict[str, float] = {}

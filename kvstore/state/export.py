@@ -25,12 +25,14 @@ def is_oversized(key: bytes, packed: bytes) -> bool:
 
 
 class Export:
-    __slots__ = ("_next", "_pairs", "revision", "size_bytes")
+    __slots__ = ("_next", "_pairs", "checksum", "revision", "size_bytes")
 
-    def __init__(self, pairs: Generator[tuple[bytes, bytes], None, None], revision: int, size_bytes: int) -> None:
+    def __init__(
+        self, pairs: Generator[tuple[bytes, bytes], None, None], at: model.Fingerprint, size_bytes: int
+    ) -> None:
         """`pairs` is a scan over all records that has not begun yet. `size_bytes` is the size of these records."""
         self._pairs: Generator[tuple[bytes, bytes], None, None] | None = pairs
-        self.revision = revision
+        self.revision, self.checksum = at
         self.size_bytes = size_bytes
         self._next = next(pairs, None)  # begins the scan: the export shows the records of this moment
 

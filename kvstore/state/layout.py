@@ -4,7 +4,7 @@
 |---|---|
 | `k` + user key | the current record in packed form (`kvstore/protocol/packing.py`) |
 | `i` + epoch + escaped user key + mod revision | a replaced record, and the revision that replaced it |
-| `h` + first revision | the changes of one log entry: log time, and the events in order |
+| `h` + first revision | the changes of one log entry: log time, the events in order, and the checksum of history |
 | `o` + log index | what this entry did to sessions: requests with their answers, opened and ended sessions |
 | `s` + session | a session as it was after some log index |
 | `l` + lease | its time to live and its deadline, in log time |
@@ -175,6 +175,15 @@ class BatchRecord(msgspec.Struct, array_like=True, frozen=True):
     events: Events
 
 
+class BatchChecksum(msgspec.Struct, array_like=True, frozen=True):
+    """A `BatchRecord` whose events are not decoded. Its checksum is that of `model.Fingerprint`."""
+
+    format: int
+    log_time_ms: int
+    events: msgspec.Raw
+    checksum: int = 0
+
+
 # The requests of one log entry, in order: session, seq, acked_below, answer, and so on. `answer` is None if there is no
 # new answer to keep.
 Outcomes = list[int | bytes | None]
@@ -210,12 +219,14 @@ class LeaseRecord(msgspec.Struct, array_like=True, frozen=True):
 class AccessRecord(msgspec.Struct, array_like=True, frozen=True):
     format: int
     key: AccessKey
+    changed_at: tuple[int, int] | None = None  # `Access.changed_at`
 
 
 encode = msgspec.msgpack.Encoder().encode
 decode_position = msgspec.msgpack.Decoder(Position).decode
 decode_epochs = msgspec.msgpack.Decoder(list[Epoch]).decode
 decode_batch_record = msgspec.msgpack.Decoder(BatchRecord).decode
+decode_batch_checksum = msgspec.msgpack.Decoder(BatchChecksum).decode
 decode_outcome_record = msgspec.msgpack.Decoder(OutcomeRecord).decode
 decode_session_record = msgspec.msgpack.Decoder(SessionRecord).decode
 decode_lease_record = msgspec.msgpack.Decoder(LeaseRecord).decode

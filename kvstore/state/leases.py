@@ -6,8 +6,8 @@ or is revoked, all its records are deleted in one revision.
 A lease ends only by an `ExpireLeases` in the log, so it ends at the same entry on every replica. A leader change
 neither shortens nor renews it. While a whole cluster is down, log time stands still, and no lease ends.
 
-- The id of a lease is (log index << 16) | position of its request in the entry. After a recovery, the ids skip as the
-  revisions do. So no id is used twice, unless a client chooses an id of its own.
+- The id of a lease is (log index << 16) | a number for its request (`_number_in_entry` in `machine.py`). After a
+  recovery, the ids skip as the revisions do. So no id is used twice, unless a client chooses an id of its own.
 - A record is under one lease at most. `Put` sets it, `Add` keeps it.
 - A lease belongs to the access key that has granted it. To all other keys, except admin keys, it looks as if it did not
   exist: they cannot describe, keep or revoke it, or put a record under it. A record that is under it already may stay
@@ -174,7 +174,7 @@ class Leases:
             bisect_right(leases, _renewed_ms(last), key=_renewed_ms),
         )
         found = paced_sorted(
-            model.Renewal(_renewed_ms(lease), lease.id, lease.ttl_ms)
+            model.Renewal(_renewed_ms(lease), lease.id, lease.ttl_ms, lease.owner)
             for lease in paced(leases[begin:end], 2)
             if _renewed_ms(lease) > since_ms or lease.id > after_id
         )
@@ -217,7 +217,7 @@ class Leases:
             )
         remaining_ms = max(0, lease.deadline_ms - log_time_ms)
         keys = tuple(sorted(lease.keys)) if request.keys else ()
-        return model.LeaseStatus(lease.id, lease.ttl_ms, remaining_ms, len(lease.keys), keys)
+        return model.LeaseStatus(lease.id, lease.ttl_ms, remaining_ms, len(lease.keys), keys, lease.owner)
 
     def committed(self, changes: LeaseChanges) -> None:
         """Take over the changes of an entry, after the storage has taken what `prepare` put into its batch."""

@@ -23,6 +23,7 @@ Reads run on the same thread as `apply`. `flush`, `checkpoint` and `inspect` may
 from __future__ import annotations
 
 import hashlib
+import zlib
 from collections.abc import Generator, Iterable, Iterator, Set
 from contextlib import closing
 from weakref import WeakSet
@@ -214,6 +215,19 @@ class Machine:
         return self._position.revision
 
     @property
+    def fingerprint(self) -> model.Fingerprint | None:
+        """That of the newest revision. None before version 12."""
+        return (self._position.revision, self._records.checksum) if self._version >= versions.WITH_CHECKSUM else None
+
+    def has_lost(self, fingerprint: model.Fingerprint) -> bool:
+        """Return whether the history has not reached this revision, or has reached it by other writes. Returns False if
+        the revision is compacted. May pause. Raises `StorageFailed`."""
+        revision, checksum = fingerprint
+        if revision < self.compacted_revision:
+            return False
+        return revision > self.revision or self._records.checksum_at(revision) != checksum
+
+    @property
     def compacted_revision(self) -> int:
         """The oldest revision that can be read, or 0 if nothing was compacted."""
         return self._position.compacted_revision
@@ -290,6 +304,8 @@ class Machine:
             redis_time = advance(redis_time, entry.clocks, log_time_ms)
         rules = max(entry.version, versions.OLDEST)
         view = Overlay(self._records, self._leases, self._access, self._version, rules)
+        if self._version >= versions.WITH_CHECKSUM:
+            view.checksum = zlib.crc32(payload, self._records.checksum % 2**32)
         sessions = self._sessions
         sessions.begin(index, log_time_ms)
         view.leases.now_ms = log_time_ms
@@ -342,7 +358,7 @@ class Machine:
                     answer = run_writes(view, request, redis_time or of_log_time(log_time_ms))  # type: ignore[arg-type]
                     self._unflushed_requests += _as_requests(request, len(changes) - changed_before)  # type: ignore[arg-type]
             else:
-                answer = self._administer(view, len(results), item)
+                answer = self._administer(view, _number_in_entry(view, len(results)), item)
             if answer is SENT_BACK:
                 sent_back += 1
                 if session is not None:
@@ -430,7 +446,7 @@ class Machine:
             self._members = members
 
     def _administer(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
-        """Execute a request that is not an operation, and return its answer."""
+        """Execute a request that is not an operation, and return its answer. `at` is the end of a new id."""
         request = item.request
         sessions, owner = self._sessions, view.leases.rights.number
         if isinstance(request, KeepSession):
@@ -465,7 +481,8 @@ class Machine:
             return codec.encode_result(DoneResult(view.revision))
         try:
             if isinstance(request, AccessRequest):
-                view.access = view.access.after(request, sessions.now_ms)
+                revision = view.revision if self._version >= versions.WITH_CHECKSUM else None
+                view.access = view.access.after(request, sessions.now_ms, revision)
                 return codec.encode_result(DoneResult(view.revision))
             return codec.encode_result(self._change_leases(view, at, request))
         except Refused as refusal:
@@ -628,14 +645,19 @@ class Machine:
         """
         self._exports = [export for export in self._exports if export.is_open]
         pairs = (pair for pair in self._records.scan(b"", b"") if not is_oversized(*pair))
-        export = Export(pairs, self.revision, self._records.records_bytes)
+        export = Export(pairs, (self.revision, self._records.checksum), self._records.records_bytes)
         self._exports.append(export)
         return export
 
     def changes_page(self, request: model.ReadChanges, clock_ms: int, log_time_ms: int) -> bytes:
         """Return the encoded result of a ReadChanges, which may be a refusal. `clock_ms` is the time now, and
         `log_time_ms` is what log time would be now. May pause. Raises `StorageFailed`."""
-        position, access = self._position, self._access
+        if request.fingerprint is not None and self.has_lost(request.fingerprint):
+            why = (
+                f"the cluster has lost revision {request.fingerprint[0]}: its disks were rolled back to an earlier copy"
+            )
+            return txn.refused(Refused(why, code="history_diverged"))
+        position, access, checksum = self._position, self._access, self._records.checksum
         first = request.revision or position.revision + 1
         if first <= position.compacted_revision:
             why = f"revision {first} is compacted; history begins after {position.compacted_revision}"
@@ -648,9 +670,10 @@ class Machine:
         commits, place = ([], place) if more else self._feed.commits(place, position.revision)
         lag_ms = clock_ms - (max(log_time_ms, position.log_time_ms) or clock_ms)
         following = revision_of(place)
+        access_changes = {} if request.revision else access.changed_at
         page = model.ChangesPage(
             position.revision, position.log_time_ms, clock_ms, lag_ms, access.digest(), tuple(renewals), more,
-            tuple(commits), following, place - place_of(following),
+            tuple(commits), following, place - place_of(following), checksum, access_changes,
         )  # fmt: skip
         return codec.encode_result(page)
 
@@ -738,6 +761,8 @@ class Machine:
             state.update(layout.encode(position.redis_time))
         if self._access.revoked:
             state.update(layout.encode(sorted(self._access.revoked.items())))
+        if self._version >= versions.WITH_CHECKSUM:
+            state.update(layout.encode((self._records.checksum, sorted(self._access.changed_at.items()))))
         if self._backups != BackupNotes():
             state.update(layout.encode(self._backups))
         for key, packed in self._records.scan(b"", b""):
@@ -826,6 +851,15 @@ def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | Non
     except Refused as refusal:
         return txn.refused(refusal)
     return None
+
+
+def _number_in_entry(view: Overlay, position: int) -> int:
+    """Return the last bits of the id of a new session or lease: the position of its request, shifted by the checksum.
+
+    After a rollback of the disks, the log uses lost indexes again, while clients still have ids of that time. Without
+    the shift, a new client could get the same id, and two clients would share one session or one lease.
+    """
+    return (position + view.checksum) % (1 << POSITION_BITS)
 
 
 def _index_for_ids(view: Overlay, index: int) -> int:

@@ -141,6 +141,7 @@ class Records:
         "_retention",
         "_storage",
         "absent",
+        "checksum",
         "compacted_revision",
         "epochs",
         "records_bytes",
@@ -163,6 +164,7 @@ class Records:
         self._hot_bytes = 0
         self.absent: set[bytes] = set()  # prefetched keys without a record; cleared after each entry
         self._batches: FIFOCache[bytes, _IndexedBatch] = FIFOCache(_BATCHES_CACHED)
+        self.checksum = self._stored_checksum(self.revision)
         self.records_bytes = position.records_bytes
         if self.records_bytes < 0:
             self.records_bytes = sum(len(key) + len(packed) for key, packed in self.scan(b"", b""))
@@ -297,6 +299,21 @@ class Records:
             yield len(encoded)
         for _, encoded in self._storage.scan(HISTORY + pack_u64(revision + 1), family_end(HISTORY)):
             yield len(encoded)
+
+    def checksum_at(self, revision: int) -> int:
+        """Return the checksum of history up to a revision, which must be readable.
+
+        It covers all log entries with changes, up to the one that made the revision. Before version 12, it is the log
+        time of that entry. From a restore or recovery to the next change, it is 0.
+        """
+        return self.checksum if revision == self.revision else self._stored_checksum(revision)
+
+    def _stored_checksum(self, revision: int) -> int:
+        for _, encoded in self._storage.scan(HISTORY, HISTORY + pack_u64(revision + 1), reverse=True):
+            pace(_SEEK_US + len(encoded) // BYTES_PER_US)
+            batch = layout.decode_batch_checksum(encoded)
+            return batch.checksum or batch.log_time_ms
+        return 0
 
     def _epochs_ending_after(self, revision: int) -> list[Epoch]:
         """Return the epochs that may have a record which ended after `revision`."""
@@ -457,7 +474,8 @@ class Records:
             if first != change.revision:
                 entry = replaced + escape(key) + TERMINATOR + pack_u64(first)
                 put(entry, pack_ended(FORMAT, WITHIN_BATCH, change.revision))
-        encoded = layout.encode((FORMAT, log_time_ms, events))
+        checksum = overlay.checksum
+        encoded = layout.encode((FORMAT, log_time_ms, events, checksum) if checksum else (FORMAT, log_time_ms, events))
         put(HISTORY + pack_u64(first_revision), encoded)
         grown = Epoch(
             epoch.id,
@@ -496,6 +514,8 @@ class Records:
             self._first_revisions = [epoch.first_revision for epoch in epochs]
         if overlay.compacted_revision > self.compacted_revision:
             self._batches.clear()
+        if overlay.revision != self.revision:
+            self.checksum = (overlay.checksum or overlay.leases.now_ms) if overlay.events else 0
         self.revision = overlay.revision
         self.compacted_revision = overlay.compacted_revision
         if len(overlay.changes) > _CACHED_CHANGES_MAX:
@@ -579,6 +599,7 @@ class Overlay:
         "access",
         "budget",
         "changes",
+        "checksum",
         "compacted_revision",
         "events",
         "get",
@@ -598,6 +619,7 @@ class Overlay:
         self.rules = versions.VERSION if rules is None else rules
         self.budget = Budget(is_entry=rules is not None, limits_work=self.rules >= versions.WITH_WORK)
         self.compacted_revision = base.compacted_revision
+        self.checksum = 0  # of history with this entry
         self.changes: dict[bytes, Change] = {}
         self.events: layout.Events = []
         self._sorted: list[bytes] | None = None  # the changed keys in order; made by the first scan
@@ -740,6 +762,9 @@ class ReadView(Overlay):
 
     def is_readable(self, revision: int) -> bool:
         return self._base.compacted_revision <= revision <= self._base.revision
+
+    def checksum_at(self, revision: int) -> int:
+        return self._base.checksum_at(revision)
 
     def go_to(self, revision: int) -> None:
         """Read at this revision from now on. It must be readable."""

@@ -50,8 +50,10 @@ def read_changes(view: ReadView, source: Source, time: RedisTime, now_ms: int, a
     latest_ms = source.latest_ms
     is_sure = time.is_sure and latest_ms is not None and latest_ms - now_ms <= DOUBT_MS_MAX
     late_ms = max(0, (latest_ms or 0) - now_ms) if is_sure else None
+    checksums = 0 if changed is None else view.checksum_at(after), view.checksum_at(view.revision)
+    records = changed, _packed(asked)
     return msgpack.encode(
-        Changes(view.revision, source.cluster_id, view.version, changed, _packed(asked), now_ms, time.leapt_ms, late_ms)
+        Changes(view.revision, source.cluster_id, view.version, *records, now_ms, time.leapt_ms, late_ms, checksums)
     )
 
 

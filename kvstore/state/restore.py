@@ -1,10 +1,7 @@
 """Makes a new state from a backup. It has the backup's records and leases, but no history and no sessions.
 
-It also has the backup's access keys and revoked certificates. So it is never more open than the old store was, and
-programs go on with the keys that they have. A key, secret or certificate that has ended since the backup is valid
-again, until somebody ends it again.
-
-The leases belong to no access key any more: only an admin key can use them.
+It also has the backup's access keys and revoked certificates (`protocol/backup_access.py`), and each lease keeps its
+owner. So programs go on with the keys, leases and locks that they have.
 
 Its revisions and its log begin `RESTORED_AHEAD` above the backup's revision. The old store may have gone on after the
 backup, and its clients remember revisions, leases, sessions and fencing tokens of that time. The restored store must
@@ -21,7 +18,7 @@ from kvstore.protocol.backup import PagedHash, SavedLease
 from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
 from kvstore.state import layout, redis_time
-from kvstore.state.access import Access
+from kvstore.state.access import NODE, Access
 from kvstore.state.layout import (
     ATTACHED,
     CURRENT,
@@ -66,6 +63,7 @@ class Restoring:
         self._batch = storage.batch()
         self._in_batch = self._batch_bytes = 0
         self._version = versions.OLDEST
+        self._last_owner = NODE
 
     def records(self, records: tuple[Record, ...]) -> None:
         for record in records:
@@ -102,10 +100,11 @@ class Restoring:
         return hashed, leases
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
+        """Call it after `leases`. A new key must not get the number of a removed key that still owns a lease."""
         if any(key.append or key.retention_ms for key in keys):
             self._version = max(self._version, versions.WITH_APPEND)
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
-        Access({key.name: key for key in keys}, max(numbers)).prepare(self._batch, Access({}, 0))
+        Access({key.name: key for key in keys}, max(self._last_owner, *numbers)).prepare(self._batch, Access({}, 0))
 
     def revoked(self, before_s: dict[str, int]) -> None:
         self._version = max(self._version, versions.WITH_REVOCATION)
@@ -114,8 +113,9 @@ class Restoring:
 
     def leases(self, leases: tuple[SavedLease, ...], log_time_ms: int) -> None:
         for lease in leases:
-            deadline_ms = log_time_ms + lease.remaining_ms
-            self._batch.put(LEASE + pack_u64(lease.id), layout.encode(LeaseRecord(FORMAT, lease.ttl_ms, deadline_ms)))
+            record = LeaseRecord(FORMAT, lease.ttl_ms, log_time_ms + lease.remaining_ms, lease.owner)
+            self._batch.put(LEASE + pack_u64(lease.id), layout.encode(record))
+            self._last_owner = max(self._last_owner, lease.owner)
 
     def end(self, revision: int, log_time_ms: int, members: bytes, redis_leapt_ms: int | None = None) -> None:
         """Make the storage a durable state, which belongs to a backup of `revision` that was made at `log_time_ms`.

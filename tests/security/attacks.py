@@ -169,6 +169,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/system/test_trust.py::test_a_revoked_node_is_cut_off_in_both_directions",
         "kvstore/server/test_relay.py::test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on",
     ),
+    "restored-key": (
+        "kvstore/client/test_restored_access.py::test_a_restore_to_before_a_break_in_keeps_the_thief_out",
+        "kvstore/client/test_restored_access.py::test_removals_count_after_a_gap_and_after_a_damaged_file",
+    ),
     "old-connection": (
         "kvstore/system/test_trust.py::test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed",
         "kvstore/system/test_trust.py::test_a_client_leaves_a_node_whose_ca_it_trusts_no_more",

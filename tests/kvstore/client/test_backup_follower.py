@@ -28,7 +28,7 @@ from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.raft.state_directory import StateDirectory
 from kvstore.redis.database import REDIS_ROOT, Kind
-from kvstore.server import offline
+from kvstore.server import backup_followers, offline
 from kvstore.state import machine
 from kvstore.state.layout import M_FORMAT
 from kvstore.state.storage import RocksStorage
@@ -65,7 +65,7 @@ class Site:
     def reader(self) -> DirectoryReader:
         return DirectoryReader(str(self.backups), None)
 
-    def restore(self, **moment: int) -> tuple[offline.Restored, Replay]:
+    def restore(self, **moment: Any) -> tuple[offline.Restored, Replay]:
         replay = self.reader().replay(**moment)
         self.restored = self.path / f"restored{next(self._numbers)}"
         alone = (model.Member(EMBEDDED_NODE, "", "", "", True),)
@@ -84,10 +84,15 @@ class Site:
 
 
 @pytest.fixture
-async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Site]:
+def quick_followers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(backup_follower, "_NOTE_TIMEOUT_S", PATIENCE_S)  # these followers end before they try again
     for name in ("sync", "sync_data"):
         monkeypatch.setattr(disk, name, lambda fd: None)  # only for speed
+    monkeypatch.setattr(backup_followers, "ALIVE_S", 0)  # no compaction waits for them
+
+
+@pytest.fixture
+async def site(tmp_path: Path, quick_followers: None) -> AsyncIterator[Site]:
     async with kvstore.open_embedded(tmp_path / "store", timeout_s=PATIENCE_S) as kv:
         await kv.put(b"first", b"1")
         yield Site(kv, tmp_path)
@@ -280,13 +285,14 @@ async def test_a_clock_that_was_behind_gives_no_later_state(site: Site, monkeypa
     assert site.restore(at_ms=before_ms)[0].revision == 1
 
 
-async def test_each_page_of_an_absence_warns_of_a_later_access_key(site: Site) -> None:
+async def test_a_key_from_the_end_of_an_absence_is_not_one_of_its_first_page(site: Site) -> None:
     await site.catch_up()
     for _ in range(3):  # a page each
         revision = (await site.kv.put(b"large", bytes(700_000))).revision
     await site.kv.access_add("intruder", admin=True)
     await site.catch_up()
-    assert "intruder" in "".join(site.restore(revision=revision)[1].warnings)
+    restored, _ = site.restore(revision=revision)
+    assert (restored.later_keys, restored.access_keys, restored.lacks_admin) == (("intruder",), ("anybody",), True)
 
 
 async def test_a_busy_follower_tells_the_cluster_when_it_has_all(site: Site) -> None:

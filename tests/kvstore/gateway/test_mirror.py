@@ -95,6 +95,14 @@ def test_the_scripts_of_a_batch_get_different_times() -> None:
     assert done.replies == [b":1\r\n"] * 3
 
 
+def test_a_mirror_begins_anew_if_the_disks_were_rolled_back() -> None:
+    lost, store = Store("SET key lost"), Store("SET key kept")  # the same cluster and revision
+    assert lost.done("return call('GET', KEYS[1])", "key").replies == [b"$4\r\nlost\r\n"]
+    lost.done("return call('GET', KEYS[1])", "key")
+    store.mirror = lost.mirror
+    assert store.done("return call('GET', KEYS[1])", "key").replies == [b"$4\r\nkept\r\n"]
+
+
 def test_a_busy_queue_needs_one_read_for_each_batch() -> None:
     store = Store(f"RPUSH jobs {numbers(200)}")
     for number in range(12):

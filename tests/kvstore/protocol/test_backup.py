@@ -17,7 +17,7 @@ import msgspec
 import pytest
 
 import kvstore
-from kvstore import Put, Refused, StartupError, Unavailable
+from kvstore import Put, Refused, StartupError
 from kvstore.client.backup import back_up
 from kvstore.protocol import versions
 from kvstore.protocol.backup import (
@@ -317,7 +317,7 @@ async def test_digests_of_pages_and_of_revisions(tmp_path: Path) -> None:
         assert await kv.digest(b"00", b"08", revision=20) == msgspec.structs.replace(first, revision=21, last=b"")
         assert (await kv.digest(b"00", b"08", revision=21)).digest != first.digest
         assert (await kv.digest(revision=10)).count == 10
-        with pytest.raises(Unavailable, match="holds revision 21"):
+        with pytest.raises(Refused, match="the newest is 21"):
             await kv.digest(revision=22)
         await kv.compact(15)
         for revision, limit, code in (

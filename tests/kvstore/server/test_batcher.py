@@ -10,6 +10,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.server import batcher as batcher_module
 from kvstore.server.admin_keys import AdminKeys
+from kvstore.server.backup_followers import BackupFollowers
 from kvstore.server.batcher import Batcher, operations_in
 from kvstore.server.log_clock import LogClock
 from kvstore.server.maintenance import Maintenance
@@ -372,11 +373,12 @@ def test_stamps_of_an_earlier_leadership_do_not_count() -> None:
 # --- regular work of the leader ---------------------------------------------------------------------------------------
 
 
-def maintenance_of(setup: Setup) -> tuple[Maintenance, RecordingLog]:
+def maintenance_of(setup: Setup, followers: BackupFollowers | None = None) -> tuple[Maintenance, RecordingLog]:
     log = RecordingLog()
     keys = AdminKeys(setup.env.files, setup.env.clock, log, "data", None)
+    followers = followers or BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
     maintenance = Maintenance(
-        setup.env, setup.raft, lambda: setup.raft.machine, setup.log_clock, setup.batcher, log, keys
+        setup.env, setup.raft, lambda: setup.raft.machine, setup.log_clock, setup.batcher, log, keys, followers
     )
     maintenance.start()
     return maintenance, log
@@ -398,6 +400,18 @@ def test_the_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
     assert setup.sizes() == [1]
     maintenance.stop()
     assert log.events == []
+
+
+def test_an_automatic_compaction_waits_for_a_follower_of_backups() -> None:
+    setup = Setup()
+    followers = BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
+    maintenance, _ = maintenance_of(setup, followers)
+    setup.raft.machine.compaction = setup.raft.machine.revision = 42
+    for needed, proposed in ((42, []), (43, [1])):
+        followers.asked(model.ReadChanges(needed))
+        setup.world.advance(3.0)
+        assert setup.sizes() == proposed
+    maintenance.stop()
 
 
 def test_leases_that_did_not_fit_into_one_entry_end_in_the_next() -> None:

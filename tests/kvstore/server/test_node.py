@@ -543,6 +543,7 @@ def test_a_failed_barrier_answers_its_reads() -> None:
 
 def test_a_local_read_waits_for_its_minimum_revision_for_a_limited_time() -> None:
     setup = ReadSetup()
+    setup.raft.is_leader = False
     setup.reads.local(setup.waiting(1), 0)
     setup.world.turn()
     assert setup.answers.ids == [1]
@@ -557,6 +558,15 @@ def test_a_local_read_waits_for_its_minimum_revision_for_a_limited_time() -> Non
     assert setup.answers.ids == [1, 2, 3]
     assert setup.answers.failure().code == "unavailable"
     assert setup.reads.waiting == 0
+
+
+def test_a_leader_that_lacks_the_minimum_revision_answers_only_after_a_barrier() -> None:
+    setup = ReadSetup()
+    setup.reads.local(setup.waiting(1), 2)
+    setup.world.advance(2 * reads_module.CATCH_UP_S)
+    assert setup.answers.ids == []
+    setup.raft.confirm()
+    assert (setup.answers.ids, setup.reads.waiting) == ([1], 0)
 
 
 def test_reads_of_a_turn_are_prefetched_together(monkeypatch: pytest.MonkeyPatch) -> None:
