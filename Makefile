@@ -71,7 +71,7 @@ define install
 	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed (PYTHON=... chooses another)"; exit 1; }
 	@test -x $(BIN)/python || { echo "Creating the virtual environment $(VENV) with $(PYTHON)"; $(PYTHON) -m venv $(VENV); } \
 	    || { rm -rf $(VENV); echo "Install python3-venv, then try again"; exit 1; }
-	@echo "Installing kvstore[$(1)] and what it needs into $(VENV)"
+	@echo "Installing .[$(1)] and what it needs into $(VENV)"
 	@PIP_CONSTRAINT=constraints.txt PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --use-pep517 --no-compile \
 	    --editable '.[$(1)]' > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; exit 1; }
 	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests?|geodata|carrierdata|typeshed|pip)/' $(VENV)/lib

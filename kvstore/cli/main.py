@@ -130,7 +130,7 @@ def _without_package(name: str, missing: ModuleNotFoundError) -> click.Command:
         params=[click.Argument(["arguments"], nargs=-1, type=click.UNPROCESSED)],
         context_settings={"ignore_unknown_options": True},
         add_help_option=False,
-        short_help="Needs more packages: pip install 'kvstore[server]'",
+        short_help="Needs more packages. Run it to see how to install them.",
     )
 
 

@@ -1,7 +1,8 @@
 """The version of this program, and what to install if a package is missing.
 
-`pip install kvstore` brings the client and its commands. Nodes, embedded stores and the commands that work on their
-files need `kvstore[server]`.
+A plain installation brings the client and its commands. Nodes, embedded stores and the commands that work on their
+files need the extra `server`. Advice always names a checkout or a wheel: in the public index, the name kvstore belongs
+to another project.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ def not_installed(missing: ModuleNotFoundError) -> StartupError | None:
     if package in ("", "kvstore"):
         return None
     return StartupError(
-        f"this needs the package {package}, which is not installed; type: pip install 'kvstore[server]'",
+        f"this needs the package {package}, which is not installed. In the checkout of kvstore, type: pip install "
+        "'.[server]'. If you have a wheel instead, type: pip install './FILE.whl[server]'",
         code="not_installed",
     )

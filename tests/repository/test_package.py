@@ -160,8 +160,26 @@ print(run(["dev", "--data-dir", "d"]), run(["backup", "file"]), run(["inspect", 
     first, *_, serve, others = ran.stdout.splitlines()
     assert (first, serve, others) == ("not_installed", "5", "5 5 5"), ran.stderr
     assert ran.stderr.count("error [not_installed]") == 4
-    assert ran.stderr.count("pip install 'kvstore[server]'") == 4
+    assert ran.stderr.count("pip install '.[server]'") == ran.stderr.count("pip install './FILE.whl[server]'") == 4
     assert list(tmp_path.iterdir()) == [], "no file was created"
+
+
+def test_nothing_advises_to_fetch_kvstore_from_an_index() -> None:
+    """In the public index, the name belongs to another project. Advice must name a checkout or the file of a wheel."""
+    installs = r"\b(?:pip3?|pipx|uv|uvx|poetry|pdm|conda)\b[^\n`]{0,40}?\b(?:install|add|download|run)\b"
+    options = r"""(?:[\s\\"'#]+[\w=<>.-]+){0,6}?[\s\\"'#]+"""  # also other packages, and the end of a line
+    advice = re.compile(rf"{installs}{options}kvstore(?![\w/-]|\.\w)|(?<![\w./-])kvstore\[[a-z$]|\buvx kvstore")
+    for bad in (
+        "pip install -U kvstore",
+        "uv add flask 'kvstore==2'",
+        'pip install "\n  "kvstore',
+        "`kvstore[server]`",
+    ):
+        assert advice.search(bad), bad
+    names = subprocess.run(["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True).stdout
+    paths = [path for name in names.splitlines() if (path := ROOT / name).is_file() and path != Path(__file__)]
+    texts = ((path, path.read_text(errors="replace")) for path in paths)
+    assert [f"{path}: {found[0]}" for path, text in texts for found in advice.finditer(text)] == []
 
 
 def test_the_services_name_the_packages_that_they_need(tmp_path: Path) -> None:
