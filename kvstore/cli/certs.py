@@ -43,7 +43,7 @@ from kvstore.system.x509 import BACKDATED_S, OWN_CA, purpose_of
 F = TypeVar("F", bound=Callable[..., Any])
 
 _CA = "ca"
-_RENEW_CA = "renew it with `kvstore certs init`, and copy ca.pem to every node and client"
+_RENEW_CA = "renew it with `kvstore certs init` or where it was issued, and copy ca.pem to every node and client"
 COLUMNS = ("file", "of", "name", "valid until", "days", "ends with", "addresses")
 _SERVES, _DIALS = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
 _SECOND = timedelta(seconds=1)
@@ -181,6 +181,14 @@ def _authority(directory: Path) -> Issued:
         ) from None
 
 
+def _is_own_or_unreadable(path: Path) -> bool:
+    """Return whether `certs init` may write this file of CAs again. A damaged file is repaired in that way."""
+    try:
+        return read_certificate(path).name.startswith(OWN_CA)
+    except StartupError:
+        return True
+
+
 def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], days: int) -> tuple[str, ...]:
     """Make or renew a certificate, and say which files it has. Returns the addresses in it.
 
@@ -266,6 +274,12 @@ def init(days: int, directory: str) -> None:
         raise StartupError(
             f"{path}/ca.pem is there, but not its key: put ca.key back to renew this CA, or choose an empty directory "
             "for a new one; nothing was changed",
+            code="certificate_unusable",
+        )
+    if (path / "ca.pem").exists() and not _is_own_or_unreadable(path / "ca.pem"):
+        raise StartupError(
+            f"{path}/ca.pem was not made by this command, which would replace it by another CA: renew it where it was "
+            "issued, or choose an empty directory for a new one; nothing was changed",
             code="certificate_unusable",
         )
     try:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 class CertificateFiles(Struct, frozen=True):
     """Paths of PEM files.
 
-    - `ca`: the authorities that this process trusts. There may be several in the file.
+    - `ca`: the authorities that this process trusts. There may be several in the file, and they need not be roots.
     - `certificate`, `key`: what this process shows to others. A client may have none.
     """
 
@@ -200,6 +200,11 @@ def time_of(certificate: Mapping[str, Any], field: str) -> float:
 def _load(context: ssl.SSLContext, files: CertificateFiles) -> None:
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     _load_authorities(context, files.ca)
+    cas = context.get_ca_certs()
+    if {ca["issuer"] for ca in cas} - {ca["subject"] for ca in cas}:
+        # An issuing CA without its root is a trust anchor itself, and other CAs under that root are not trusted. If the
+        # file has the roots, OpenSSL must go on to them, because they may have constraints.
+        context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     if files.certificate:
         _load_own(context, files)
 
@@ -269,8 +274,9 @@ def _try_out(accepting: ssl.SSLContext, dialling: ssl.SSLContext, files: Certifi
         own = shown_by(_shake_hands(accepting, dialling)[1])
     except ssl.SSLCertVerificationError as error:
         raise StartupError(
-            f"other nodes would refuse {files.certificate} ({error.verify_message}): it must be signed by a CA in "
-            f"{files.ca}, and its extended key usage must allow serverAuth and clientAuth",
+            f"other nodes would refuse {files.certificate} ({error.verify_message}): its chain must lead to a CA in "
+            f"{files.ca}, with the CAs in between after it in its own file, and its extended key usage must allow "
+            "serverAuth and clientAuth",
             code="certificate_untrusted",
         ) from None
     except (ssl.SSLError, ValueError) as error:

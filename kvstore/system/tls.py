@@ -481,12 +481,13 @@ class Tls:
 _CLOCKS = "see that the clocks of both machines are right"
 
 _EXPIRED = 10
+_NO_CHAIN = (2, 18, 19, 20, 21)  # an issuer is unknown, or the chain ends with a root that is not trusted
 # OpenSSL's number of a reason (X509_V_ERR_…) -> code, and text about the other side's certificate.
 _THEIRS = {
-    9: ("certificate_not_valid_yet", f"is not valid yet: {_CLOCKS}"),
+    9: ("certificate_not_valid_yet", f"is not valid yet, or a CA above it is not: {_CLOCKS}"),
     _EXPIRED: (
         "certificate_expired",
-        f"has expired: renew it there with `kvstore certs`. If it is still valid, {_CLOCKS}",
+        f"has expired, or a CA above it has: `kvstore certs show` there says which to renew. If none has, {_CLOCKS}",
     ),
     26: (
         "certificate_wrong_purpose",
@@ -499,9 +500,13 @@ _NAME_MISMATCHES = (62, 64)  # a host name, an IP address
 _OURS = {
     "CERTIFICATE_EXPIRED": (
         "certificate_expired",
-        f"has expired: renew it with `kvstore certs`. If it is still valid, {_CLOCKS}",
+        f"has expired, or a CA above it has: `kvstore certs show` says which to renew. If none has, {_CLOCKS}",
     ),
-    "UNKNOWN_CA": ("certificate_untrusted", "is not signed by a CA that it trusts: compare the ca.pem of both sides"),
+    "UNKNOWN_CA": (
+        "certificate_untrusted",
+        "has no valid chain to a CA that it trusts: compare the ca.pem of both sides, and put intermediate CAs after "
+        "the certificate",
+    ),
     "BAD_CERTIFICATE": (
         "certificate_refused",
         f"is not valid yet, or does not have the name that it wants: {_CLOCKS}, and look at `kvstore certs show`",
@@ -525,17 +530,18 @@ def why_failed(error: ssl.SSLError, files: CertificateFiles, host: str | None) -
             )
         if error.verify_code == _EXPIRED and _has_only_old_authorities(files.ca):
             return Refused(
-                f"the CA in {files.ca} has expired, and so has all that it signed: renew it with `kvstore certs init`, "
-                f"and copy ca.pem to every node and client. If it is still valid, {_CLOCKS}",
+                f"the CA in {files.ca} has expired, and so has all that it signed: renew it with `kvstore certs init` "
+                f"or where it was issued, and copy ca.pem to every node and client. If it is still valid, {_CLOCKS}",
                 code="certificate_expired",
             )
-        code, text = _THEIRS.get(
-            error.verify_code,
-            (
-                "certificate_untrusted",
-                f"is not signed by a CA in {files.ca} ({error.verify_message}): use the ca.pem that belongs to it",
-            ),
-        )
+        if error.verify_code in _NO_CHAIN:
+            other = (
+                f"has no chain to a CA in {files.ca} ({error.verify_message}): use the ca.pem that belongs to it, or "
+                "put its intermediate CAs after it in its file"
+            )
+        else:
+            other = f"is refused, or a CA above it is ({error.verify_message}): have it issued again"
+        code, text = _THEIRS.get(error.verify_code, ("certificate_untrusted", other))
         return Refused(f"the certificate of the other side {text}", code=code)
     reason = error.reason or "the connection broke"
     alert = reason.partition("ALERT_")[2]

@@ -115,8 +115,18 @@ def purpose_of(*, serves: bool, dials: bool, has_names: bool) -> Purpose:
 
 
 def authorities_in(pem: bytes) -> Authorities:
-    """Return the CAs of a PEM file. If one was renewed, its later end counts. Raises ValueError if it is damaged."""
-    return dict(sorted((fields.key, fields.until_s) for fields in map(_fields, _der(pem))))
+    """Return the CAs of a PEM file. Raises ValueError if it is damaged.
+
+    If one was renewed, its later end counts. If the file also has the CA above it, it ends with that one at the latest.
+    """
+    cas = [_fields(der) for der in _der(pem)]
+    ends = {ca: ca.until_s for ca in cas}
+    for _ in cas:  # each pass takes an end one level down
+        of_name = dict(sorted((ca.subject, end) for ca, end in ends.items()))
+        before, ends = ends, {ca: min(end, of_name.get(ca.issuer, end)) for ca, end in ends.items()}
+        if ends == before:
+            break
+    return dict(sorted((ca.key, end) for ca, end in ends.items()))
 
 
 def _common_name(parts: tuple[tuple[tuple[str, str], ...], ...]) -> str:
@@ -129,6 +139,8 @@ class _Fields(NamedTuple):
     key: bytes
     serves: bool
     dials: bool
+    subject: bytes
+    issuer: bytes
 
 
 def _der(pem: bytes) -> list[bytes]:
@@ -140,7 +152,7 @@ def _fields(der: bytes) -> _Fields:
     """Return the fields of a certificate that `ssl` does not tell. Raises ValueError if it is damaged."""
     try:
         signed = [part for part in _parts(_inside(_inside(der))) if part[0] != _VERSION]
-        _serial, _algorithm, _issuer, (_, validity), _subject, (_, key), *rest = signed
+        _serial, _algorithm, (_, issuer), (_, validity), (_, subject), (_, key), *rest = signed
         from_s, until_s = (_seconds(text) for _, text in _parts(validity))
         usages = {_SERVER_AUTH, _CLIENT_AUTH}  # without this extension, everything is allowed
         for _, extension in _parts(_inside(dict(rest)[_EXTENSIONS])) if _EXTENSIONS in dict(rest) else ():
@@ -149,7 +161,7 @@ def _fields(der: bytes) -> _Fields:
                 usages = {usage for _, usage in _parts(_inside(value))}
     except IndexError:
         raise ValueError("the certificate is cut off") from None
-    return _Fields(from_s, until_s, key, _SERVER_AUTH in usages, _CLIENT_AUTH in usages)
+    return _Fields(from_s, until_s, key, _SERVER_AUTH in usages, _CLIENT_AUTH in usages, subject, issuer)
 
 
 def _parts(der: bytes) -> list[tuple[int, bytes]]:

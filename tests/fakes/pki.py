@@ -7,6 +7,10 @@ import ssl
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from kvstore.cli import authority
 from kvstore.cli.authority import Issued, issue, new_authority
 from kvstore.system.certificates import CertificateFiles, Kept, NodeContexts, node_contexts
 from kvstore.system.tls import Tls
@@ -42,6 +46,28 @@ class Pki:
         key = self.path / f"{name}.key"
         key.touch(0o600)
         key.write_bytes(issued.key)
+
+    def write_below_a_root(self, *, root_days: int = 3650) -> None:
+        """Add a PKI as a company has it: the CAs `issuing` and `sibling` below the CA `root`. Each has issued n1, n2 and
+        shop: `n1-issuing` has its CA after it, and `n1-issuing-alone` has not. `both` has `issuing` and `root`."""
+        keys = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("root", "issuing", "sibling")}
+        for name, key in keys.items():
+            days = root_days if name == "root" else 3650
+            ca = authority._signed(
+                authority._builder(authority._name(name), authority._name("root"), key.public_key(), days, None)
+                .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+                .add_extension(authority._usage(signs_certificates=True), critical=True),
+                key,
+                keys["root"],
+            )
+            self.write(name, ca)
+            for who in ("n1", "n2", "shop"):
+                leaf = issue(ca, who, None if who == "shop" else [])
+                self.write(f"{who}-{name}", Issued(leaf.certificate + ca.certificate, leaf.key))
+                self.write(f"{who}-{name}-alone", leaf)
+        (self.path / "both.pem").write_text(
+            "".join((self.path / f"{ca}.pem").read_text() for ca in ("issuing", "root"))
+        )
 
     def files(self, name: str = "", ca: str = "ca") -> CertificateFiles:
         """Return the files of a node or a client. Without a name, it only knows the CA."""

@@ -24,6 +24,7 @@ from aiohttp.abc import AbstractResolver, ResolveResult
 from aiohttp.client_proto import ResponseHandler
 from yarl import URL
 
+from services.shared.authorities import for_aiohttp
 from services.shared.events.envelope import CONTENT_TYPE, Event
 from services.shared.events.signatures import sign
 from services.shared.store.records import encode
@@ -144,7 +145,7 @@ async def webhook_session(
 
     resolver = _Resolver()
     # The callers limit the connections of each receiver. A common limit would let a slow one hold up the others.
-    connector = aiohttp.TCPConnector(socket_factory=opened, resolver=resolver, limit=0)
+    connector = aiohttp.TCPConnector(socket_factory=opened, resolver=resolver, limit=0, ssl=for_aiohttp())
     protocol: Any = partial(_BoundedAnswers, asyncio.get_running_loop(), answer_bytes_max)
     connector._factory = protocol  # aiohttp has no option for this
     try:

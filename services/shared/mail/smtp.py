@@ -15,7 +15,6 @@ import binascii
 import email.policy
 import hashlib
 import re
-import ssl
 import time
 from collections import deque
 from contextlib import closing, suppress
@@ -29,6 +28,7 @@ from urllib.parse import unquote, urlsplit
 import aiosmtplib
 import idna
 
+from services.shared.authorities import trusting_context
 from services.shared.mail.mailers import MAIL_REFUSED, MAILER_FAILED, Mail, NotSent
 from services.shared.web.serve import CannotServe, is_loopback
 
@@ -80,7 +80,7 @@ class SmtpMailer:
         self._begins_with_tls = parts.scheme == "smtps"
         is_plain = bool(is_tls_off) or (is_loopback(self._host) and not self._user)
         self._starts_tls = not (self._begins_with_tls or is_plain)
-        self._tls = ssl.create_default_context() if self._begins_with_tls or self._starts_tls else None
+        self._tls = trusting_context() if self._begins_with_tls or self._starts_tls else None
         local, _, self._domain = sender.rpartition("@")
         policy = email.policy.SMTP.clone(utf8=not sender.isascii())
         self._from = policy.header_factory("From", Address(self.name, local, self._domain)).fold(policy=policy)

@@ -28,6 +28,7 @@ from aiohttp import HttpVersion11, hdrs, web
 from aiohttp.web_protocol import RequestHandler
 
 import kvstore
+from services.shared.authorities import for_aiohttp
 from services.shared.web.slow_clients import SlowClients
 
 # More clients than one Python process can serve. Some systems allow a billion descriptors, which would slow down every
@@ -102,7 +103,7 @@ def outgoing(limit: int = 100) -> aiohttp.TCPConnector:
         keep_alive(sock)
         return sock
 
-    return aiohttp.TCPConnector(socket_factory=opened, limit=limit)
+    return aiohttp.TCPConnector(socket_factory=opened, limit=limit, ssl=for_aiohttp())
 
 
 class Connection(RequestHandler):

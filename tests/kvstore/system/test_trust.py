@@ -26,6 +26,7 @@ from kvstore.protocol.errors import Refused, StartupError
 from kvstore.state.access import NODE, Access
 from kvstore.system import certificates, trust
 from kvstore.system.certificates import CertificateFiles, client_context, node_contexts
+from kvstore.system.x509 import shown_by
 from tests.cluster.harness import GREETING
 from tests.fakes.pki import Pki
 from tests.kvstore.raft.wire import test_transport_certificates as peers
@@ -277,6 +278,54 @@ def test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed(pki: Pki) 
             step()
     assert acceptor.getpeercert()
     assert dialler.session is None or not dialler.session.has_ticket
+
+
+# --- an issuing CA without its root ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("form", ["issuing", "issuing-alone"])
+async def test_an_issuing_ca_is_enough_and_its_sibling_is_not_trusted(tmp_path: Path, own: Pki, form: str) -> None:
+    own.write_below_a_root()
+    async with node(tmp_path, own.files(f"n1-{form}", "issuing")) as cluster:
+        assert await code_for(cluster, own.files(f"shop-{form}", "issuing")) == ""
+        for stranger in ("shop-sibling", "shop-sibling-alone", "shop-root"):
+            assert await code_for(cluster, own.files(stranger, "issuing")) == "certificate_untrusted"
+        assert await code_for(cluster, own.files("shop-issuing", "sibling")) == "certificate_untrusted"
+
+
+def test_nodes_with_an_issuing_ca_accept_each_other_and_no_node_of_its_sibling(own: Pki) -> None:
+    own.write_below_a_root()
+    n1, n2 = (node_contexts(own.files(f"{name}-issuing", "issuing"), name) for name in ("n1", "n2"))
+    for side in certificates._shake_hands(n1.accepting, n2.dialling):
+        shown = shown_by(side)
+        assert shown is not None
+        assert trust.Trust(lambda: n1.authorities).why_refused(shown, "node") is None
+    stranger = node_contexts(own.files("n2-sibling", "root"), "n2")
+    for accepting, dialling in ((n1.accepting, stranger.dialling), (stranger.accepting, n1.dialling)):
+        with pytest.raises(ssl.SSLCertVerificationError):
+            certificates._shake_hands(accepting, dialling)
+    for name, ca in (("n1-sibling", "issuing"), ("n1-issuing-alone", "n1-issuing-alone"), ("n1-issuing-alone", "root")):
+        with pytest.raises(StartupError, match="its chain must lead to a CA"):
+            node_contexts(own.files(name, ca), "n1")
+
+
+def test_a_root_in_the_file_still_ends_what_is_below_it(own: Pki) -> None:
+    own.write_below_a_root(root_days=2)
+    key = ec.generate_private_key(ec.SECP256R1())
+    without_root = authority._builder(authority._name("x"), authority._name("y"), key.public_key(), 9, None)
+    is_ca = x509.BasicConstraints(ca=True, path_length=None)
+    with (own.path / "both.pem").open("ab") as file:  # with this CA, OpenSSL ends each chain at the first one it knows
+        file.write(authority._signed(without_root.add_extension(is_ca, critical=True), key, key).certificate)
+    assert node_contexts(own.files("n1-issuing", "both"), "n1").valid_until_s <= time.time() + 2 * DAY_S
+
+
+def test_init_does_not_replace_the_ca_of_another_pki(own: Pki, capsys: pytest.CaptureFixture[str]) -> None:
+    own.write_below_a_root()
+    for ending in ("pem", "key"):
+        shutil.copy(own.path / f"issuing.{ending}", own.path / f"ca.{ending}")
+    assert run(["certs", "init", "--certs", str(own.path)]) != 0
+    assert "renew it where it was issued" in capsys.readouterr().err
+    assert (own.path / "ca.pem").read_text() == (own.path / "issuing.pem").read_text()
 
 
 # --- the end of a chain ----------------------------------------------------------------------------------------------

@@ -1,0 +1,36 @@
+"""`SSL_CERT_FILE` may have an issuing CA without its root."""
+
+from __future__ import annotations
+
+import ssl
+from contextlib import nullcontext
+from pathlib import Path
+
+import aiohttp
+import pytest
+from aiohttp import test_utils, web
+
+from kvstore.system.certificates import server_context
+from services.shared.mail.smtp import SmtpMailer
+from services.shared.web.connections import outgoing
+from tests.fakes.pki import Pki
+from tests.services.shared.mail.test_mail import MAIL, MailServer, NotSent, with_password
+
+
+@pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")
+@pytest.mark.parametrize("issuer", ["issuing", "sibling"])
+async def test_an_issuing_ca_is_trusted_and_its_sibling_is_not(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, issuer: str
+) -> None:
+    pki = Pki(tmp_path)
+    pki.write_below_a_root()
+    monkeypatch.setenv("SSL_CERT_FILE", pki.files(ca="issuing").ca)
+    tls = server_context(pki.files(f"n1-{issuer}"))
+    async with MailServer.open(tls, starts_tls=False) as mails:
+        with nullcontext() if issuer == "issuing" else pytest.raises(NotSent, match="certificate verify failed"):
+            await SmtpMailer(with_password(mails.url, scheme="smtps")).send(MAIL)
+    server = test_utils.TestServer(web.Application())
+    await server.start_server(ssl=tls)
+    async with server, aiohttp.ClientSession(connector=outgoing()) as session:
+        with nullcontext() if issuer == "issuing" else pytest.raises(ssl.SSLCertVerificationError):
+            (await session.get(server.make_url("/"))).release()
