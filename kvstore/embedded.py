@@ -6,6 +6,9 @@ only connects to a cluster does not load it.
 The node runs on the event loop on which the store was opened. It is closed when that loop ends, at the latest. It has
 the same parts as a node of a cluster, except for the listeners: the same log, synced before a write is acknowledged,
 the same state machine, the same sessions. A single node is its own majority.
+
+Clients that open the same directory on the same loop share the node, and the last one closes it. So a cell of a
+notebook can run again while objects of its first run are still in use.
 """
 
 from __future__ import annotations
@@ -19,7 +22,9 @@ from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
 
 from kvstore.client.connection import ConnectionEvents
+from kvstore.client.forks import tell_of_forks
 from kvstore.client.loop_state import LoopState, at_end_of_loop
+from kvstore.client.loop_thread import dropped_are_closed
 from kvstore.client.receivers import Receiver, Receivers
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.protocol import defaults
@@ -39,14 +44,78 @@ _ADDRESS = "embedded"
 # timeout above three heartbeats.
 _HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
 
-# The directories of the stores that this process has open, and the loop of each.
-_open_here: dict[str, asyncio.AbstractEventLoop] = {}
+# The stores that this process has open, by the real paths of their directories.
+_open_here: dict[str, _Store] = {}
 # The id of the process that has opened a store: this one, or a parent from which it was forked.
 _opened_in: list[int] = []
 
 
+class _Store:
+    """The node in a directory, and the clients that share it. All of them are on the same loop."""
+
+    def __init__(self, place: str, quota_bytes: int) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.place = place
+        self.quota_bytes = quota_bytes
+        self.clients: set[EmbeddedClient] = set()
+        self.changing = asyncio.Lock()  # held while the node starts or stops
+        self.running: tuple[ServerNode, LoopScheduler] | None = None
+        self.lock_file = 0  # its inode
+        tell_of_forks(self)
+
+    def why_not_shared(self, quota_bytes: int) -> str:
+        """Return why another client cannot use this store now, and what to do. Empty if it can."""
+        if self.loop.is_closed():
+            return (
+                "its event loop was closed before the store, so only a new process can open it. Next time, await "
+                "`kv.close()` first"
+            )
+        if self.loop is not asyncio.get_running_loop():
+            return "it runs on another event loop, or with a blocking client. Use that client, or close it first"
+        if self.running is not None and self.lock_file != _lock_file(self.place):
+            return "the directory was deleted or replaced meanwhile. Close all its clients, or start the process again"
+        if quota_bytes != self.quota_bytes:
+            return f"it has quota_bytes={self.quota_bytes}. Give the same number, or close all its clients first"
+        return ""
+
+    async def leave(self, client: EmbeddedClient) -> None:
+        """Stop the node, unless another client uses it."""
+        self.clients.discard(client)
+        async with self.changing:
+            try:
+                if self.running is not None and not self.clients:
+                    node, scheduler = self.running
+                    try:
+                        await node.stop()
+                    finally:
+                        self.running = None
+                        scheduler.close()
+            finally:
+                if not self.clients and _open_here.get(self.place) is self:
+                    del _open_here[self.place]
+
+    def _forked(self) -> object:
+        """Forget the store in a child process. It still belongs to the parent."""
+        if self.running is not None:
+            # Closing RocksDB waits for its threads, which the child does not have. So nothing may close it, not even
+            # the end of the interpreter. An additional reference keeps the object alive for ever.
+            import ctypes  # loaded already, when the store was opened
+
+            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self.running))
+        _open_here.clear()
+        return self
+
+
+def _lock_file(place: str) -> int:
+    """Return the inode of a store's lock, or 0 if there is none. No other file gets it while the store is open."""
+    try:
+        return os.stat(f"{place}/LOCK").st_ino
+    except OSError:
+        return 0
+
+
 class EmbeddedClient(DualClient):
-    """A `Client` with a store of its own. Starting the client opens the store, and closing it closes the store."""
+    """A `Client` of a store in this process. The first client opens the store, and the last one closes it."""
 
     def __init__(self, path: str, *, timeout_s: float, quota_bytes: int) -> None:
         if not isinstance(quota_bytes, (int, float)) or not quota_bytes >= 0:  # this also refuses nan
@@ -56,7 +125,6 @@ class EmbeddedClient(DualClient):
         self._place = os.path.realpath(path)  # the same for all links that lead to the directory
         self._connector_here = EmbeddedConnector()
         super().__init__((_ADDRESS,), timeout_s=timeout_s, connector=self._connector_here)
-        self._scheduler: LoopScheduler | None = None
         self._home: asyncio.AbstractEventLoop | None = None
         self._end_of_home: AsyncGenerator[None, None] | None = None
 
@@ -108,20 +176,34 @@ class EmbeddedClient(DualClient):
 
     def _forked(self) -> object:
         """Forget the store in a child process. It still belongs to the parent."""
-        parents = (self._connector_here, self._connector, self._scheduler, self._end_of_home, dict(_open_here))
-        if self._connector_here.node is not None:
-            # Closing RocksDB waits for its threads, which the child does not have. So nothing may close it, not even
-            # the end of the interpreter. An additional reference keeps the object alive for ever.
-            import ctypes  # loaded already, when the store was opened
-
-            ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._connector_here.node))
+        parents = (self._connector_here, self._end_of_home)
         self._connector = self._connector_here = EmbeddedConnector()
-        self._scheduler = self._home = self._end_of_home = None
-        _open_here.clear()
+        self._home = self._end_of_home = None
         return super()._forked(), parents
 
     async def _open_store(self) -> None:
         self._check_can_open()
+        await dropped_are_closed()
+        store = _open_here.setdefault(self._place, _Store(self._place, self._quota_bytes))
+        if why := store.why_not_shared(self._quota_bytes):
+            raise StartupError(
+                f"this process has already opened the store in {self._place}: {why}", code="data_dir_in_use"
+            )
+        store.clients.add(self)
+        try:
+            async with store.changing:
+                if store.running is None:
+                    store.running = await self._start_node()
+                    store.lock_file = _lock_file(self._place)
+                self._connector_here.node = store.running[0]
+        except BaseException:
+            await store.leave(self)
+            raise
+        self._home = store.loop
+        if self._end_of_home is None:  # two tasks may start the client at once
+            self._end_of_home = at_end_of_loop(lambda: self._close_store(store))
+
+    async def _start_node(self) -> tuple[ServerNode, LoopScheduler]:
         import ctypes  # noqa: F401  # for `_forked`: between a fork and its child nothing new should be loaded
 
         from kvstore.system.descriptors import current_limit, shares_of
@@ -156,11 +238,9 @@ class EmbeddedClient(DualClient):
         shares = shares_of(current_limit())
         node = build_node(options, Environment(SystemClock(), chance, scheduler, _NoNetwork(), files, shares), log)
         node.on_fatal = lambda error: log.error("the embedded store has failed", code=error.code, message=error.message)
-        _open_here[self._place] = loop
         try:
             await node.start()
         except BaseException as error:
-            _open_here.pop(self._place, None)
             scheduler.close()
             if isinstance(error, StartupError) and error.code == "data_dir_mismatch":
                 raise StartupError(
@@ -175,10 +255,7 @@ class EmbeddedClient(DualClient):
                     code=error.code,
                 ) from error
             raise
-        self._scheduler = scheduler
-        self._connector_here.node = node
-        self._home = loop
-        self._end_of_home = at_end_of_loop(self._close_store)
+        return node, scheduler
 
     def _check_can_open(self) -> None:
         if not threading.main_thread().is_alive():  # the interpreter is ending, and starts no more threads
@@ -190,18 +267,6 @@ class EmbeddedClient(DualClient):
                 "this process was forked from one that had opened an embedded store, and RocksDB does not work after a "
                 "fork: fork before you open a store, or start the process with multiprocessing's method `spawn`"
             )
-        loop = _open_here.get(self._place)
-        if loop is None:
-            return
-        advice = (
-            "its event loop was closed before the store, so only a new process can open it. Next time, await "
-            "`kv.close()` first"
-            if loop.is_closed()
-            else "use that client, which many tasks can share, or close it first"
-        )
-        raise StartupError(
-            f"this process has already opened the store in {self._place}: {advice}", code="data_dir_in_use"
-        )
 
     def _make_files(self) -> Files:
         """Return the file system for the store. A test of power loss replaces it."""
@@ -209,20 +274,12 @@ class EmbeddedClient(DualClient):
 
         return SystemFiles()
 
-    async def _close_store(self) -> None:
-        """Close the store, but not the client. The client can open the store again, also on another loop."""
+    async def _close_store(self, store: _Store) -> None:
+        """Leave the store, but do not close the client. It can open the store again, also on another loop."""
         if self._state is not None:
             await self._state.close()
-        node, self._connector_here.node = self._connector_here.node, None
-        scheduler, self._scheduler = self._scheduler, None
-        self._home = self._end_of_home = None
-        try:
-            if node is not None:
-                await node.stop()
-        finally:
-            if scheduler is not None:
-                scheduler.close()
-            _open_here.pop(self._place, None)
+        self._connector_here.node = self._home = self._end_of_home = None
+        await store.leave(self)
 
 
 class _NoListener:
@@ -382,7 +439,8 @@ def open_embedded(
 
     Only one process at a time can open a directory. Opening raises `StartupError` with the code `data_dir_in_use` if
     another one has it open, `wal_damaged` or `state_damaged` if its files are damaged, and `data_format_newer` if a
-    newer version wrote them.
+    newer version wrote them. Within a process, clients on the same event loop share the store, and so do all blocking
+    clients. The last of them closes it.
     """
     return EmbeddedClient(absolute_path(path), timeout_s=timeout_s, quota_bytes=quota_bytes)
 
@@ -399,4 +457,6 @@ def open_embedded_sync(
     The first call opens the store. The arguments and errors are those of `open_embedded`.
     """
     place = absolute_path(path)  # absolute now, because the working directory may change before the first call
-    return SyncClient(lambda: EmbeddedClient(place, timeout_s=timeout_s, quota_bytes=quota_bytes))
+    return SyncClient(
+        lambda: EmbeddedClient(place, timeout_s=timeout_s, quota_bytes=quota_bytes), os.path.realpath(place)
+    )

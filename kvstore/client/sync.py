@@ -8,6 +8,9 @@ child starts its own thread and session at its first call. (Servers that load th
 workers do that.) A lock, lease, watch or transaction that was begun before the fork stays with the parent. If the child
 uses it, it raises `Unavailable` (`closed`), and leaving its block does nothing. The same holds after the client was
 closed.
+
+A client that is dropped is closed. Whatever it has returned and needs it, such as a collection, a
+watch or a lock, keeps it alive.
 """
 
 from __future__ import annotations
@@ -16,11 +19,11 @@ import asyncio
 import concurrent.futures
 import functools
 import inspect
-import logging
 import os
 import re
 import sys
 import threading
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
@@ -30,6 +33,7 @@ from kvstore.client.collection import Change, Collection, CollectionParts, ItemK
 from kvstore.client.forks import tell_of_forks
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
+from kvstore.client.loop_thread import LoopThread, cancel_tasks
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.threads import HandlerThreads
 from kvstore.client.queue.typed import (
@@ -62,36 +66,29 @@ Call = TypeVar("Call", bound=Callable[..., Any])
 # A person waits this long for Ctrl-C at most, and a thread that wakes up this often costs nothing.
 WAKE_S = 1.0
 
-_log = logging.getLogger("kvstore")
-
 
 class _Thread:
-    """A thread with an event loop, and the asyncio client that runs on it."""
+    """An asyncio client on its `LoopThread`. It is closed when `owner` is dropped."""
 
-    def __init__(self, make_client: Callable[[], Client]) -> None:
+    def __init__(self, owner: SyncClient) -> None:
         """Raises `Unavailable` if the system has no thread or descriptor left, and every error of the client."""
+        make_client = owner._make_client
+        self.owner = weakref.ref(owner)
         self._pid = os.getpid()
-        try:
-            self._loop = asyncio.new_event_loop()
-        except OSError as error:
-            raise _cannot_begin(error) from error
+        self._thread = LoopThread.enter(owner._folder)
+        self._loop = self._thread.loop
         self._ending = False
         self._under_way: set[asyncio.Task[Any]] = set()
         # Held while work is given to the loop, so that none comes after the loop has ended and waits for ever.
         # Reentrant, because the garbage collector may run in between.
         self._submitting = threading.RLock()
-        # A daemon, so that a program ends even if it forgets to close its client.
-        self._thread = threading.Thread(target=self._turn, name="kvstore-client", daemon=True)
-        try:
-            self._thread.start()
-        except RuntimeError as error:
-            self._loop.close()
-            raise _cannot_begin(error) from error
         try:
             self.client = self.run(lambda: _started(make_client))
         except BaseException:
             self._stop()
             raise
+        self._when_dropped = weakref.finalize(owner, self._dropped)
+        self._when_dropped.atexit = False  # functions of `atexit` may still use the client
 
     @property
     def here(self) -> bool:
@@ -100,7 +97,7 @@ class _Thread:
 
     @property
     def is_current(self) -> bool:
-        return threading.current_thread() is self._thread
+        return self._thread.is_current
 
     def check_not_current(self) -> None:
         if self.is_current:
@@ -174,17 +171,13 @@ class _Thread:
         task.add_done_callback(self._under_way.discard)
         return task
 
-    def _turn(self) -> None:
-        while True:
-            try:
-                self._loop.run_forever()
-                return
-            # `sys.exit` in a callback, for example. It would end this thread only, and all calls would wait.
-            except BaseException:
-                _log.exception("a callback cannot end the process from the client's thread; the client goes on")
+    def _dropped(self) -> None:
+        if self.here:
+            self._thread.close_dropped(lambda: self.run(self.client.close), self._stop)
 
     def close(self) -> None:
-        """Close the client, and end everything that runs on the loop."""
+        """Close the client, and end all its calls."""
+        self._when_dropped.detach()
         try:
             self.run(self.client.close)
         finally:
@@ -193,10 +186,10 @@ class _Thread:
     def _stop(self) -> None:
         with self._submitting:
             self._ending = True
-        asyncio.run_coroutine_threadsafe(_cancel_others(), self._loop).result()
-        self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join()
-        self._loop.close()
+        try:
+            asyncio.run_coroutine_threadsafe(cancel_tasks(self._under_way.copy), self._loop).result()
+        finally:
+            self._thread.leave()
 
 
 def _result_of(future: concurrent.futures.Future[T]) -> T:
@@ -211,10 +204,6 @@ def _result_of(future: concurrent.futures.Future[T]) -> T:
     return future.result()
 
 
-def _cannot_begin(error: Exception) -> Unavailable:
-    return Unavailable(f"this client cannot start now, and nothing was sent: {error}; try again")
-
-
 async def _started(make_client: Callable[[], Client]) -> Client:
     client = make_client()
     try:
@@ -223,13 +212,6 @@ async def _started(make_client: Callable[[], Client]) -> Client:
         await client.close()
         raise
     return client
-
-
-async def _cancel_others() -> None:
-    others = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in others:
-        task.cancel()
-    await asyncio.gather(*others, return_exceptions=True)
 
 
 def _wraps(method: Callable[..., Any]) -> Callable[[Call], Call]:
@@ -348,13 +330,14 @@ class SyncClient:
         kv.close()
 
     A block closes the client at its end: `with kvstore.connect_sync(...) as kv:`. All threads of the process can share
-    one client.
+    one client. A client that is dropped is closed too.
 
     Each call has the name, arguments, result and errors of the same call of `Client`, and blocks until it is done.
     """
 
-    def __init__(self, make_client: Callable[[], Client]) -> None:
+    def __init__(self, make_client: Callable[[], Client], folder: str = "") -> None:
         self._make_client = make_client
+        self._folder = folder  # the real path of an embedded store
         self._running: _Thread | None = None
         self._starting = threading.Lock()
         self._closed = False
@@ -572,7 +555,7 @@ class SyncClient:
             if self._closed:
                 raise client_closed()
             if self._running is None or not self._running.here:
-                self._running = _Thread(self._make_client)
+                self._running = _Thread(self)
             return self._running
 
     def _here(self) -> tuple[_Thread, Client]:
@@ -586,6 +569,7 @@ class _Part(Generic[Part]):
     def __init__(self, thread: _Thread, part: Part) -> None:
         self._thread = thread
         self._part = part
+        self._owner = thread.owner()  # so the client is not dropped before its parts
 
     def _here(self) -> tuple[_Thread, Part]:
         return self._thread, self._part
@@ -899,9 +883,10 @@ class DualClient(Client):
     """A `Client` that also works without asyncio: `with` opens it as a `SyncClient`, `async with` as a `Client`."""
 
     _blocking: SyncClient | None = None
+    _place = ""  # the real path of an embedded store
 
     def __enter__(self) -> SyncClient:
-        self._blocking = SyncClient(lambda: self)
+        self._blocking = SyncClient(lambda: self, self._place)
         return self._blocking.__enter__()
 
     def __exit__(self, *_: object) -> None:

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 import textwrap
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from pathlib import Path
 
 import pytest
@@ -79,17 +79,35 @@ async def test_a_store_whose_creation_was_interrupted_can_be_opened(tmp_path: Pa
         assert await kv.get(b"a") is not None
 
 
-async def test_only_one_process_can_open_a_store(tmp_path: Path) -> None:
-    async with kvstore.open_embedded(tmp_path):
-        with pytest.raises(StartupError) as caught:
-            await kvstore.open_embedded(tmp_path)
+async def test_clients_on_one_loop_share_a_store_and_the_last_one_closes_it(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to(tmp_path / "data")
+    first, second = await asyncio.gather(*(kvstore.open_embedded(tmp_path / "data") for _ in range(2)))
+    async with kvstore.open_embedded(tmp_path / "link") as third:
+        await third.add(b"n", 1)
+    await first.close()
+    assert (await second.add(b"n", 1)).value == 2
+    assert SystemFiles().lock(str(tmp_path / "data" / "LOCK")) is None, "another process is refused"
+    await asyncio.gather(second.close(), first.start())
+    assert (await first.add(b"n", 1)).value == 3
+    await first.close()
+    release = SystemFiles().lock(str(tmp_path / "data" / "LOCK"))
+    assert release is not None
+    release()
+
+
+async def test_a_store_that_cannot_be_shared_is_refused_with_the_reason(tmp_path: Path) -> None:
+    async def refused(opening: Awaitable[object], why: str) -> None:
+        with pytest.raises(StartupError, match=f"this process has already opened.*{why}") as caught:
+            await opening
         assert caught.value.code == "data_dir_in_use"
-        assert "this process has already opened" in caught.value.message
-        (tmp_path / "link").symlink_to(tmp_path)
-        with pytest.raises(StartupError, match="this process has already opened"):
-            await kvstore.open_embedded(tmp_path / "link")
-        (tmp_path / "link").unlink()
-    async with kvstore.open_embedded(tmp_path) as kv:
+
+    path = tmp_path / "data"
+    async with kvstore.open_embedded(path) as kv:
+        await refused(asyncio.to_thread(kvstore.open_embedded_sync(path).get, b"a"), "another event loop")
+        await refused(kvstore.open_embedded(path, quota_bytes=10**9 + 1), "quota_bytes")
+        path.rename(tmp_path / "elsewhere")
+        await refused(kvstore.open_embedded(path), "deleted or replaced")
+        (tmp_path / "elsewhere").rename(path)
         await kv.put(b"a", b"")
 
 
