@@ -33,7 +33,7 @@ import time
 import traceback
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -46,6 +46,7 @@ from rich.live import Live
 from rich.text import Text
 
 from tests.checkers.verdict import Inconsistent
+from tests.environment import work_folder
 
 T = TypeVar("T")
 OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
@@ -81,8 +82,8 @@ class Campaign(ABC, Generic[OptionsT]):
     def __init__(self, options: OptionsT, out: Path) -> None:
         """`out` is the directory of the report."""
         self.options = options
-        self.out = out
-        self.path = out.resolve() / "files"
+        self.out = out.resolve()
+        self.path = self.out / "files"
         """The directory for the data and logs of all processes."""
         self.command = ""
         self.violations: list[Violation] = []
@@ -166,7 +167,7 @@ class Campaign(ABC, Generic[OptionsT]):
         """Play in an empty directory. Violations are not raised, but collected in `violations`."""
         shutil.rmtree(self.path, ignore_errors=True)
         self.path.mkdir(parents=True)
-        with self.collecting("the campaign cannot go on"):
+        with chdir(work_folder()), self.collecting("the campaign cannot go on"):
             await self.play()
 
     @property

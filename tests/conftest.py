@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import os
 from collections.abc import Callable, Generator, Iterator
@@ -14,7 +15,7 @@ import pytest
 from hypothesis.internal.conjecture import engine
 
 from kvstore.cli import GC_THRESHOLDS
-from tests.environment import SECRETS
+from tests.environment import SECRETS, work_folder
 from tests.in_memory import use_short_segments
 from tests.length import length
 from tests.loops import CheckedLoop, IdleClockLoop
@@ -79,6 +80,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 def pytest_asyncio_loop_factories(item: pytest.Item) -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
     return {"idle-clock": IdleClockLoop} if item.get_closest_marker("idle_clock") else {"uvloop": CheckedLoop}
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _outside_the_checkout() -> Iterator[None]:
+    with contextlib.chdir(work_folder()):
+        yield
 
 
 @pytest.fixture(scope="session")

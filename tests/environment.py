@@ -1,10 +1,20 @@
-"""The secrets of all tests. `tests/conftest.py` puts them into the environment, so that processes get them as well.
-Otherwise, services that tests start would make files with secrets in the working directory."""
+"""The surroundings of all tests and campaigns: their working directory, and their secrets.
+
+The shop's programs read and write `data/` in their working directory. In the checkout, that folder belongs to
+`make run`. So no test or campaign runs them there: `tests/repository/test_working_directory.py` checks that.
+"""
 
 from __future__ import annotations
 
+import atexit
+import functools
+import os
+import shutil
+import tempfile
+from pathlib import Path
 from typing import Final
 
+# `tests/conftest.py` puts them into the environment, so that processes get them as well.
 SECRETS: Final = {
     "USERS_MASTER_KEY": "a-master-key-that-only-tests-have",
     "ORDERS_MASTER_KEY": "the-master-key-of-orders-in-tests",
@@ -16,3 +26,14 @@ SECRETS: Final = {
     "SEED_PASSWORD": "walk-the-shop-42",
     "SHOPPERS_PASSWORD": "shoppers buy things",
 }
+
+
+@functools.cache
+def work_folder() -> Path:
+    """Return the working directory for this process and the programs that it starts. It is empty at first, and is
+    deleted at the end. From now on, `PYTHONPATH` leads those programs to the code of this checkout."""
+    checkout = str(Path(__file__).parents[1])
+    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (checkout, os.environ.get("PYTHONPATH"))))
+    folder = tempfile.mkdtemp(prefix="kvstore-tests-")
+    atexit.register(shutil.rmtree, folder, ignore_errors=True)
+    return Path(folder)

@@ -56,7 +56,8 @@ from tests.chaos_shop.provider import RATES, ProviderControl
 from tests.chaos_shop.shop import Shop, nodes_of
 from tests.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.chaos_shop.stripe_server import FailingStripe
-from tests.cluster.harness import ROOT, until
+from tests.cluster.harness import until
+from tests.environment import work_folder
 from tests.services.helpers.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.services.helpers.mail_server import TAKEN, MailServer
 
@@ -448,8 +449,8 @@ class ShopChaos(Campaign[Options]):
             sys.executable, "-m", "services", "audit", "--declined-cards=1000",
             "--endpoints", shop.clusters[Service.ORDERS].endpoints,
             "--users-endpoints", shop.clusters[Service.USERS].endpoints, "--psp-url", shop.url("psp"), "--json",
-            "--provider", stripe_adapter.NAME, env=os.environ | _finding(stripe),
-            cwd=ROOT, stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+            "--provider", stripe_adapter.NAME, env=os.environ | _finding(stripe), cwd=work_folder(),
+            stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
         try:
             async with asyncio.timeout(AUDIT_WITHIN_S):

@@ -31,6 +31,7 @@ from kvstore.protocol import codec
 from kvstore.server.identity import meta_of
 from kvstore.system.certificates import CertificateFiles, client_context
 from kvstore.system.env import SystemFiles
+from tests.environment import work_folder
 from tests.patience import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
@@ -371,7 +372,7 @@ async def run_command(
     `inside` is a command that runs another one elsewhere, such as `ip netns exec NAME`."""
     process = await asyncio.create_subprocess_exec(
         *inside, sys.executable, "-m", main, *arguments,
-        cwd=ROOT, env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
+        cwd=work_folder(), env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:

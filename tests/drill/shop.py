@@ -28,10 +28,11 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import kvstore
 from services.shared.store.owners import Service
-from tests.cluster.harness import COMMAND, ROOT, run_command, until
+from tests.cluster.harness import COMMAND, run_command, until
 from tests.drill.machines import Machine, Program
 from tests.drill.traces import Traces
 from tests.drill.versions import MARK
+from tests.environment import work_folder
 from tests.patience import PATIENCE_S
 
 PEERS, CLIENTS, HTTP = 7411, 7421, 7441
@@ -77,7 +78,7 @@ class Shop:
         self.proxy = Machine("proxy", 10, path)
         self.back = Machine("back", 11, path, reaches=self.proxy)
         self.programs: dict[str, Program] = {}
-        self.versions = dict.fromkeys(Service, ROOT)
+        self.versions = dict.fromkeys(Service, work_folder())
         """The directory from which each service starts."""
         self.stores: dict[Service, kvstore.Client] = {}
         self.secrets = {

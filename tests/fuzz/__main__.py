@@ -8,6 +8,7 @@ Exit codes: 0: no failure; 1: some failures, with a curl line for each in the re
 from __future__ import annotations
 
 import argparse
+import contextlib
 import logging
 import shutil
 import sys
@@ -16,6 +17,7 @@ from pathlib import Path
 import uvloop
 
 from services.tools.audit.command import print_report
+from tests.environment import work_folder
 from tests.fuzz.campaign import ALL_PHASES, Effort, Outcome, endpoints_by_luck, fuzz_all
 from tests.fuzz.shops import SERVICES, WHO, FuzzedShop
 
@@ -33,7 +35,9 @@ def main() -> int:
     parser.add_argument("--who", choices=WHO, help="only as this kind of caller")
     parser.add_argument("--out", type=Path, default=Path("build/fuzz"), help="directory of the reports")
     arguments = parser.parse_args()
-    return uvloop.run(run(arguments))
+    arguments.out = arguments.out.resolve()
+    with contextlib.chdir(work_folder()):
+        return uvloop.run(run(arguments))
 
 
 async def run(arguments: argparse.Namespace) -> int:

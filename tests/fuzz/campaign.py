@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from tests.cluster.harness import ROOT
+from tests.environment import work_folder
 from tests.fuzz.shops import FuzzedShop
 
 _HERE: Final = Path(__file__).parent
@@ -75,7 +75,7 @@ async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outc
         command += ["--max-time", str(effort.seconds)]
     process = await asyncio.create_subprocess_exec(
         *command,
-        cwd=ROOT,
+        cwd=work_folder(),
         env={**os.environ, "SCHEMATHESIS_HOOKS": "tests.fuzz.checks", "COLUMNS": "160"},
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,

@@ -26,7 +26,8 @@ from typing import Any, Final
 import msgspec
 from msgspec import Struct
 
-from tests.cluster.harness import ROOT, until
+from tests.cluster.harness import until
+from tests.environment import work_folder
 from tests.patience import PATIENCE_S
 
 STAND_IN: Final = Path(__file__).with_name("curl_stand_in.py")
@@ -144,7 +145,7 @@ class Shell:
     async def _answer(self, line: Line) -> tuple[int, dict[str, str], bytes]:
         process = await asyncio.create_subprocess_exec(
             "sh", "-c", f"{self._functions}\nexec {line.command}",
-            cwd=ROOT, env={**self._environment, **self.variables},
+            cwd=work_folder(), env={**self._environment, **self.variables},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
         assert process.stdout is not None

@@ -14,7 +14,8 @@ from typing import Self
 
 import aiohttp
 
-from tests.cluster.harness import ROOT, free_ports, limited, until
+from tests.cluster.harness import free_ports, limited, until
+from tests.environment import work_folder
 from tests.patience import PATIENCE_S
 
 
@@ -28,7 +29,7 @@ class Process:
         self._command = [*inside, sys.executable, "-m", module, *arguments]
         self.environment: Mapping[str, str] = {}
         self.descriptors_max = 0
-        self.directory = ROOT  # has the version of the program that the next start runs
+        self.directory = work_folder()  # if it has another version of the program, the next start runs that
         self.process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -130,7 +131,7 @@ class ServiceProcess(Process):
 async def command(*arguments: str, stdin: str = "", **environment: str) -> tuple[int, str]:
     """Run `python -m services …` to its end. Return (exit code, all output)."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "services", *arguments, cwd=ROOT, env={**os.environ, **environment},
+        sys.executable, "-m", "services", *arguments, cwd=work_folder(), env={**os.environ, **environment},
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT,
     )  # fmt: skip
     try:

@@ -22,7 +22,7 @@ from services.orders.order.public_events import EVENT_LOG
 from services.shared.events.sending import EVERYWHERE, send, webhook_session
 from services.shared.events.signatures import new_secret
 from services.shared.web import tracing
-from tests.cluster.harness import ROOT, until
+from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import PASSWORD
@@ -206,6 +206,6 @@ def test_without_an_address_nothing_is_loaded_and_a_silent_collector_holds_up_no
     with socket.create_server(("127.0.0.1", 0)) as silent:
         command = [sys.executable, "-c", PROGRAM, f"http://127.0.0.1:{silent.getsockname()[1]}"]
         plain = {name: value for name, value in os.environ.items() if not name.startswith("OTEL_")}
-        ran = subprocess.run(command, cwd=ROOT, env=plain, capture_output=True, text=True, timeout=PATIENCE_S)
+        ran = subprocess.run(command, env=plain, capture_output=True, text=True, timeout=PATIENCE_S)
     assert (ran.returncode, ran.stderr) == (0, "")
     assert 1 <= len(ran.stdout.splitlines()) <= 5, "the log says that spans are dropped, but not for each of them"

@@ -41,7 +41,7 @@ async def dev_cluster(path: Path, base_port: int, has_keys: bool, nodes: int = 3
         process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", str(nodes), "--data-dir", str(path),
             "--base-port", str(base_port), "--restart-after", "1", *arguments,
-            cwd=ROOT, env=dict(os.environ), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log,
+            env=dict(os.environ), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log,
         )  # fmt: skip
     try:
         yield store
@@ -59,7 +59,7 @@ async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, objec
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "services", "demo", "--json", "--users-url", users,
         "--orders-url", orders, "--psp-url", psp, "--data-dir", str(path / "data"),
-        cwd=ROOT, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     out, err = await process.communicate()
     assert process.returncode == 0, out.decode() + err.decode()

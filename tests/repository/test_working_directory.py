@@ -1,0 +1,54 @@
+"""No test, benchmark or campaign runs the shop in the checkout, where `data/` and `my-shop/` belong to a person."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from tests.campaign import Campaign
+from tests.cluster.harness import run_command
+from tests.imports import ROOT
+from tests.services.helpers.processes import Process
+
+# A file that imports the shop or starts one of its programs, and a program that is started in the checkout.
+_HAS_THE_SHOP = re.compile(r"""^from (tests\.)?services\b|["']services["'.]""", re.MULTILINE)
+_IN_THE_CHECKOUT = re.compile(r"(cwd=|directory ?= ?|chdir\()(_?ROOT|CHECKOUT|Path\(__file__\)\S*)[,)\s]")
+# They only look at the imports of the shop, or list the files of the repository.
+_RUN_NO_SHOP = {"tests/repository/test_layers.py", "tests/repository/test_package.py", "tests/affected.py"}
+
+
+def test_tests_run_outside_the_checkout() -> None:
+    assert Path.cwd() != ROOT
+
+
+async def test_the_rigs_leave_the_checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Once, a command of the drill read `data/users-cluster-id` of `make run`, and refused the drill's cluster."""
+    folders: list[str] = []
+
+    class Looking(Campaign[msgspec.Struct]):
+        async def play(self) -> None:
+            folders.append(str(Path.cwd()))
+
+    monkeypatch.chdir(ROOT)  # as under `make`
+    await Looking(msgspec.Struct(), tmp_path / "out").run()
+    folders.append((await run_command(inside=("sh", "-c", "pwd")))[1].strip())
+    process = Process(tmp_path / "log", inside=("sh", "-c", "pwd"))
+    process.start()
+    assert process.process is not None
+    process.process.wait()
+    folders.append(process.log().strip())
+    assert [Path(folder).is_absolute() and not Path(folder).samefile(ROOT) for folder in folders] == [True] * 3
+
+
+def test_no_file_starts_the_shop_in_the_checkout() -> None:
+    texts = {
+        str(path.relative_to(ROOT)): path.read_text()
+        for top in ("tests", "bench")
+        for path in (ROOT / top).rglob("*.py")
+        if path != Path(__file__)
+    }
+    found = {name for name, text in texts.items() if _HAS_THE_SHOP.search(text) and _IN_THE_CHECKOUT.search(text)}
+    assert found <= _RUN_NO_SHOP, "give the program cwd=work_folder(), from tests/environment.py"
