@@ -17,6 +17,7 @@ import asyncio
 import errno
 import logging
 import os
+import re
 import threading
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
@@ -43,6 +44,8 @@ _ADDRESS = "embedded"
 # A single node need not wait for others. These are the shortest times that the engine accepts: it needs an election
 # timeout above three heartbeats.
 _HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
+# What people pass who think of SQLite or of a cluster. A new, empty store with such a name would hide their mistake.
+_NOT_A_DIRECTORY = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
 
 # The stores that this process has open, by the real paths of their directories.
 _open_here: dict[str, _Store] = {}
@@ -421,6 +424,17 @@ class LibraryLog:
         self._logger.log(level, "%s%s", event, "".join(f" {name}={value!r}" for name, value in fields.items()))
 
 
+def _directory(path: str | os.PathLike[str]) -> str:
+    """Return the absolute path. Raises `StartupError` for an address or `:memory:`, unless such a directory exists."""
+    place = absolute_path(path)
+    if _NOT_A_DIRECTORY.fullmatch(os.fsdecode(path)) and not os.path.isdir(place):
+        raise StartupError(  # it does not repeat the text, because a URL may have a secret
+            'an embedded store needs the path of a directory, such as "shop.data", and has no mode in memory. For the '
+            "address of a cluster, use `kvstore.connect` or `kvstore.connect_sync`"
+        )
+    return place
+
+
 def open_embedded(
     path: str | os.PathLike[str], *, timeout_s: float = defaults.TIMEOUT_S, quota_bytes: int = defaults.QUOTA_BYTES
 ) -> EmbeddedClient:
@@ -442,7 +456,7 @@ def open_embedded(
     newer version wrote them. Within a process, clients on the same event loop share the store, and so do all blocking
     clients. The last of them closes it.
     """
-    return EmbeddedClient(absolute_path(path), timeout_s=timeout_s, quota_bytes=quota_bytes)
+    return EmbeddedClient(_directory(path), timeout_s=timeout_s, quota_bytes=quota_bytes)
 
 
 def open_embedded_sync(
@@ -456,7 +470,7 @@ def open_embedded_sync(
 
     The first call opens the store. The arguments and errors are those of `open_embedded`.
     """
-    place = absolute_path(path)  # absolute now, because the working directory may change before the first call
+    place = _directory(path)  # absolute now, because the working directory may change before the first call
     return SyncClient(
         lambda: EmbeddedClient(place, timeout_s=timeout_s, quota_bytes=quota_bytes), os.path.realpath(place)
     )

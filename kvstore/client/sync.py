@@ -9,8 +9,7 @@ workers do that.) A lock, lease, watch or transaction that was begun before the 
 uses it, it raises `Unavailable` (`closed`), and leaving its block does nothing. The same holds after the client was
 closed.
 
-A client that is dropped is closed. Whatever it has returned and needs it, such as a collection, a
-watch or a lock, keeps it alive.
+A client that is dropped is closed. Its collections, queues, watches, locks and iterators keep it alive.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import secrets
 import tempfile
+from contextlib import chdir
 from datetime import UTC, datetime
 from pathlib import Path
 from random import Random
@@ -30,6 +31,7 @@ from services.tools.seed.prices import COUPONS, TABLES
 from services.users.service import create_staff
 from tests.cluster.harness import ROOT, until
 from tests.compatibility.archive import RELEASES, Facts, pack
+from tests.environment import work_folder
 from tests.fakes.gateway import OwnGateway
 from tests.patience import PATIENCE_S
 from tests.services.helpers.busy_shop import be_busy
@@ -63,7 +65,7 @@ def main(replace: bool) -> None:
         raise click.ClickException(f"{archive} exists. If this version is not released yet, add --replace")
     keys = {name: secrets.token_urlsafe(32) for name in MASTER_KEY.values()}
     os.environ.update(keys)
-    with tempfile.TemporaryDirectory() as directory, time_machine.travel(_LONG_AGO):
+    with tempfile.TemporaryDirectory() as directory, chdir(work_folder()), time_machine.travel(_LONG_AGO):
         pack(Path(directory), uvloop.run(_make(Path(directory), keys)), archive)
     click.echo(f"{archive.relative_to(ROOT)} has {archive.stat().st_size:,} bytes")
 

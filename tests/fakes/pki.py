@@ -48,7 +48,7 @@ class Pki:
         key.write_bytes(issued.key)
 
     def write_below_a_root(self, *, root_days: int = 3650) -> None:
-        """Add a PKI as a company has it: the CAs `issuing` and `sibling` below the CA `root`. Each has issued n1, n2 and
+        """Add the PKI of a company: the CAs `issuing` and `sibling` below the CA `root`. Each has issued n1, n2 and
         shop: `n1-issuing` has its CA after it, and `n1-issuing-alone` has not. `both` has `issuing` and `root`."""
         keys = {name: ec.generate_private_key(ec.SECP256R1()) for name in ("root", "issuing", "sibling")}
         for name, key in keys.items():

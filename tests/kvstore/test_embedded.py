@@ -111,6 +111,13 @@ async def test_a_store_that_cannot_be_shared_is_refused_with_the_reason(tmp_path
         await kv.put(b"a", b"")
 
 
+@pytest.mark.parametrize("path", [":memory:", "127.0.0.1:7421", "a:1,b:2", "kvstore://shop:secret@a:1"])
+def test_an_address_is_not_taken_for_a_directory(path: str) -> None:
+    for open_store in (kvstore.open_embedded, kvstore.open_embedded_sync):
+        with pytest.raises(StartupError, match="needs the path of a directory"):
+            open_store(path)
+
+
 async def test_the_error_about_a_store_in_use_suggests_a_cluster(tmp_path: Path) -> None:
     release = SystemFiles().lock(str(tmp_path / "LOCK"))
     assert release is not None

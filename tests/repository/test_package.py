@@ -171,7 +171,7 @@ def test_nothing_advises_to_fetch_kvstore_from_an_index() -> None:
     advice = re.compile(rf"{installs}{options}kvstore(?![\w/-]|\.\w)|(?<![\w./-])kvstore\[[a-z$]|\buvx kvstore")
     for bad in (
         "pip install -U kvstore",
-        "uv add flask 'kvstore==2'",
+        "uv add a 'kvstore==2'",
         'pip install "\n  "kvstore',
         "`kvstore[server]`",
     ):
