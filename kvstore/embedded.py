@@ -44,7 +44,7 @@ _ADDRESS = "embedded"
 # A single node need not wait for others. These are the shortest times that the engine accepts: it needs an election
 # timeout above three heartbeats.
 _HEARTBEAT_MS, _ELECTION_MIN_MS, _ELECTION_MAX_MS = 20, 70, 80
-# What people pass who think of SQLite or of a cluster. A new, empty store with such a name would hide their mistake.
+# SQLite's `:memory:`, a URL, or `host:port`. A new, empty store with such a name would hide the mistake.
 _NOT_A_DIRECTORY = re.compile(r":memory:|\w+://.*|[^/]+:\d+")
 
 # The stores that this process has open, by the real paths of their directories.

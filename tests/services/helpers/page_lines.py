@@ -18,6 +18,7 @@ import asyncio
 import os
 import re
 import shlex
+import shutil
 import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
@@ -27,7 +28,7 @@ import msgspec
 from msgspec import Struct
 
 from tests.cluster.harness import until
-from tests.environment import work_folder
+from tests.imports import ROOT
 from tests.patience import PATIENCE_S
 
 STAND_IN: Final = Path(__file__).with_name("curl_stand_in.py")
@@ -112,6 +113,9 @@ class Shell:
         mail of the given kind."""
         self._functions = functions
         self._mail = mail
+        self._directory = directory
+        (directory / "docs").mkdir(exist_ok=True)
+        shutil.copy(ROOT / "docs" / "cup.webp", directory / "docs")  # the pages upload it
         self.variables = variables
         if not curl:
             curl = str(directory)
@@ -145,7 +149,7 @@ class Shell:
     async def _answer(self, line: Line) -> tuple[int, dict[str, str], bytes]:
         process = await asyncio.create_subprocess_exec(
             "sh", "-c", f"{self._functions}\nexec {line.command}",
-            cwd=work_folder(), env={**self._environment, **self.variables},
+            cwd=self._directory, env={**self._environment, **self.variables},
             stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
         assert process.stdout is not None
