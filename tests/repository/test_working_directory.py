@@ -34,7 +34,7 @@ async def test_the_rigs_leave_the_checkout(tmp_path: Path, monkeypatch: pytest.M
 
     monkeypatch.chdir(ROOT)  # as under `make`
     await Looking(msgspec.Struct(), tmp_path / "out").run()
-    folders.append((await run_command(inside=("sh", "-c", "pwd")))[1].strip())
+    folders.append((await run_command(inside=("sh", "-c", "pwd; cat")))[1].strip())
     process = Process(tmp_path / "log", inside=("sh", "-c", "pwd"))
     process.start()
     assert process.process is not None
