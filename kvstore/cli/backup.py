@@ -199,11 +199,10 @@ def _check(file: str, identity: Identity | None, output: str) -> None:
                     before, reader = reader, DirectoryReader(file, identity)
                     if [span.first_ms for span in before.spans[:1]] == [span.first_ms for span in reader.spans[:1]]:
                         raise
-            (span,) = reader.spans
+            span = reader.spans[-1]  # a chain of 1.0.0 may come before it
             document = {"cluster_id": reader.manifest.ancestors[0], **asdict(span), "content_read": is_read}
-            text = (
-                str(span) if is_read else f"{span}. Only hashes were compared: --identity also proves the private key"
-            )
+            text = "; and ".join(map(str, reader.spans))
+            text += "" if is_read else ". Only hashes were compared: --identity also proves the private key"
     print_result(output, {"file": file, **document}, f"{file} is whole: {text}")
 
 
@@ -271,6 +270,13 @@ def _disk_may_fail(what: str, advice: str = "") -> Iterator[None]:
     help="Of a directory: also restore this access key, as the backup last saw it. May be repeated.",
 )
 @click.option(
+    "--ignore-later",
+    "ignored",
+    multiple=True,
+    metavar="NAME",
+    help="Of a directory: restore this access key or certificate as it was at the moment. May be repeated.",
+)
+@click.option(
     "--name",
     help="The node that the directory is for. Without it, the directory is for `kvstore.open_embedded`.",
 )
@@ -294,6 +300,7 @@ def restore(
     revision: int | None,
     chain: int | None,
     taken_keys: tuple[str, ...],
+    ignored: tuple[str, ...],
     name: str | None,
     data_dir: str,
     peers: str | None,
@@ -349,9 +356,9 @@ def restore(
     is_directory = file != "-" and os.path.isdir(file)
     if at_ms is not None and revision is not None:
         raise click.UsageError("give --at or --revision, but not both")
-    if not is_directory and (at_ms is not None or revision is not None or chain or taken_keys):
+    if not is_directory and (at_ms is not None or revision is not None or chain or taken_keys or ignored):
         raise click.UsageError(
-            "a file has only one state; --at, --revision, --chain and --take-key need a directory of `backup --follow`"
+            "a file has only one state; --at, --revision and their like need a directory of `backup --follow`"
         )
     try:
         if file != "-":
@@ -367,9 +374,8 @@ def restore(
         keys = None if identity is None else Identity(identity)
         source: BinaryIO | Replay
         if is_directory:
-            source = DirectoryReader(file, keys).replay(
-                revision=revision, at_ms=at_ms, chain=chain or 0, taken_keys=taken_keys
-            )
+            source = DirectoryReader(file, keys).replay(revision=revision, at_ms=at_ms, chain=chain or 0)
+            source.as_at_end, source.as_at_moment = taken_keys, ignored
         else:
             source = stack.enter_context(clear_text(stack.enter_context(_open(file)), keys))
         restored = offline.restore(
@@ -389,12 +395,14 @@ def restore(
             "`kvstore certs revoke`",
             err=True,
         )
-    for key, change in sorted(restored.changed_keys.items()):
-        say(f"the access key {key} was changed after the moment, and {change}", err=True)
+    for key, change in restored.changed_keys.items():
+        say(
+            f"{key}: {change} later, and that stays. If it was a mistake or a thief, add --ignore-later {key}", err=True
+        )
     if restored.later_keys:
         say(
-            f"warning: these access keys were made or got more rights after the moment, which is not restored: "
-            f"{', '.join(restored.later_keys)}. If you trust one, restore again with --take-key NAME",
+            f"warning: later access keys, and later rights of keys, are left out: {', '.join(restored.later_keys)}. If "
+            "you trust one, restore again with --take-key NAME",
             err=True,
         )
     if restored.lacks_admin:

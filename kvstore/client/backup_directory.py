@@ -45,7 +45,7 @@ from kvstore.system.private import make_private_directories, private
 
 _Step = TypeVar("_Step", Step, AccessStep)
 
-# Format 1 has no fingerprints. A directory keeps that number until it has a base whose history is proved.
+# Format 1, of 1.0.0, has no fingerprints. Its chains can be restored, but not continued.
 FORMAT = 2
 MANIFEST = "MANIFEST"
 # A segment is closed at this size. So a tool that copies the directory has little to copy again.
@@ -74,7 +74,8 @@ class Chain(Struct):
     - `time_ms`: all commits up to this time are saved. `lag_ms`: how far log time was behind when nothing was left.
     - `renewed_ms`, `access_digest`: the log time since which leases are still to be saved, and the saved access keys.
     - `leaps`: from when to when the clock moved on and log time did not. That was an outage, or a wrong clock.
-    - `fingerprint`: the cluster's at the last poll. `is_lost`: the cluster no longer had it, so the chain has ended.
+    - `fingerprint`, `access_fingerprint`: those of the last poll. With `is_lost`, the cluster no longer had them.
+    - `first_segment`: where the chain began.
     """
 
     bases: list[Base]
@@ -89,7 +90,9 @@ class Chain(Struct):
     access_digest: bytes = b""
     leaps: tuple[tuple[int, int], ...] = ()
     fingerprint: Fingerprint | None = None
+    access_fingerprint: Fingerprint | None = None
     is_lost: bool = False
+    first_segment: int = 0
 
 
 class Manifest(Struct):
@@ -188,9 +191,10 @@ class DirectoryWriter:
         """Begin a chain with the changes after a revision. Call `begin_base` next."""
         chains = self.manifest.chains
         segment = chains[-1].segment if chains else 0
+        self.manifest.format = FORMAT
         self.manifest.chains = [
             *(chain for chain in chains if chain.bases),
-            Chain([], segment, after[0], time_ms, lag_ms, fingerprint=after),
+            Chain([], segment, after[0], time_ms, lag_ms, fingerprint=after, first_segment=segment + 1),
         ]
 
     def begin_base(self) -> tuple[int, str]:
@@ -329,12 +333,10 @@ class DirectoryReader:
             if chain.bases
         ]
 
-    def replay(
-        self, *, revision: int | None = None, at_ms: int | None = None, chain: int = 0, taken_keys: Sequence[str] = ()
-    ) -> Replay:
+    def replay(self, *, revision: int | None = None, at_ms: int | None = None, chain: int = 0) -> Replay:
         """Return the state at a revision or at a time. Without both, return the newest.
 
-        With `chain`, look only in the chain with this number, from 1. `taken_keys` are those of `Replay`.
+        With `chain`, look only in the chain with this number, from 1.
         """
         chains = self.manifest.chains
         if chain > len(self.spans):
@@ -363,12 +365,17 @@ class DirectoryReader:
         if not fit:
             raise self._lacks(what)
         found, base = fit[-1]
-        # A base at the wanted revision may be much later than its commit. Earlier steps know the access keys better.
-        if at_ms is None:
+        # A base at the wanted revision may be much later than its commit, and 1.0.0 saved no ages of access keys.
+        if at_ms is None and found.fingerprint is None:
             base = ([one for one in found.bases if one.revision < (revision or 0)] or found.bases[:1])[-1]
         parts = self._records(base), self._steps(found, base), partial(self._to_the_end, found, base)
-        ancestors = self.manifest.ancestors
-        return Replay(ancestors, base.revision, *parts, revision=revision, at_ms=at_ms, taken_keys=taken_keys)
+        replay = Replay(self.manifest.ancestors, base.revision, *parts, revision=revision, at_ms=at_ms)
+        if any(one.is_lost and one.segment < base.segment for one in self.manifest.chains):
+            replay.warnings.append(
+                "this state is from after a rollback of the cluster's disks, which may have brought removed access "
+                f"keys back. An earlier chain has the lost changes: {self._restorable()}"
+            )
+        return replay
 
     def _to_the_end(self, own: Chain, first: Base, warn: Callable[[str], None]) -> Iterator[tuple[AccessStep, bool]]:
         """Yield all steps from a base on, also those of later chains, each with whether it is of the chain `own`.
@@ -377,7 +384,9 @@ class DirectoryReader:
         """
         step = None
         for chain in self.manifest.chains:
-            for base, following in pairwise([*chain.bases, None]):
+            # While the first base of a chain is written, its steps are saved already.
+            unfinished = Base(chain.first_segment, b"", chain.revision, chain.time_ms, b"")
+            for base, following in pairwise([*(chain.bases or [unfinished]), None]):
                 if base is None or base.segment < first.segment:
                     continue
                 try:
@@ -448,8 +457,11 @@ class DirectoryReader:
                 raise self._damaged(_segment_name(chain.segment), f"lacks changes after revision {revision}")
         if not self.spans or not self.manifest.chains[-1].bases:
             raise self._lacks("a base for its newest changes")
-        for before, after in pairwise(self.spans):
-            why = ": the cluster's disks were rolled back to an earlier copy" * self.manifest.chains[0].is_lost
+        for (chain, before), (following, after) in pairwise(zip(self.manifest.chains, self.spans, strict=True)):
+            is_upgrade = chain.fingerprint is None and following.fingerprint is not None
+            if is_upgrade and after.first_revision >= before.last_revision:
+                continue
+            why = ": the cluster's disks were rolled back to an earlier copy" * chain.is_lost
             raise self._lacks(f"the changes from {show_time(before.last_ms)} to {show_time(after.first_ms)}{why}")
         return is_read
 

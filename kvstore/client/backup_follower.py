@@ -21,7 +21,7 @@ from typing import NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from kvstore.client.backup import back_up_to
-from kvstore.client.backup_directory import FORMAT, Base, DirectoryWriter, file_sha256
+from kvstore.client.backup_directory import Base, DirectoryWriter, file_sha256
 from kvstore.client.client import Client
 from kvstore.protocol.backup_access import SavedAccess, access_digest
 from kvstore.protocol.backup_changes import Step, TimedCommit, show_time
@@ -74,6 +74,7 @@ class Follower:
         self._making: _Making | None = None
         self._is_checked = False
         self._needs_chain = not writer.manifest.chains or not writer.chain.bases or writer.chain.is_lost
+        self._needs_chain = self._needs_chain or writer.chain.fingerprint is None  # one of 1.0.0 cannot be proved
         self._renewals: tuple[Renewal, ...] = ()  # of the last poll
         self._committed_ms = self._base_failures = 0
         self._note_at = self._base_at = self._tidy_at = 0.0
@@ -200,7 +201,9 @@ class Follower:
 
     async def _save_page(self) -> bool:
         chain = self._writer.chain
-        request = ReadChanges(chain.revision + 1, chain.skip, chain.renewed_ms, fingerprint=chain.fingerprint)
+        request = ReadChanges(
+            chain.revision + 1, chain.skip, chain.renewed_ms, 0, chain.fingerprint, chain.access_fingerprint
+        )
         page, asked_ms = await self._page(request)
         renewals, renewed_ms = list(page.renewals), page.log_time_ms
         while page.more_renewals:  # this ends, because a page has more leases than a cluster renews meanwhile
@@ -210,12 +213,12 @@ class Follower:
         if page.clock_ms < chain.time_ms - _CLOCK_BACK_MS:
             self._break("the clock of the cluster went back")
             return False
-        access, fingerprint = None, (page.revision, page.checksum)
+        access, fingerprint, access_fingerprint = None, (page.revision, page.checksum), page.access_fingerprint
         if page.access_digest != chain.access_digest:
             keys, revoked = await self._client.access_list(), await self._client.certificates_revoked()
             # The times are read after the keys. So a key that changes in between seems newer than it is, never older.
             later, _ = await self._page(replace(_NOTHING, fingerprint=fingerprint))
-            access = SavedAccess(keys, revoked, later.access_changes)
+            access, access_fingerprint = SavedAccess(keys, revoked, later.access_changes), later.access_fingerprint
         leapt_ms = (await self._client.status()).redis_leapt_ms if page.commits or access else None
         commits = self._timed(page)
         has_all = page.next_revision > page.revision
@@ -238,7 +241,7 @@ class Follower:
             until_ms,
             renewed_ms,
         )
-        chain.fingerprint = fingerprint
+        chain.fingerprint, chain.access_fingerprint = fingerprint, access_fingerprint
         if has_all:
             chain.lag_ms = page.lag_ms
         if access is not None:
@@ -271,7 +274,7 @@ class Follower:
 
     def _is_base_due(self) -> bool:
         writer, chain = self._writer, self._writer.chain
-        if not chain.bases or (writer.recipients, FORMAT) != (writer.manifest.recipients, writer.manifest.format):
+        if not chain.bases or writer.recipients != writer.manifest.recipients:
             return True
         return chain.time_ms - chain.bases[-1].time_ms >= self._base_every_ms
 
@@ -307,7 +310,7 @@ class Follower:
         for fingerprint in ((revision, checksum), chain.fingerprint):
             await self._page(replace(_NOTHING, fingerprint=fingerprint))
         chain.bases.append(Base(making.segment, making.link, revision, chain.time_ms, sha256))
-        writer.manifest.recipients, writer.manifest.format, self._base_failures = writer.recipients, FORMAT, 0
+        writer.manifest.recipients, self._base_failures = writer.recipients, 0
         self._making, self._note_at, self._tidy_at = None, 0.0, 0.0
         await self._commit()
         await _in_thread(writer.remove_unused)

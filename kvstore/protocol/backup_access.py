@@ -8,19 +8,24 @@ A restore often follows a break-in. It must undo the damage, but not the removal
 | a key lost rights | only the rights that it has had all the time since |
 | a key got a new secret | the new secret. An old one lasts at most for the rest of its overlap |
 | a certificate was revoked | the revocation, even if it was undone again |
-| a key was made, or got more rights | nothing of that, because the thief may have done it. `take` asks for such a key |
+| a key was made, or got more rights | nothing of that, because the thief may have done it |
+
+The thief may also have removed, rotated or revoked something. So the operator is told of all this, and can `choose`.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterable, Mapping
+from typing import TypeVar
 
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANYBODY, AccessKey, AccessSecret
+
+T = TypeVar("T")
 
 
 class SavedAccess(Struct, array_like=True, frozen=True):
@@ -41,56 +46,86 @@ class RestoredAccess:
     """Call `see` with each state that the backup has, in order, from the base of the restore to the end."""
 
     def __init__(self) -> None:
+        self._at_moment: dict[str, AccessKey] = {}
         self._kept: dict[str, AccessKey] = {}
         self._newest: dict[str, AccessKey] = {}
+        self._is_past: set[str] = set()  # names with a change after the moment
         self._left_ms: dict[AccessSecret, int] = {}  # of each overlap, when it was first seen
+        self._hashes: set[bytes] = set()  # of all secrets so far
         self._was_closed = False
+        self._revoked_at_moment: dict[str, int] = {}
         self.revoked: dict[str, int] = {}
-        self.changed: dict[str, str] = {}
-        """The keys of the moment that were changed later, and what became of each, in words."""
 
     def see(self, saved: SavedAccess, log_time_ms: int, is_early: Callable[[str | None], bool]) -> None:
         """Take the state at one poll. `is_early(name)` says whether the last change of a key was surely not after the
         moment, and `is_early(None)` says that of the whole state."""
         before, self._newest = self._newest, {key.name: key for key in saved.keys}
         self._was_closed |= bool(saved.keys)
-        for name in self._kept.keys() - self._newest.keys():
-            self._remove(name, is_early(None))
-        for name, key in self._newest.items():
+        for name in before.keys() | self._newest.keys():
+            key, kept = self._newest.get(name), self._kept.get(name)
             if key == before.get(name):
                 continue
-            for secret in key.secrets:
+            if name in self._is_past or not is_early(name if key else None):
+                self._is_past.add(name)
+                is_same_key = key and kept and key.number == kept.number
+                _set(self._kept, name, self._after(kept, before[name], key) if key and kept and is_same_key else None)
+            else:
+                _set(self._kept, name, key)
+                _set(self._at_moment, name, key)
+            for secret in key.secrets if key else ():
                 self._left_ms.setdefault(secret, max(0, secret.until_ms - log_time_ms))
-            kept = self._kept.get(name)
-            if is_early(name):
-                self._kept[name] = key
-            elif kept is not None and kept.number != key.number:
-                self._remove(name, False)  # another key has its name now
-            elif kept is not None and (narrowed := _narrowed(kept, key)) != kept:
-                is_rotated = narrowed.secrets != kept.secrets or self.changed.get(name) == _ROTATED
-                self._kept[name], self.changed[name] = narrowed, _ROTATED if is_rotated else "has fewer rights"
+                self._hashes.add(secret.sha256)
         if is_early(None):
-            self.revoked = {}
+            self.revoked, self._revoked_at_moment = {}, saved.revoked
         self.revoked |= {name: max(time_s, self.revoked.get(name, 0)) for name, time_s in saved.revoked.items()}
 
-    def _remove(self, name: str, is_early: bool) -> None:
-        del self._kept[name]
-        if not is_early:
-            self.changed[name] = "is removed"
+    def _after(self, kept: AccessKey, before: AccessKey, later: AccessKey) -> AccessKey:
+        """Return what is left of a kept key when the cluster's key changes from `before` to `later`."""
+        # A rollback of the disks brings secrets back that had ended. They have lower numbers, and so may the next ones.
+        held = {secret.sha256: secret.number for secret in kept.secrets}
+        is_in_step = any(secret.sha256 in held for secret in before.secrets)
+        lowest = max(held.values()) if is_in_step else 0
+        secrets = tuple(
+            one
+            for one in later.secrets
+            if one.sha256 in held or (one.sha256 not in self._hashes and one.number >= lowest)
+        )
+        return replace(_narrowed(kept, later), secrets=secrets or kept.secrets)
+
+    def choose(self, as_at_end: Iterable[str], as_at_moment: Iterable[str]) -> None:
+        """Make exceptions: restore some keys as the backup last saw them, and ignore all later changes of other keys or
+        certificates. Raises `Refused(access_key_unknown)`."""
+        for name in as_at_end:
+            if name not in self._newest:
+                why = f"the backup has no access key {name!r} at its end. Later keys: {', '.join(self.later) or 'none'}"
+                raise Refused(why, code="access_key_unknown")
+            self._kept[name] = self._at_moment[name] = self._newest[name]
+        for name in as_at_moment:
+            if name not in self.changed:
+                why = (
+                    f"nothing was taken from {name!r} after the moment, only from: {', '.join(self.changed) or 'none'}"
+                )
+                raise Refused(why, code="access_key_unknown")
+            _set(self._kept, name, self._at_moment.get(name))
+            _set(self.revoked, name, self._revoked_at_moment.get(name))
 
     @property
     def later(self) -> list[str]:
         """The names of the keys that were made after the moment or got more rights, and are not restored so."""
         return sorted(name for name, key in self._newest.items() if not _covers(self._kept.get(name), key))
 
-    def take(self, names: Iterable[str]) -> None:
-        """Restore these keys as the backup last saw them. Raises `Refused(access_key_unknown)`."""
-        for name in names:
-            if name not in self._newest:
-                why = f"the backup has no access key {name!r} at its end. Later keys: {', '.join(self.later) or 'none'}"
-                raise Refused(why, code="access_key_unknown")
-            self._kept[name] = self._newest[name]
-            self.changed.pop(name, None)
+    @property
+    def changed(self) -> dict[str, str]:
+        """The names of keys and certificates that are not restored as they were at the moment, each with the reason."""
+        found: dict[str, list[str]] = {}
+        for name, key in self._at_moment.items():
+            kept = self._kept.get(name)
+            found[name] = ["its key was removed"] * (kept is None)
+            found[name] += ["its key lost rights"] * (kept is not None and not _covers(kept, key))
+            found[name] += ["its key got another secret"] * (kept is not None and kept.secrets != key.secrets)
+        for name, _ in self.revoked.items() - self._revoked_at_moment.items():
+            found.setdefault(name, []).append("its certificates were revoked")
+        return {name: " and ".join(reasons) for name, reasons in sorted(found.items()) if reasons}
 
     def keys(self, log_time_ms: int) -> tuple[AccessKey, ...]:
         """Return the keys for a store whose log time begins at `log_time_ms`, in order."""
@@ -98,21 +133,22 @@ class RestoredAccess:
             return (AccessKey(ANYBODY, 0, (), (), False),)
 
         def ending(secret: AccessSecret) -> AccessSecret:
-            return replace(secret, until_ms=secret.until_ms and max(1, log_time_ms + self._left_ms[secret]))
+            return replace(secret, until_ms=min(secret.until_ms, max(1, log_time_ms + self._left_ms[secret])))
 
         return tuple(replace(key, secrets=tuple(map(ending, key.secrets))) for _, key in sorted(self._kept.items()))
 
 
-_ROTATED = "has its later secret"
+def _set(by_name: dict[str, T], name: str, value: T | None) -> None:
+    if value is None:
+        by_name.pop(name, None)
+    else:
+        by_name[name] = value
 
 
 def _narrowed(key: AccessKey, later: AccessKey) -> AccessKey:
-    """Return a key with only the rights that both have, and with the later secrets."""
-    # After a rollback of the disks, the later key may have secrets again that had ended.
-    numbers = [secret.number for secret in key.secrets]
-    secrets = tuple(one for one in later.secrets if one.number in numbers or one.number > max(numbers, default=0))
+    """Return a key with only the rights that both have."""
     if key.admin != later.admin:
-        return replace(later if key.admin else key, secrets=secrets or key.secrets)
+        return later if key.admin else key
     append = _common(key.append, later.write + later.append) + _common(later.append, key.write + key.append)
     retentions = [one.retention_ms for one in (key, later) if one.append] or [key.retention_ms]
     return replace(
@@ -121,7 +157,6 @@ def _narrowed(key: AccessKey, later: AccessKey) -> AccessKey:
         write=_common(key.write, later.write),
         append=tuple(dict.fromkeys(append)),
         retention_ms=min(retentions) and max(retentions),  # 0 allows no lease at all
-        secrets=secrets or key.secrets,
     )
 
 

@@ -87,16 +87,14 @@ class Replay:
         *,
         revision: int | None,
         at_ms: int | None,
-        taken_keys: Sequence[str] = (),
     ) -> None:
         """With `revision` alone, the moment is its commit. With `at_ms` alone, it is that time. With both, it is the
         end of the steps, which has this revision and time. The base and the steps must cover the moment.
 
         `to_the_end(warn)` yields all steps of the backup from the base on, each with whether it is of the base's chain.
-        `taken_keys` are the names for `RestoredAccess.take`.
         """
         self.ancestors = ancestors
-        self._base, self._steps, self._to_the_end, self._taken_keys = base, steps, to_the_end, taken_keys
+        self._base, self._steps, self._to_the_end = base, steps, to_the_end
         self._wanted, self._at_ms = revision, at_ms
         self.revision = base_revision
         self.time_ms = 0
@@ -104,6 +102,9 @@ class Replay:
         self.redis_leapt_ms: int | None = None
         self.warnings: list[str] = []
         """Each warning names a part that may differ from the state at that moment."""
+        self.as_at_end: Sequence[str] = ()
+        self.as_at_moment: Sequence[str] = ()
+        """Set these two before `access` is called. They are the arguments of `RestoredAccess.choose`."""
         self._seen_ms = 0
 
     def read(self) -> Generator[Commit | tuple[Renewal, ...], None, None]:
@@ -153,7 +154,7 @@ class Replay:
                 is_first = False
             if not count % 1000:
                 progress(count)
-        access.take(self._taken_keys)
+        access.choose(self.as_at_end, self.as_at_moment)
         return access
 
     def _is_early(self, step: AccessStep, is_first: bool, name: str | None) -> bool:

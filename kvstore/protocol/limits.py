@@ -111,13 +111,8 @@ def check_read(request: model.Read, size_bytes: int) -> None:
             raise Refused("an export begins with its page 0", code="invalid_request")
         return
     if isinstance(request, model.ReadChanges):
-        numbers = (
-            request.revision,
-            request.skip,
-            request.renewed_ms,
-            request.after_lease,
-            *(request.fingerprint or ()),
-        )
+        seen = (*(request.fingerprint or ()), *(request.access_fingerprint or ()))
+        numbers = (request.revision, request.skip, request.renewed_ms, request.after_lease, *seen)
         if min(numbers) < 0 or max(numbers) > model.INT64_MAX or request.skip >= 2**31:
             raise Refused("a read of changes takes only the numbers that an earlier page has", code="invalid_request")
         return

@@ -603,7 +603,7 @@ class ReadChanges(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     - The page begins in `revision`, after `skip` of its changes. With `revision` 0, it has no changes.
     - It also has the leases that were granted or renewed at the log time `renewed_ms` or later. Of those at exactly
       that time, it has only the ids above `after_lease`.
-    - If the history does not have `fingerprint`, the request is refused with `history_diverged`.
+    - If the cluster has lost `fingerprint` or `access_fingerprint`, the request is refused with `history_diverged`.
     - `follower` is a random number of the reader. Compactions wait for it, so only the leader takes this request.
     """
 
@@ -612,6 +612,7 @@ class ReadChanges(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     renewed_ms: int = 0
     after_lease: int = 0
     fingerprint: Fingerprint | None = None
+    access_fingerprint: Fingerprint | None = None
     follower: int = 0
 
 
@@ -926,6 +927,7 @@ class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     - `more_renewals`: further leases follow. The page has no `commits` then.
     - `next_revision`, `next_skip`: where the next page begins. If that is above `revision`, nothing else has changed.
     - `checksum`: that of the `Fingerprint` of `revision`.
+    - `access_fingerprint`: the same for access keys and revocations, whose changes have numbers of their own.
     - `access_changes`: the store's revision and log time at the last change of each access key. Only a page for
       `revision` 0 has them.
     """
@@ -941,6 +943,7 @@ class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     next_revision: int
     next_skip: int
     checksum: int
+    access_fingerprint: Fingerprint
     access_changes: dict[str, tuple[int, int]]
 
 

@@ -31,7 +31,7 @@ class BackupFollowers:
         self._held_revision = 0  # the lowest that waits
 
     def asked(self, request: model.ReadChanges) -> None:
-        """Note a poll. One that asks for no changes keeps its position. At first, that is the next revision."""
+        """Note a poll. If it asks for no changes, the follower keeps its position, or begins at the next revision."""
         first = self._needed.get(request.follower, self._machine().revision + 1)
         self._needed[request.follower] = request.revision or first
 

@@ -44,11 +44,22 @@ from kvstore.protocol.secret import hash_of
 from kvstore.redis.database import REDIS_ROOT
 from kvstore.shares import ADMINS
 from kvstore.state import layout
-from kvstore.state.layout import ACCESS, FORMAT, M_ACCESS, REVOKED, AccessRecord, check_format, family_end
+from kvstore.state.layout import (
+    ACCESS,
+    ACCESS_CHANGE,
+    FORMAT,
+    M_ACCESS,
+    REVOKED,
+    AccessRecord,
+    check_format,
+    family_end,
+)
 from kvstore.state.rights import EVERYTHING, Prefixes, Rights
 from kvstore.state.storage import Batch, Storage
 
 NOBODY, NODE = 0, 1
+# Enough to replace every key ten times while a follower of backups is unavailable.
+_CHANGES_KEPT = 10 * model.ACCESS_KEYS_MAX
 
 AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret | model.RevokeCertificates
 
@@ -251,6 +262,27 @@ class Access:
     def observable(self) -> list[AccessKey]:
         """Return all keys, in order."""
         return [_shortest(key) for _, key in sorted(self.by_name.items())]
+
+
+def last_change(storage: Storage) -> model.Fingerprint:
+    """Return the number and the checksum of the last change of access keys or revocations. These take no revision."""
+    for key, checksum in storage.scan(ACCESS_CHANGE, family_end(ACCESS_CHANGE), reverse=True):
+        return int.from_bytes(key[1:], "big"), int(checksum)
+    return 0, 0
+
+
+def note_change(batch: Batch, last: model.Fingerprint, checksum: int) -> model.Fingerprint:
+    """Put the change after `last` into the write batch of the storage, and return it."""
+    number = last[0] + 1
+    batch.put(ACCESS_CHANGE + layout.pack_u64(number), b"%d" % checksum)
+    batch.delete(ACCESS_CHANGE + layout.pack_u64(max(0, number - _CHANGES_KEPT)))
+    return number, checksum
+
+
+def is_change_lost(storage: Storage, last: model.Fingerprint, seen: model.Fingerprint) -> bool:
+    """Return whether a rollback of the disks has undone the change `seen`. False if it is too old to tell."""
+    stored = None if seen == last else storage.get(ACCESS_CHANGE + layout.pack_u64(seen[0]))
+    return seen[0] > last[0] or (stored is not None and int(stored) != seen[1])
 
 
 def _with_append(key: AccessKey, request: SetAccess) -> AccessKey:

@@ -11,6 +11,7 @@
 | `a` + lease + user key | nothing: the key says that this record is under this lease |
 | `r` + name | an access key: its rights, and the hashes of its secrets |
 | `v` + name | the time before which the certificates with this name are revoked |
+| `w` + number | the checksum of the log entry that made this change of access keys or revocations |
 | `m` + name | the format, the position (applied index, revisions, log time …), the members, the epochs of `i` |
 
 **Old records.** A record that is replaced or deleted moves to `i`, together with the revision that ended it. To read a
@@ -50,6 +51,7 @@ LEASE = b"l"
 ATTACHED = b"a"
 ACCESS = b"r"
 REVOKED = b"v"
+ACCESS_CHANGE = b"w"
 META = b"m"
 
 M_FORMAT = META + b"format"

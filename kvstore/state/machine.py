@@ -57,7 +57,7 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import layout, txn
-from kvstore.state.access import Access, AccessRequest
+from kvstore.state.access import Access, AccessRequest, is_change_lost, last_change, note_change
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
@@ -127,6 +127,7 @@ class Machine:
 
     __slots__ = (
         "_access",
+        "_access_change",
         "_backups",
         "_exports",
         "_feed",
@@ -169,6 +170,7 @@ class Machine:
             sessions = Sessions.load(storage, position.outcomes_from)
             leases = Leases.load(storage)
             access = Access.load(storage)
+            self._access_change = last_change(storage)
             backups = BackupNotes.load(storage)
         except (msgspec.DecodeError, ValueError, KeyError) as error:
             storage.close()
@@ -403,8 +405,11 @@ class Machine:
             replaced_bytes -= records.epochs[-1].size_bytes
         view.leases.prepare(batch)
         sessions.prepare(batch)
+        access_change = self._access_change
         if view.access is not self._access:
             view.access.prepare(batch, self._access)
+            if self._version >= versions.WITH_CHECKSUM:
+                access_change = note_change(batch, access_change, view.checksum)
             if view.access.may_end_rights_of(self._access):
                 # Flush soon. Otherwise a restarted node would grant these rights again until it hears from a leader.
                 self._unflushed_requests += FLUSH_REQUESTS
@@ -440,7 +445,7 @@ class Machine:
             self._unflushed_requests += FLUSH_REQUESTS // _FLUSH_COMPACTIONS
         self._position = position
         self._version = view.version
-        self._access = view.access
+        self._access, self._access_change = view.access, access_change
         self._backups = self._next_backups
         if members is not None:
             self._members = members
@@ -657,7 +662,11 @@ class Machine:
                 f"the cluster has lost revision {request.fingerprint[0]}: its disks were rolled back to an earlier copy"
             )
             return txn.refused(Refused(why, code="history_diverged"))
-        position, access, checksum = self._position, self._access, self._records.checksum
+        position, access, access_change = self._position, self._access, self._access_change
+        if request.access_fingerprint and is_change_lost(self._storage, access_change, request.access_fingerprint):
+            why = "the cluster has lost a change of access keys: its disks were rolled back to an earlier copy"
+            return txn.refused(Refused(why, code="history_diverged"))
+        checksum = self._records.checksum
         first = request.revision or position.revision + 1
         if first <= position.compacted_revision:
             why = f"revision {first} is compacted; history begins after {position.compacted_revision}"
@@ -673,7 +682,7 @@ class Machine:
         access_changes = {} if request.revision else access.changed_at
         page = model.ChangesPage(
             position.revision, position.log_time_ms, clock_ms, lag_ms, access.digest(), tuple(renewals), more,
-            tuple(commits), following, place - place_of(following), checksum, access_changes,
+            tuple(commits), following, place - place_of(following), checksum, access_change, access_changes,
         )  # fmt: skip
         return codec.encode_result(page)
 
@@ -762,7 +771,8 @@ class Machine:
         if self._access.revoked:
             state.update(layout.encode(sorted(self._access.revoked.items())))
         if self._version >= versions.WITH_CHECKSUM:
-            state.update(layout.encode((self._records.checksum, sorted(self._access.changed_at.items()))))
+            changed_at = sorted(self._access.changed_at.items())
+            state.update(layout.encode((self._records.checksum, self._access_change, changed_at)))
         if self._backups != BackupNotes():
             state.update(layout.encode(self._backups))
         for key, packed in self._records.scan(b"", b""):

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
@@ -11,7 +13,7 @@ from hypothesis import strategies as st
 
 import kvstore
 from kvstore.cli.main import run
-from kvstore.client import backup_directory
+from kvstore.client import backup_directory, backup_follower
 from kvstore.protocol.backup_access import RestoredAccess, SavedAccess
 from kvstore.protocol.model import AccessKey, AccessSecret
 from kvstore.state.rights import Rights
@@ -64,7 +66,7 @@ async def test_a_restore_to_before_a_break_in_keeps_the_thief_out(site: Site, is
     assert (keys["narrowed"].read, keys["widened"].admin, keys["widened"].read) == ((b"a/x",), False, (b"a/", b"b/"))
     assert [secret.sha256 for secret in keys["rotated"].secrets] == [one.sha256 for one in now["rotated"].secrets]
     assert restored.later_keys == ("narrowed", "replaced", "thief", "widened")
-    assert sorted(restored.changed_keys) == ["narrowed", "replaced", "rotated", "stolen"]
+    assert list(restored.changed_keys) == ["laptop", "narrowed", "replaced", "rotated", "stolen"]
     assert (site.restore()[0].access_keys, site.restore()[0].later_keys) == (tuple(now), ())
 
 
@@ -75,10 +77,27 @@ async def test_the_command_lists_later_keys_and_takes_one_on_request(
     restore = ["restore", str(site.backups), "--revision", str(revision), "--data-dir", str(site.path / "new")]
     assert run([*restore, "--take-key", "stolen"]) == 1
     assert "no access key 'stolen'" in capsys.readouterr().err
-    assert run([*restore, "--take-key", "replaced", "--output", "json"]) == 0
+    ignored = ("--ignore-later", "stolen", "--ignore-later", "laptop")
+    assert run([*restore, "--take-key", "replaced", *ignored, "--output", "json"]) == 0
     out, err = capsys.readouterr()
-    assert "replaced" in json.loads(out)["access_keys"]
-    assert "not restored: narrowed, thief, widened" in err
+    assert "left out: narrowed, thief, widened" in err
+    assert list(json.loads(out)["changed_keys"]) == ["narrowed", "rotated"]
+    site.restored = site.path / "new"
+    keys, revoked = await restored_keys(site)
+    assert (keys["replaced"].read, keys["stolen"].read, revoked) == ((b"",), (b"a/", b"b/"), {})
+
+
+async def test_a_removal_counts_before_the_base_after_a_gap_is_complete(site: Site) -> None:
+    for name in ("ops", "stolen"):
+        await site.kv.access_add(name, admin=True)
+    revision = (await site.kv.put(b"a", b"")).revision
+    await site.catch_up()
+    await site.kv.compact((await site.kv.put(b"a", b"damaged")).revision)
+    await site.kv.access_remove("stolen")
+    with site.following() as follower, patch.object(backup_follower, "back_up_to", lambda *_, **__: asyncio.Future()):
+        assert [await follower.poll() for _ in range(2)] == [False, True]
+        await follower.stop_base()
+    assert site.restore(revision=revision)[0].access_keys == ("ops",)
 
 
 async def test_removals_count_after_a_gap_and_after_a_damaged_file(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,7 +135,10 @@ def test_an_old_secret_lasts_only_for_the_rest_of_its_overlap_and_never_comes_ba
     old, new = AccessSecret(3, b"old"), AccessSecret(4, b"new")
     overlapping = key(AccessSecret(3, b"old", 1500), new)
     assert after(key(old), overlapping, log_time_ms=7).secrets == (AccessSecret(3, b"old", 507), new)
-    assert after(key(old), overlapping, key(new), key(old)).secrets == (new,)
+    assert after(overlapping, log_time_ms=1200).secrets == overlapping.secrets
+    assert after(key(old), overlapping, key(new), key(old)).secrets == after(key(new), key(old)).secrets == (new,)
+    newest = AccessSecret(4, b"after the rollback")
+    assert after(key(AccessSecret(9, b"lost")), key(old), key(old, newest)).secrets == (newest,)
 
 
 PREFIXES = st.lists(st.sampled_from([b"", b"a", b"ab", b"b"]), max_size=2, unique=True).map(tuple)

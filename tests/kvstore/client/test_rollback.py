@@ -123,7 +123,7 @@ async def test_a_base_of_the_lost_history_is_not_used(machine: Machine, monkeypa
         assert machine.restore()[0].digest == await machine.digest(3)
 
 
-async def test_a_directory_without_a_fingerprint_gets_a_new_base(machine: Machine) -> None:
+async def test_a_directory_without_a_fingerprint_gets_a_new_chain(machine: Machine) -> None:
     async with machine.running():
         await machine.transfer("lost")
         await machine.catch_up()
@@ -134,9 +134,32 @@ async def test_a_directory_without_a_fingerprint_gets_a_new_base(machine: Machin
     async with machine.running():
         await machine.transfer(*"xy")
         await machine.catch_up()
+        assert machine.restore()[0].digest == machine.restore(revision=3)[0].digest == await machine.digest(3)
+        assert not (await machine.kv.status()).alarms
+    assert [span.last_revision for span in machine.reader().spans] == [2, 3]
+    assert run(["backup", "--check", str(machine.backups)]) == 0
+
+
+@pytest.mark.parametrize("later_keys", ["", "ab"])
+async def test_a_rollback_that_only_brings_a_key_back_is_noticed(tmp_path: Path, later_keys: str) -> None:
+    machine = Machine(tmp_path)
+    async with machine.running() as kv:
+        for name in ("ops", "stolen"):
+            await kv.access_add(name, admin=True)
+        await machine.transfer("ada")
+    machine.copy()
+    async with machine.running() as kv:
         await machine.catch_up()
-        assert machine.restore()[0].digest == await machine.digest(3)
-    assert [span.bases for span in machine.reader().spans] == [2]
+        await kv.access_remove("stolen")
+        await machine.catch_up()
+    machine.roll_back()
+    async with machine.running() as kv:
+        for name in later_keys:
+            await kv.access_add(name)
+        await machine.catch_up()
+        assert "backup_failed" in (await kv.status()).alarms
+    assert machine.restore(revision=1, chain=1)[0].access_keys == ("ops",)
+    assert "brought removed access keys back" in "".join(machine.restore()[1].warnings)
 
 
 async def test_a_watch_continues_only_in_its_own_history(machine: Machine) -> None:
