@@ -40,7 +40,7 @@ def main(command: str = "show", *arguments: str) -> None:
     with kvstore.connect_sync() as kv:
         numbers = kv.queue("numbers", int)
         if command == "work":
-            numbers.work(factorize)
+            numbers.work(factorize, stop_s=2)  # after Ctrl-C or `kill`, running jobs get this long
         elif command == "add":
             for number in arguments:
                 numbers.put(int(number))
@@ -56,6 +56,6 @@ def main(command: str = "show", *arguments: str) -> None:
 
 
 if __name__ == "__main__":
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # `kill` is like Ctrl-C: the jobs are free at once
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # like Ctrl-C, so that the exit code is 0
     with suppress(KeyboardInterrupt):
         main(*sys.argv[1:])

@@ -557,8 +557,8 @@ class Client:
             mails = kv.queue("mails", str)
             await mails.put("ada@example.com", delay_s=60)
 
-        - `name`: its records are below the prefix `("mails",)`, or below `name` itself if that is a tuple or bytes.
-          Keep no other records there, also no collection.
+        - `name`: text or a tuple. The records are below `_queue/mails/`, apart from all collections and other queues.
+          Bytes are the prefix itself, as for `Queue`: keep no other records there.
         - `kind`: as for `collection`: a dataclass, a msgspec struct, or a type such as `int` or `dict`.
         - `attempts_max`: when this many attempts have failed, a job becomes a dead letter.
         - `pause_min_s`, `pause_max_s`: the pause after a failed attempt doubles from the first to the second.

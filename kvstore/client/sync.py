@@ -34,6 +34,7 @@ from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.loop_thread import LoopThread, cancel_tasks
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
+from kvstore.client.queue.sigterm import handling_sigterm
 from kvstore.client.queue.threads import HandlerThreads
 from kvstore.client.queue.typed import (
     HANDLERS_AT_ONCE,
@@ -44,7 +45,7 @@ from kvstore.client.queue.typed import (
     TypedJob,
     TypedQueue,
 )
-from kvstore.client.queue.worker import LEASE_S
+from kvstore.client.queue.worker import LEASE_S, STOP_S
 from kvstore.client.transaction import Transaction, check_not_in_function, in_function
 from kvstore.client.turns import Attempts
 from kvstore.client.watch import Watch
@@ -78,6 +79,7 @@ class _Thread:
         self._loop = self._thread.loop
         self._ending = False
         self._under_way: set[asyncio.Task[Any]] = set()
+        self.workers: set[asyncio.Task[Any]] = set()  # the calls of `TypedQueue.work`
         # Held while work is given to the loop, so that none comes after the loop has ended and waits for ever.
         # Reentrant, because the garbage collector may run in between.
         self._submitting = threading.RLock()
@@ -211,6 +213,23 @@ async def _started(make_client: Callable[[], Client]) -> Client:
         await client.close()
         raise
     return client
+
+
+def _stop_workers(thread: _Thread, workers: set[asyncio.Task[Any]]) -> None:
+    """Stop the workers, and wait until their jobs have ended. Ctrl-C during the wait cuts the jobs off."""
+
+    async def stop(is_urgent: bool) -> None:
+        for task in workers:
+            if is_urgent or not task.cancelling():
+                task.cancel()
+        if workers:
+            await asyncio.wait(workers)
+
+    try:
+        _leave(thread, lambda: stop(False))
+    except (KeyboardInterrupt, SystemExit):
+        _leave(thread, lambda: stop(True))
+        raise
 
 
 def _wraps(method: Callable[..., Any]) -> Callable[[Call], Call]:
@@ -354,9 +373,14 @@ class SyncClient:
         self.close()
 
     def close(self) -> None:
-        """Close the session, the connections and the thread. May be called twice. `with` opens the client again."""
-        if self._running is not None:
-            self._running.check_not_current()
+        """Close the session, the connections and the thread. May be called twice. `with` opens the client again.
+
+        Workers of queues are stopped first, and their running jobs get `stop_s` to end.
+        """
+        if (running := self._running) is not None:
+            running.check_not_current()
+            if running.workers:
+                _stop_workers(running, running.workers)
         with self._starting:
             self._closed = True
             running, self._running = self._running, None
@@ -726,38 +750,43 @@ class SyncTypedQueue(Generic[T]):
         *,
         at_once: int = HANDLERS_AT_ONCE,
         lease_s: float = LEASE_S,
+        stop_s: float = STOP_S,
     ) -> None:
         """Call `handler(txn, job)` for each job, in `at_once` threads. `TypedQueue.work` says more.
 
-        This returns when another thread closes the client. On Ctrl-C it gives its jobs to the other workers, and raises
-        `KeyboardInterrupt`. It does not wait for running handlers, and their transactions write nothing.
+        Ctrl-C, SIGTERM and `close` of the client in another thread stop the worker: running jobs get `stop_s` to end,
+        and a second signal cuts them off. Then this raises `KeyboardInterrupt`, the process ends, or this returns. A
+        handler that was cut off runs on in its thread, but its transaction writes nothing.
         """
         if not callable(handler) or inspect.iscoroutinefunction(handler):
             raise TypeError("the handler of a blocking client must be a function: write `def`, not `async def`")
         thread, queue = self._here()
-        threads, ended = HandlerThreads(at_once), threading.Event()
+        threads, own = HandlerThreads(at_once), set[asyncio.Task[Any]]()
 
         def handle(txn: Transaction, job: TypedJob[T]) -> None:
             if inspect.iscoroutine(result := handler(SyncTransaction(thread, txn), job)):
                 result.close()  # it has not begun
                 raise TypeError("the handler of a blocking client: write `def`, not `async def`")
 
-        async def work() -> None:
-            try:
-                await queue.work(
-                    lambda txn, job: threads.call(lambda: handle(txn, job)), at_once=at_once, lease_s=lease_s
-                )
-            finally:
-                ended.set()
+        def call(txn: Transaction, job: TypedJob[T]) -> Awaitable[None]:
+            return threads.call(lambda: handle(txn, job))
 
-        with threads:
+        async def work() -> None:
+            task = asyncio.current_task()
+            assert task is not None
+            own.add(task)
+            thread.workers.add(task)
+            task.add_done_callback(thread.workers.discard)
+            await queue.work(call, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
+
+        with threads, handling_sigterm():
             try:
                 thread.run(work)
             except Unavailable as error:
                 if error.code != "closed":
                     raise
             except (KeyboardInterrupt, SystemExit):
-                ended.wait(lease_s)  # the worker ends its lease. After this time, the lease has expired anyway
+                _stop_workers(thread, own)
                 raise
 
     def counts(self) -> JobCounts:

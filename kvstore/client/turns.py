@@ -4,7 +4,8 @@ The first attempt asks nobody. After a conflict, the client tells the leader wha
 waits for its turn. During the turn, other writes of those keys wait, so the next attempt commits. `server/turns.py` has
 the rules, and what a turn cannot prevent.
 
-If the leader is too old to know turns, or if a turn did not help, the client also waits for a random time.
+If the leader is too old to know turns, or if a turn did not help, the client also waits for a random time. After an
+attempt that took longer than a turn may last, it does only that: a turn would hold up other writers in vain.
 """
 
 from __future__ import annotations
@@ -123,8 +124,11 @@ class Attempts:
             raise await self._gave_up(f"other writers were faster in each of {self._made} attempts")
         loop = self._client._loop_state().loop
         until = loop.time() + self._wait_s
-        if self._made > 1 or self._failed is None:
+        is_too_slow = self._took_s * 1000 > HOLD_MS_MAX
+        if self._made > 1 or self._failed is None or is_too_slow:
             await self._client.wait_for_others(self._made)
+        if is_too_slow:
+            return
         while self._failed is not None and not await self._take_turn(self._failed, until - loop.time()):
             if loop.time() >= until:
                 raise await self._gave_up(f"it got no turn within {self._client._timeout(self._timeout):g} s")

@@ -160,9 +160,9 @@ def create_app(
         app.cleanup_ctx.append(beside(index.keep_writing))
     app.cleanup_ctx.append(beside(search.run))
     app.cleanup_ctx.append(methods.running)
-    app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry)))
+    app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry), drains_with=app))
     if settings.mailer is not None:
         mails = OrderMails(store, settings.mailer, settings.templates, known)
-        app.cleanup_ctx.append(beside(mails.worker.keep_running))
+        app.cleanup_ctx.append(beside(mails.worker.keep_running, drains_with=app))
     app.on_shutdown.append(results.close)
     return app

@@ -153,6 +153,13 @@ def main(
 @provider_options
 @metrics_options
 @click.option("--insecure", is_flag=True, help=INSECURE_HELP)
+@click.option(
+    "--stop-seconds",
+    type=click.IntRange(min=0),
+    default=20,  # two calls to a provider that take their full time. The files in deploy/ kill a process after 30 s
+    show_default=True,
+    help="After SIGTERM, running jobs get this long to end.",
+)
 def worker(
     endpoints: str,
     providers: tuple[str, ...],
@@ -160,6 +167,7 @@ def worker(
     metrics_port: int | None,
     metrics_host: str,
     insecure: bool,
+    stop_seconds: int,
 ) -> None:
     """Run a worker for background work.
 
@@ -174,7 +182,7 @@ def worker(
 
     configure_logs("worker")
     listener = Listener(metrics_host, metrics_port, insecure) if metrics_port is not None else None
-    run_worker(endpoints, load_providers(providers, psp_url), listener)
+    run_worker(endpoints, load_providers(providers, psp_url), stop_seconds, listener)
 
 
 @main.command("rotate-master-key")

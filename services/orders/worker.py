@@ -49,16 +49,20 @@ class Listener(Struct, frozen=True):
     insecure: bool = False
 
 
-def run_worker(endpoints: str | None, providers: Sequence[OpenProvider], listener: Listener | None = None) -> None:
-    """Work until SIGTERM or SIGINT. Then the worker ends its lease, and other workers continue its
-    unfinished jobs. Raises `CannotServe`, and ValueError if `endpoints` is malformed."""
+def run_worker(
+    endpoints: str | None, providers: Sequence[OpenProvider], stop_s: float, listener: Listener | None = None
+) -> None:
+    """Work until SIGTERM or SIGINT. Then running jobs get `stop_s` seconds to end, or until a second signal. Other
+    workers continue the rest. Raises `CannotServe`, and ValueError if `endpoints` is malformed."""
     if listener is not None:
         check_host(listener.host, listener.insecure)
     raise_descriptor_limit()
-    uvloop.run(_work(endpoints, providers, listener))
+    uvloop.run(_work(endpoints, providers, stop_s, listener))
 
 
-async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listener: Listener | None) -> None:
+async def _work(
+    endpoints: str | None, providers: Sequence[OpenProvider], stop_s: float, listener: Listener | None
+) -> None:
     loop = asyncio.get_running_loop()
     async with (
         connect_service(endpoints, Service.ORDERS) as store,
@@ -70,8 +74,12 @@ async def _work(endpoints: str | None, providers: Sequence[OpenProvider], listen
         opened = [open_provider(session) for open_provider in providers]
         jobs: OrderJobs = OrderJobs(store, *opened, share=lambda: worker.share)
         registry = CollectorRegistry()
-        metrics = WorkMetrics(registry, jobs.handlers, {*PARK_REASONS, Worker.INTERNAL})
-        worker = Worker(store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked, metrics=metrics)
+        metrics = WorkMetrics(
+            registry, jobs.handlers, {*PARK_REASONS, Worker.INTERNAL, Worker.CONFLICT, Worker.INTERRUPTED}
+        )
+        worker = Worker(
+            store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked, metrics=metrics, stop_s=stop_s
+        )
         app = operators_app(store, metrics=Metrics(registry), why_not_ready=lambda: worker.why_not_working)
         if listener is not None:
             await stack.enter_async_context(listening(ServiceRunner(app), listener.host, listener.port))

@@ -37,16 +37,30 @@ async def keys_checked(store: kvstore.Client, service: Service, _: web.Applicati
         yield
 
 
-def beside(work: Callable[[], Coroutine[Any, Any, None]]) -> Callable[[web.Application], AsyncIterator[None]]:
-    """Return a context for `cleanup_ctx`, in which `work` runs as long as the application."""
+def beside(
+    work: Callable[[], Coroutine[Any, Any, None]], *, drains_with: web.Application | None = None
+) -> Callable[[web.Application], AsyncIterator[None]]:
+    """Return a context for `cleanup_ctx`, in which `work` runs as long as the application.
 
-    async def running(_: web.Application) -> AsyncIterator[None]:
+    With `drains_with`, the work is cancelled as soon as that application begins to stop. So the running jobs of a
+    worker end during the same time as the last requests.
+    """
+    uncancelled: list[asyncio.Task[None]] = []
+
+    async def cancel(_: web.Application) -> None:
+        if uncancelled:  # a second cancellation would cut the jobs off
+            uncancelled.pop().cancel()
+
+    async def running(app: web.Application) -> AsyncIterator[None]:
         working = asyncio.create_task(work())
         working.add_done_callback(_log_failure)
+        uncancelled.append(working)
         yield
-        working.cancel()
+        await cancel(app)
         await asyncio.wait((working,))
 
+    if drains_with is not None:
+        drains_with.on_shutdown.append(cancel)
     return running
 
 

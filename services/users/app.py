@@ -72,6 +72,6 @@ def create_app(
     if settings.erased_list is not None:
         app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, service.sessions, settings.erased_list).run))
     app.cleanup_ctx.append(passwords_of)
-    app.cleanup_ctx.append(beside(service.worker.keep_running))
-    app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry)))
+    app.cleanup_ctx.append(beside(service.worker.keep_running, drains_with=app))
+    app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry), drains_with=app))
     return app

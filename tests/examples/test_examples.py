@@ -209,7 +209,7 @@ async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(
             await until(only_the_prime_is_left, PATIENCE_S, "two results and a dead letter")
             process.terminate()
             assert await asyncio.to_thread(process.wait, PATIENCE_S) == 0
-        assert (await kv.range(prefix=kvstore.Queue(("numbers",)).workers_prefix)).count == 0
+        assert (await kv.range(prefix="_queue/numbers/worker/")).count == 0
     assert (await output(*show[1:])).splitlines() == [
         "360 = 2 * 2 * 2 * 3 * 3 * 5",
         "600851475143 = 71 * 839 * 1471 * 6857",

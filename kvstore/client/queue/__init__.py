@@ -25,6 +25,10 @@
 | `store.py` | the calls of the client that a queue uses |
 | `jobs.py` | the records and their keys |
 | `attempts.py` | the ways in which an attempt ends: finished, retried, parked |
-| `worker.py` | how workers share the partitions, and call their handlers |
+| `worker.py` | how a worker calls its handlers, and how it stops |
+| `sharing.py` | how workers share the partitions |
 | `dispatch.py` | how a worker learns of the jobs of its partitions |
+| `suspects.py` | how workers find the job that kills them |
+| `sigterm.py` | how SIGTERM stops the workers of a process |
+| `upgrade.py` | how the jobs of version 1.0.0 get to their new keys |
 """

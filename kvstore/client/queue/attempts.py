@@ -15,12 +15,18 @@ from typing import Final
 from kvstore.client.queue.jobs import Job, Queue
 from kvstore.client.queue.store import Store
 from kvstore.client.transaction import Transaction
-from kvstore.protocol.errors import KvError, Refused
-from kvstore.protocol.model import Compare, Delete, Operation, Put, PutResult, Record, TxnResult, unchanged
+from kvstore.protocol.errors import Conflict, KvError, Refused
+from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnResult, unchanged
 
 # Of the results that one worker has under way. The store applies them in about 0.2 s.
 _OPERATIONS_MAX: Final = 8192
 INTERRUPTED: Final = "interrupted"
+CONFLICTS: Final = ("conflict", "revision_compacted")  # the codes of a transaction that others have overtaken
+# An attempt fails after this many conflicts. That is as often as `run_transaction` tries by default.
+_CONFLICTS_MAX: Final = 32
+# A slow handler gets fewer, because it calls other systems each time, and other writers wait during its turns.
+_SLOW_CONFLICTS_MAX: Final = 3
+_SLOW_S: Final = 1.0  # all calls of the handler together
 DELAY_MAX_S: Final = 100 * 365 * 24 * 3600  # a longer delay is a mistake, such as a time in milliseconds
 _CODE_CHARS_MAX: Final = 100  # a job and its dead letter have a code each, and must still fit into a record
 
@@ -116,14 +122,20 @@ class JobRun:
     a job that cannot be read; no handler gets such a job.
     """
 
-    __slots__ = ("_fence", "_mark", "_queue", "_store", "is_ended", "job", "key", "revision", "unread")
+    __slots__ = (
+        "_conflicts", "_fence", "_has_crashed", "_is_cut_off", "_mark", "_queue", "_store",
+        "is_ended", "job", "key", "revision", "unread",
+    )  # fmt: skip
 
     def __init__(self, store: Store | Results, queue: Queue, record: Record, fence: Compare) -> None:
         self._store = store
         self._queue = queue
         self.key = record.key
         self._fence = fence
-        self._mark: bytes | None = None
+        self._mark: Put | None = None  # `suspects.py` decides this, and `_has_crashed`
+        self._has_crashed = False  # an earlier worker has died in this attempt, while it ran alone
+        self._is_cut_off = False  # the worker has cancelled the handler
+        self._conflicts = 0
         self.revision = record.mod_revision
         self.is_ended = False
         self.unread: bytes | None = None
@@ -137,44 +149,45 @@ class JobRun:
         """End the job, and write `success` in the same transaction. A parked job with the same kind and subject ends as
         well.
 
-        Return False if one of `compare` does not hold. Then nothing has changed: read and decide again. Raises
-        `JobLost`, and the errors of `Client.txn`.
+        Return False if one of `compare` does not hold. Then nothing has changed: read and decide again. The 32nd time,
+        this raises `Conflict`, which fails the attempt. Also raises `JobLost`, and the errors of `Client.txn`.
         """
-        return await self._end(compare, (Delete(self._queue.parked_key(self.job.kind, self.job.subject)), *success))
+        if await self._end(compare, (Delete(self._queue.parked_key(self.job.kind, self.job.subject)), *success)):
+            return True
+        self._conflicts += 1
+        if self._conflicts >= _CONFLICTS_MAX:
+            raise Conflict(f"other writers were faster in each of {self._conflicts} tries to finish this job")
+        return False
 
-    async def _count_interruption(self) -> None:
-        """Raise `Again` if another worker has begun this attempt, and has not ended it. Raises `JobLost`.
-
-        Otherwise a job that kills its worker would kill all workers for ever. A mark in the store tells that the
-        attempt has begun. It costs a write, so only two sorts of jobs get one: those that were there before this worker
-        took the partition, and those that were interrupted last time.
-        """
-        fence, job = self._fence, self.job
-        assert isinstance(fence.operand, int)
-        if self.revision > fence.operand and job.code != INTERRUPTED:
-            return
-        self._mark, token = self._queue.begun_key(job.kind, job.subject), b"%d" % fence.operand
-        marked = await self._store.txn((fence, unchanged(self.key, self.revision)), [Put(self._mark, token, prev=True)])
-        if not marked.succeeded:
-            raise JobLost(f"{job.kind} {job.subject}")
-        (result,) = marked.results
-        assert isinstance(result, PutResult)
-        if result.prev is not None and result.prev.value != token:
+    async def _write_mark(self, mark: Put) -> None:
+        """Note in the store that this attempt begins. Raises `Again` if it has begun before, and has killed its worker.
+        Raises `JobLost`."""
+        if self._has_crashed:
             raise Again(INTERRUPTED)
+        try:
+            marked = await self._store.txn((self._fence, unchanged(self.key, self.revision)), [mark])
+        except Refused as refused:
+            if refused.code != "quota_exceeded":  # the job may make room, so it runs without a mark
+                raise
+        else:
+            if not marked.succeeded:
+                raise JobLost(f"{self.job.kind} {self.job.subject}")
 
     async def _end_in_transaction(self, store: Store, body: Callable[[Transaction], Awaitable[None]]) -> None:
-        """Run `body` with `run_transaction`, whose commit also ends the job. Raises `JobLost`."""
-        ours, is_first = (self._fence, unchanged(self.key, self.revision)), True
+        """Run `body` with `run_transaction`, whose commit also ends the job. Raises `JobLost`, and `Conflict` after
+        repeated conflicts."""
+        ours, time = (self._fence, unchanged(self.key, self.revision)), asyncio.get_running_loop().time
+        calls, spent_s = 0, 0.0
 
         async def with_the_end(txn: Transaction) -> None:
-            nonlocal is_first
-            if not is_first and not (await store.txn(ours)).succeeded:  # that was the conflict
+            nonlocal calls, spent_s
+            if calls and not (await store.txn(ours)).succeeded:  # that was the conflict
                 raise JobLost(f"{self.job.kind} {self.job.subject}")
-            is_first = False
+            calls, began_s = calls + 1, time()
             txn._conditions += ours
             txn.delete(self.key)
             if self._mark is not None:
-                txn.delete(self._mark)
+                txn.delete(self._mark.key)
             try:
                 await body(txn)
             except KvError as error:
@@ -183,9 +196,17 @@ class JobRun:
                 if error is txn._read_error or (isinstance(error, Refused) and not error.is_passing):
                     raise
                 raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error
+            finally:
+                spent_s += time() - began_s
 
-        await store.run_transaction(with_the_end)
-        self.is_ended = True
+        while not self.is_ended:
+            try:
+                await store.run_transaction(with_the_end, attempts=_SLOW_CONFLICTS_MAX)
+                self.is_ended = True
+            except Refused as refused:
+                calls_max = _CONFLICTS_MAX if spent_s < _SLOW_S else _SLOW_CONFLICTS_MAX
+                if refused.code not in CONFLICTS or calls >= calls_max:
+                    raise
 
     async def _end(self, compare: Sequence[Compare], success: Sequence[Operation]) -> bool:
         key = self.key
@@ -194,7 +215,7 @@ class JobRun:
         if not any(type(operation) is Put and operation.key == key for operation in success):
             success = (Delete(key), *success)
         if self._mark is not None:
-            success = (Delete(self._mark), *success)
+            success = (Delete(self._mark.key), *success)
         if (await self._store.txn((*ours, *compare), success)).succeeded:
             self.is_ended = True
             return True

@@ -24,13 +24,14 @@ from typing import Final
 from kvstore.client.queue.attempts import JobRun, Results
 from kvstore.client.queue.jobs import POSITION, Queue, position_after
 from kvstore.client.queue.store import Store
+from kvstore.client.queue.suspects import Gate, Marks
 from kvstore.protocol.errors import KvError
-from kvstore.protocol.model import Compare, Record, key_after
+from kvstore.protocol.model import Record, key_after
 from kvstore.system.backoff import backoff_s
 
 PAUSE_S: Final = 1.0  # after an error of the store
 # The pause of a job doubles while the store cannot take its outcome, because each attempt may call another system.
-_PAUSE_MAX_S: Final = 60.0
+PAUSE_MAX_S: Final = 60.0
 _PAGE_JOBS_MAX: Final = 256  # a node reads them in about a millisecond
 # A read also looks for the next job that is not due yet. It looks only this far, because cancelled jobs leave
 # tombstones in the future. If it finds a job, the next read looks less far: there may be very many.
@@ -39,6 +40,7 @@ _AHEAD_MIN_MS: Final = 250
 _AHEAD_GROWTH: Final = 16
 # If jobs come due all the time, one read takes those of this time together. A job may start this much too late.
 _GATHER_MS: Final = 100
+_WATCH_MIN_MS: Final = 1000  # a watch that ends sooner does not prove that watches work again
 _OTHER_KINDS: Final = b""
 _END: Final = b"\xff"  # after all positions
 
@@ -55,13 +57,13 @@ class _Name:
 
 
 class Partition:
-    """A partition that this worker owns while `fence` holds."""
+    """A partition that this worker owns while the fence of its `marks` holds."""
 
     watching: asyncio.Task[None]
 
-    def __init__(self, prefix: bytes, fence: Compare, now_ms: int) -> None:
+    def __init__(self, prefix: bytes, marks: Marks, now_ms: int) -> None:
         self.prefix = prefix
-        self.fence = fence
+        self.marks = marks
         self.is_open = True  # new jobs may start
         self.cursors: dict[bytes, bytes] = {}  # by kind. Empty until the watch stands
         self.watched_to = 0  # the watch brings all records from this revision on
@@ -102,46 +104,82 @@ class Dispatcher:
         self._ended: set[tuple[bytes, int]] | None = None  # keys and revisions, while a read is under way
         self._woken = asyncio.Event()
         self.partitions: dict[int, Partition] = {}
+        self.gate = Gate()
+        self.unwritten_since_ms: int | None = None  # the worker sets it if the store keeps failing its attempts
         group.create_task(self._read_when_due())
+
+    @property
+    def trouble_since_ms(self) -> int | None:
+        """Since when a partition cannot be watched or read, or outcomes cannot be written. None if all is well."""
+        unseen = [ms for one in self.partitions.values() for ms in (one.unwatched_since_ms, one.unread_since_ms)]
+        return min((ms for ms in (*unseen, self.unwritten_since_ms) if ms is not None), default=None)
 
     @property
     def oldest_due_ms(self) -> int | None:
         """Since when the oldest running job is due. A backlog is read from its oldest job on. If a partition cannot be
         watched or read, a job may have been due there since that began."""
-        partitions = self.partitions.values()
-        due = [name.run.job.due_since_ms for partition in partitions for name in partition.names.values()]
-        unseen = [ms for one in partitions for ms in (one.unwatched_since_ms, one.unread_since_ms) if ms is not None]
-        return min(due + unseen, default=None)
+        due = [name.run.job.due_since_ms for one in self.partitions.values() for name in one.names.values()]
+        return min((ms for ms in (*due, self.trouble_since_ms) if ms is not None), default=None)
 
-    def open(self, number: int, fence: Compare) -> None:
+    def open(self, number: int, marks: Marks) -> None:
         """Begin to do the jobs of a partition."""
         queue = self._queue
-        partition = self.partitions[number] = Partition(queue.partition_prefixes[number], fence, queue.clock_ms())
+        partition = self.partitions[number] = Partition(queue.partition_prefixes[number], marks, queue.clock_ms())
         partition.watching = self._group.create_task(self._watch(partition))
 
-    async def close(self, number: int, within_s: float) -> None:
-        """Start no more jobs of a partition, and return when none runs. Cancel the jobs that take too long."""
-        partition = self.partitions[number]
-        partition.is_open = False
+    def shed(self, share: int, *, is_leaving: bool) -> list[int]:
+        """Start no jobs in the partitions above `share`. Return the numbers of those in which no job runs any more.
+
+        Idle partitions are chosen first. A partition with a long job goes on working, unless the worker `is_leaving`.
+        So its other jobs do not wait for the long one. Call this again and again, until the share is reached.
+        """
+        gate, surplus = self.gate, len(self.partitions) - share
+
+        def cost(number: int) -> tuple[bool, bool, bool]:
+            partition = self.partitions[number]
+            runs = [name.run for name in partition.names.values() if name.run in gate.running]
+            return not is_leaving and any(map(gate.is_long, runs)), bool(runs), partition.is_open
+
+        costs = sorted((cost(number), number) for number in self.partitions)[:surplus] if surplus > 0 else []
+        is_busy = {number: has_runs for (has_long_run, has_runs, _), number in costs if not has_long_run}
+        for number, partition in self.partitions.items():
+            if not partition.is_open and number not in is_busy:  # it has ignored jobs meanwhile
+                partition.cursors = dict.fromkeys(partition.cursors, b"")
+                self._woken.set()
+            partition.is_open = number not in is_busy
+        return [number for number, has_runs in is_busy.items() if not has_runs]
+
+    async def close(self, number: int) -> None:
+        """Forget a partition, cut off its running jobs, and return when they have ended."""
+        partition = self.partitions.pop(number, None)
+        if partition is None:
+            return
+        self._cut_off(partition)
         partition.watching.cancel()
         if tasks := [name.task for name in partition.names.values()]:
-            await asyncio.wait(tasks, timeout=within_s)
+            await asyncio.sleep(0)  # a task that is cancelled before it begins would not free its places
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
-        del self.partitions[number]
 
     def stop(self) -> None:
         """Start no more attempts. Call it before `group` cancels its tasks: a handler may swallow its cancellation."""
         for partition in self.partitions.values():
-            partition.is_open = False
+            self._cut_off(partition)
+
+    def _cut_off(self, partition: Partition) -> None:
+        partition.is_open = False
+        for name in partition.names.values():
+            name.run._is_cut_off = True
 
     # --- finding jobs -------------------------------------------------------------------------------------------------
 
     async def _watch(self, partition: Partition) -> None:
         while True:
+            since_ms, stood_ms = partition.unwatched_since_ms, 0
             try:
                 async with self._store.watch(prefix=partition.prefix, deletes=False) as watch:
+                    stood_ms = self._queue.clock_ms()
                     partition.watched_to, partition.unwatched_since_ms = watch.next_revision, None
                     partition.cursors = dict.fromkeys(self._held, b"")
                     self._woken.set()
@@ -152,8 +190,9 @@ class Dispatcher:
                             partition.watched_to = event.revision + 1
                             self._offer(partition, event.record, now, max(1, self._readable_at))
             except KvError as error:
-                if partition.unwatched_since_ms is None:
-                    partition.unwatched_since_ms = self._queue.clock_ms()
+                now = self._queue.clock_ms()
+                has_worked = stood_ms and now - stood_ms > _WATCH_MIN_MS
+                partition.unwatched_since_ms = now if has_worked else since_ms
                 self._warn("the watch of jobs has ended, and begins again", error.code)
                 await asyncio.sleep(PAUSE_S)
 
@@ -231,7 +270,7 @@ class Dispatcher:
         if name is not None:
             name.waiting[record.key] = None
             return
-        name = partition.names[position[2]] = _Name(JobRun(self._results, self._queue, record, partition.fence))
+        name = partition.names[position[2]] = _Name(self._new_run(partition, record))
         name.task = self._group.create_task(self._run(partition, kind, position[2], name))
 
     def _is_due(self, record: Record, in_ms: int) -> bool:
@@ -243,20 +282,23 @@ class Dispatcher:
 
     # --- running jobs -------------------------------------------------------------------------------------------------
 
+    def _new_run(self, partition: Partition, record: Record) -> JobRun:
+        return JobRun(self._results, self._queue, record, partition.marks.fence)
+
     async def _run(self, partition: Partition, kind: bytes, named: bytes, name: _Name) -> None:
         """Do the jobs of one name, one after the other."""
         interruptions = 0
         try:
             while True:
                 run = name.run
-                if await self._attempt(run):
+                if await self._pass_gate(partition, run):
                     if self._ended is not None:
                         self._ended.add((run.key, run.revision))
                     record, interruptions = None, 0
                 elif not partition.is_open:
                     return
                 else:
-                    await asyncio.sleep(backoff_s(interruptions, PAUSE_S, _PAUSE_MAX_S, 1.0))
+                    await asyncio.sleep(backoff_s(interruptions, PAUSE_S, PAUSE_MAX_S, 1.0))
                     interruptions += 1
                     record = await self._current(partition, run.key)
                 while record is None and name.waiting:
@@ -266,10 +308,30 @@ class Dispatcher:
                     record = await self._current(partition, key)
                 if record is None:
                     return
-                name.run = JobRun(self._results, self._queue, record, partition.fence)
+                name.run = self._new_run(partition, record)
         finally:
             del partition.names[named]
             self._release(kind, 1 + len(name.waiting))
+            self.unwritten_since_ms = None
+
+    async def _pass_gate(self, partition: Partition, run: JobRun) -> bool:
+        """Make an attempt when the gate lets it. Return False if the job may still be in the store as it was."""
+        marks = partition.marks
+        mark = marks.prepare(run, sum(len(one.marks.found) for one in self.partitions.values()) if marks.found else 0)
+        if not mark and self.gate.open.is_set():
+            return await self._pass(partition, run)
+        async with self.gate.admitted(mark):
+            return await self._pass(partition, run)
+
+    async def _pass(self, partition: Partition, run: JobRun) -> bool:
+        if not partition.is_open:
+            return False
+        self.gate.enter(run)
+        try:
+            return await self._attempt(run)
+        finally:
+            self.gate.leave(run)
+            partition.marks.forget(run)
 
     async def _current(self, partition: Partition, key: bytes) -> Record | None:
         """Return the record of a job as it is now. Return None if it is gone, or the watch has still to bring it, or

@@ -4,8 +4,9 @@
 |---|---|
 | `job/{partition, 2 digits}/{due, 16 digits of milliseconds}/{kind}/{subject}` | `Job`: it may begin at that time |
 | `parked/{kind}/{subject}` | `ParkedJob`: it has failed for good, and needs a person |
-| `begun/{kind}/{subject}` | a fencing token: this worker has begun the job. Only a `TypedQueue` writes it |
-| `worker/member/{lease}` | nothing: a worker runs. The record is under its lease |
+| `begun/{partition}` | the number of its owners since the last release. Above 1, an owner may have crashed |
+| `begun/{partition}/{hash of a job's key}` | a mark: a worker has begun this job after a crash (`suspects.py`) |
+| `worker/member/{lease}` | nothing, or `away` if this worker wants no share. The record is under its lease |
 | `worker/owner/{partition}` | nothing: the worker with this record's lease does the jobs of the partition |
 
 The subject decides the partition. The part of a job's key after the partition is its *position*.
@@ -221,9 +222,9 @@ class Queue:
         """Return the key that a job has while it is parked."""
         return self.parked_prefix + f"{kind}/{subject}".encode()
 
-    def begun_key(self, kind: str, subject: str) -> bytes:
-        """Return the key of the mark that tells that a worker has begun a job."""
-        return self.prefix + f"begun/{kind}/{subject}".encode()
+    def begun_key(self, partition: int) -> bytes:
+        """Return the key that counts the owners of a partition. It is also the prefix of the partition's marks."""
+        return b"%bbegun/%02d" % (self.prefix, partition)
 
     def _partition_of(self, subject: bytes) -> bytes:
         return self.partition_prefixes[zlib.crc32(subject) % len(self.partition_prefixes)]

@@ -6,10 +6,14 @@ random id. So no job replaces another one, and each has its own dead letter.
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import logging
 import math
+import re
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
@@ -18,11 +22,12 @@ import msgspec
 from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
-from kvstore.client.queue.worker import LEASE_S, Worker
+from kvstore.client.queue.upgrade import keep_moving, move_old_jobs
+from kvstore.client.queue.worker import LEASE_S, STOP_S, Worker
 from kvstore.client.transaction import Transaction
 from kvstore.client.values import Values
-from kvstore.protocol.errors import RecordMismatch
-from kvstore.protocol.keys import Key, key_bytes
+from kvstore.protocol.errors import KvError, RecordMismatch, Refused
+from kvstore.protocol.keys import Key, KeyPart, key_bytes, key_parts, show_key
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record
 
 T = TypeVar("T")
@@ -32,6 +37,7 @@ HANDLERS_AT_ONCE: Final = 16
 # A dead letter is one record. It has the value, the other fields of the job, and a detail of at most 12,000 bytes.
 _VALUE_BYTES_MAX: Final = VALUE_BYTES_MAX - 16 * 1024
 _KIND: Final = "job"
+QUEUES: Final = b"_queue/"  # no tuple begins like this, and so no key of a collection
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,11 +83,34 @@ class Writes(Protocol):
     def put(self, key: bytes, value: bytes) -> None: ...
 
 
+def queue_prefix(name: str | tuple[KeyPart, ...]) -> bytes:
+    """Return the prefix of a queue with a name: `_queue/mails/`, or `_queue/("mails", 7)/`.
+
+    `/` and `%` in a name become `%2F` and `%25`, and a `(` at the start of a text becomes `%28`. So no prefix is the
+    beginning of another one. Raises `ValueError` or `TypeError` if the name is not a key.
+    """
+    key = key_bytes((name,) if isinstance(name, str) else name, "name")
+    match key_parts(key):
+        case ():
+            raise ValueError("the name of a queue must not be an empty tuple")
+        case (str(text),):
+            special = r"[%/]|^\("
+        case _:
+            text, special = show_key(key), r"[%/]"
+    return b"%b%b/" % (QUEUES, re.sub(special, lambda found: f"%{ord(found[0]):02X}", text).encode())
+
+
+class _Worker(Worker):
+    _assumes_crash = True  # a program's own handlers are the most likely ones to need too much memory
+
+
 class QueueLayout(Generic[T]):
     """The keys and values of a typed queue. It needs no client. The arguments are those of `Client.queue`."""
 
     def __init__(self, name: Key, kind: object, attempts_max: int, pause_min_s: float, pause_max_s: float) -> None:
-        prefix = key_bytes((name,) if isinstance(name, str) else name, "name")
+        prefix = name if isinstance(name, bytes) else queue_prefix(name)
+        # Where version 1.0.0 kept this queue.
+        self.old_prefix = None if isinstance(name, bytes) else key_bytes((name,) if isinstance(name, str) else name)
         self.queue = Queue(prefix, attempts_max=attempts_max, pause_min_s=pause_min_s, pause_max_s=pause_max_s)
         self._values: Values[T] = Values(kind)
 
@@ -97,6 +126,22 @@ class QueueLayout(Generic[T]):
             )
         id, now = secrets.token_hex(16), self.queue.clock_ms()
         return id, self.queue.write(Job(_KIND, id, now + math.ceil(delay_s * 1000), now, value=msgspec.Raw(data)))
+
+    @contextmanager
+    def naming_rights(self) -> Iterator[None]:
+        """Add to an `access_denied` of the block which rights this queue needs."""
+        try:
+            yield
+        except Refused as refused:
+            if refused.code != "access_denied" or self.old_prefix is None:
+                raise
+            new, old = show_key(self.queue.prefix), show_key(self.old_prefix)
+            raise Refused(
+                f"{refused.message}. Since version 2.0.0, this queue is below {new}: give the key --read-write '{new}' "
+                f"with `kvstore access change`. If version 1.0.0 has used the queue, also keep --read-write '{old}' "
+                "until its jobs have been moved",
+                code=refused.code,
+            ) from None
 
     def value_of(self, key: bytes, job: Job) -> T:
         """Return the value of the job with this key. Raises `RecordMismatch`."""
@@ -133,7 +178,11 @@ class TypedQueue(Generic[T]):
         second call may add it a second time.
         """
         id, put = self._layout.new_job(value, delay_s)
-        await self._store.put(put.key, put.value)
+        try:
+            await self._store.put(put.key, put.value)
+        except Refused:
+            with self._layout.naming_rights():
+                raise
         return id
 
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
@@ -157,6 +206,7 @@ class TypedQueue(Generic[T]):
         *,
         at_once: int = HANDLERS_AT_ONCE,
         lease_s: float = LEASE_S,
+        stop_s: float = STOP_S,
     ) -> None:
         """Call `handler(txn, job)` for each job, until this call is cancelled. If the store is away, wait for it.
 
@@ -168,11 +218,15 @@ class TypedQueue(Generic[T]):
         attempt it becomes a dead letter. Raise `Again` to choose the pause, and `Park` to make a dead letter at once.
         A job that does not fit the type of the queue becomes a dead letter with the code `record_mismatch`.
 
-        If workers die or stop during a job for the second time, that counts as a failed attempt, with the code
-        `interrupted`. So a job that kills its workers also ends as a dead letter.
+        Repeated conflicts count as a failed attempt, with the code `conflict`. Jobs that were running at a crash then
+        run alone. A crash while a job runs alone counts as a failed attempt, with the code `interrupted`. So only a job
+        that kills its workers ends as a dead letter.
 
         - `at_once`: at most this many handlers run at the same time. Each needs a time limit of its own.
         - `lease_s`: if this worker dies, its share of the jobs waits this long.
+        - `stop_s`: after a cancellation or SIGTERM, running jobs get this many seconds to end. See `Worker.run`.
+
+        Raises `Refused` (`access_denied`) at the start, if the access key has no right to the queue.
 
         Up to 16 workers share the jobs, in any number of processes. Further ones stand by. The logger `kvstore.queue`
         gets each failure.
@@ -191,15 +245,34 @@ class TypedQueue(Generic[T]):
                     raise TypeError("the handler of an asyncio client: write `async def`, not `def`")
                 await result
 
-            await run._count_interruption()
             await run._end_in_transaction(self._store, body)
 
-        await Worker(self._store, self._queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s).run()
+        store, queue, old = self._store, self._queue, self._layout.old_prefix
+        worker = _Worker(store, queue, {_KIND: handle}, at_once=at_once, lease_s=lease_s, stop_s=stop_s)
+        if old is None:
+            return await worker.run()
+        try:
+            with self._layout.naming_rights():
+                await store.delete(queue.prefix)  # no record has this key, but the store checks both rights
+        except KvError as error:
+            if error.code == "access_denied":  # the worker waits for the end of any other error, and logs it
+                raise
+
+        def warn(error: KvError) -> None:
+            worker.log(logging.WARNING, "cannot look for jobs of version 1.0.0 now", why=str(error))
+
+        moving = asyncio.create_task(keep_moving(store, old, queue.prefix, warn))
+        try:
+            await worker.run()
+        finally:
+            moving.cancel()
+            await asyncio.wait([moving])
 
     # --- looking after the queue --------------------------------------------------------------------------------------
 
     async def counts(self) -> JobCounts:
         """Return how many jobs the queue has, all at one revision. The store counts them one by one."""
+        await self._upgrade()
         store, queue = self._store, self._queue
         dead = await store.range(prefix=queue.parked_prefix, count_only=True)
         if not dead.revision:  # the store is empty. In a request, revision 0 would mean the newest one
@@ -212,6 +285,7 @@ class TypedQueue(Generic[T]):
 
     async def dead_letters(self) -> AsyncIterator[DeadLetter[T]]:
         """Yield the jobs that have failed for good, in the order of their ids. They stay until `retry` or `drop`."""
+        await self._upgrade()
         async for record in self._store.scan(prefix=self._queue.parked_prefix):
             parked = self._queue.read_parked(record)
             job = parked.job
@@ -224,13 +298,27 @@ class TypedQueue(Generic[T]):
     async def retry(self, id: str) -> bool:
         """Give a dead letter back to the workers, with all its attempts. Return False if there is none with this id,
         or if its record is damaged."""
+        await self._upgrade()
         record = await self._store.get(self._parked_key(id))
         change = None if record is None else self._queue.unpark(record)
         return change is not None and (await self._store.txn(*change[1:])).succeeded
 
     async def drop(self, id: str) -> bool:
         """Delete a dead letter. Return False if there is none with this id."""
+        await self._upgrade()
         return (await self._store.delete(self._parked_key(id))).deleted > 0
+
+    async def _upgrade(self) -> None:
+        """Move the jobs of version 1.0.0, so that the caller sees them. Raises `KvError`."""
+        if self._layout.old_prefix is not None:
+            with self._layout.naming_rights():
+                await self._store.range(self._queue.prefix)
+            try:
+                await move_old_jobs(self._store, self._layout.old_prefix, self._queue.prefix)
+            except Refused as refused:
+                # A key that only reads, or a full store, leaves the move to the workers.
+                if refused.code not in ("access_denied", "quota_exceeded"):
+                    raise
 
     def _parked_key(self, id: str) -> bytes:
         if not isinstance(id, str):

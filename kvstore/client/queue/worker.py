@@ -1,15 +1,12 @@
 """A worker: it owns a share of a queue's partitions, and calls the handlers of their jobs.
 
-**Sharing.** Each worker has one lease. Under it are a record that makes it a member, and one for each partition that it
-owns. The revision of the latter is its fencing token. All workers watch these records. A worker with less than its
-share takes free partitions. A worker with more starts no further job in them, waits for the running ones, and then
-gives the partitions up. So no job needs a claim of its own, and no two workers ask for the same job.
-
-**A worker that stops** cancels its handlers and ends its lease. The others take over at once. If it dies, they take
-over when its lease has expired. If it loses its lease but lives, it cancels its handlers and joins again.
+**A worker that stops** starts no further job, and lets the running ones end. It releases each partition as soon as no
+job runs there. After `stop_s`, it cancels the handlers that are left, which is not a failed attempt. If a worker dies,
+the others take over when its lease has expired. If it loses its lease but lives, it cancels its handlers and joins
+again.
 
 **Failures.** A handler raises `Again` to be called later, or `Park` if no attempt will help. Any other exception counts
-as `Again`. An outage of the store does not count as a failed attempt.
+as `Again`, and so do repeated conflicts. An outage of the store does not count as a failed attempt.
 
 **Unreadable jobs.** A newer version may have written a job, or it is damaged. Its bytes are parked unchanged, and
 `Queue.unpark` restores them.
@@ -28,21 +25,23 @@ import msgspec
 
 from kvstore.client.lease import Lease
 from kvstore.client.queue import jobs
-from kvstore.client.queue.attempts import Again, Ending, JobLost, JobRun, Park
+from kvstore.client.queue.attempts import CONFLICTS, INTERRUPTED, Again, Ending, JobLost, JobRun, Park
 from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
+from kvstore.client.queue.sharing import Member
+from kvstore.client.queue.sigterm import cancelled_by_sigterm
 from kvstore.client.queue.store import Store
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.keys import show_key
-from kvstore.protocol.model import Compare, Delete, Operation, Put, Txn, absent, unchanged
+from kvstore.protocol.model import Compare, Operation, Put
 
 # The partitions of a dead worker wait this long for another one. It is enough for an election in the store.
 LEASE_S: Final = 5.0
 # Of each kind. Jobs wait for the network: at 300 ms for a job, these are more than one process can compute. While
 # there is a backlog, at least 1,024 of them run.
 AT_ONCE: Final = 1280
-# While a partition is handed over, its new jobs wait. So its running jobs get no more than this.
-_HAND_OVER_S: Final = 5.0
+# Running jobs get this long at a stop. Kubernetes kills a process 30 s after SIGTERM.
+STOP_S: Final = 25.0
 # Others may change what `also_parked` compares. This is how often parking is tried again at once. It is also the number
 # of further attempts before the job is parked alone.
 _PARKINGS_MAX: Final = 8
@@ -67,23 +66,30 @@ class Worker:
         await kvstore.Worker(kv, mails, {"welcome": welcome}).run()
 
     - `handlers`: one for each kind of job in the queue. It calls `JobRun.finish`, or raises `Again` or `Park`.
-      It needs a time limit of its own: a handler that hangs keeps its place as long as its worker has the partition.
+      It needs a time limit of its own: a handler that hangs keeps its place and its partition until the worker stops.
     - `at_once`: at most this many jobs of each kind run at the same time. No other jobs are kept in memory. A due
       job that waits for another one with the same subject takes a place as well.
-    - `lease_s`: if this worker dies, its share of the jobs waits this long.
+    - `lease_s`: if this worker dies, its share of the jobs waits this long. A worker whose watches, reads or writes
+      fail for this long gives its share to the others, until it can work again.
+    - `stop_s`: when the worker is stopped, running jobs get this many seconds to end. See `run`.
     - `also_parked`: gets a job that is being parked, and the code. It returns comparisons and writes for the same
       transaction. If a comparison fails, it is called again.
     - `chance`: for the pauses between attempts.
 
     For tracing, metrics and another log, override `attempt`, `on_lease_lost`, `describe` and `log`. Raises
-    `ValueError` if `at_once` is below 1.
+    `ValueError` if `at_once` is below 1, or `stop_s` is negative.
     """
 
     # The codes that a worker itself gives to a failed attempt.
+    CONFLICT: Final = "conflict"
     INTERNAL: Final = "internal"
+    INTERRUPTED: Final = INTERRUPTED
     STORE_REFUSED: Final = "store_refused"
     UNKNOWN_KIND: Final = "unknown_kind"
     UNREADABLE: Final = jobs.UNREADABLE
+
+    # If True, the jobs that wait in a new partition always get marks. Each costs a write, but one crash is saved.
+    _assumes_crash = False
 
     def __init__(
         self,
@@ -93,25 +99,31 @@ class Worker:
         *,
         at_once: int = AT_ONCE,
         lease_s: float = LEASE_S,
+        stop_s: float = STOP_S,
         also_parked: AlsoParked | None = None,
         chance: random.Random | None = None,
     ) -> None:
         if at_once < 1:
             raise ValueError(f"at_once must be at least 1, not {at_once}")
+        if not stop_s >= 0:
+            raise ValueError(f"stop_s must be seconds from 0 on, not {stop_s}")
         self._store = store
         self._queue = queue
         self._handlers = handlers
         self._at_once = at_once
         self._lease_s = lease_s
+        self._stop_s = stop_s
         self._also_parked = also_parked
         self._chance = chance or random.Random()  # noqa: S311  # for pauses
-        self._dispatcher: Dispatcher | None = None  # while the worker has its lease and knows its share
-        self._left_due_ms: int | None = None  # `oldest_due_ms` while there is no dispatcher
+        self._interrupted_since_ms: int | None = None
+        self._member: Member | None = None  # from the start of `run`
+        self._dispatcher: Dispatcher | None = None  # while the worker has its lease
+        self._left_due_ms: int | None = None  # `oldest_due_ms` while the worker does not know its share
 
     @property
     def is_working(self) -> bool:
-        """True if the worker has its lease, and has looked for its share of the partitions."""
-        return self._dispatcher is not None
+        """True if the worker has its lease, has looked for its share of the partitions, and is able to work."""
+        return self._member is not None and self._member.knows_share and self._member.unable_since_ms is None
 
     @property
     def share(self) -> float:
@@ -125,19 +137,39 @@ class Worker:
         """Since when the oldest job that this worker has begun is due, in milliseconds since 1970, or None.
 
         While the worker cannot see its jobs, it assumes that one has been due since then. This is so if it has no
-        lease, or if its watches or reads fail."""
-        return self._left_due_ms if self._dispatcher is None else self._dispatcher.oldest_due_ms
+        lease, if its watches or reads fail, and while it has given its share away for that reason."""
+        member, dispatcher = self._member, self._dispatcher
+        if member is None:
+            return None
+        times = (
+            member.unable_since_ms,
+            None if member.knows_share else self._left_due_ms,
+            None if dispatcher is None else dispatcher.oldest_due_ms,
+        )
+        return min((ms for ms in times if ms is not None), default=None)
 
     async def run(self) -> None:
-        """Work until cancelled. If the store is away, wait for it."""
+        """Work until cancelled. If the store is away, wait for it.
+
+        After the cancellation, running jobs have `stop_s` to end. A second cancellation cuts them off at once. If this
+        is the main thread and the program has no handler for SIGTERM, that signal stops the worker in the same way,
+        and then ends the process.
+        """
+        self._left_due_ms = self._queue.clock_ms()
+        self._member = Member(self._store, self._queue, self._lease_s, self._assumes_crash, self.log)
+        async with cancelled_by_sigterm():
+            await self._work(self._member)
+
+    async def _work(self, member: Member) -> None:
         task = asyncio.current_task()
         assert task is not None
-        self._left_due_ms = self._queue.clock_ms()
         while not task.cancelling():  # a task group that is ending with an error swallows a cancellation
             try:
-                await self._work_under_a_lease()
+                await self._work_under_a_lease(member)
             except* _LeaseLost:
                 self.on_lease_lost()
+                if member.unable_since_ms is not None:
+                    await asyncio.sleep(PAUSE_S)
             except* KvError as group:
                 self.log(logging.WARNING, "worker waits for the store", errors=list(map(str, group.exceptions)))
                 await asyncio.sleep(PAUSE_S)
@@ -159,78 +191,38 @@ class Worker:
         # Closing the client stops a blocking worker, so it is not a fault. If the worker goes on, `run` warns.
         self.log(logging.DEBUG if code == "closed" else logging.WARNING, text, code=code)
 
-    # --- sharing the partitions ---------------------------------------------------------------------------------------
-
-    async def _work_under_a_lease(self) -> None:
-        store, lost = self._store, asyncio.Event()
-        async with store.lease(self._lease_s, on_lost=lost.set) as lease:
-            await store.put(b"%bmember/%d" % (self._queue.workers_prefix, lease.id), b"", lease=lease.id)
-            async with asyncio.TaskGroup() as group:
-                attempt = partial(self._try, lease)
-                dispatcher = Dispatcher(store, self._queue, self._handlers, self._at_once, group, attempt, self._warn)
-                group.create_task(self._keep_share(dispatcher, lease.id, lost))
-                try:
-                    await lost.wait()
-                finally:
-                    dispatcher.stop()
-                    due_ms, self._dispatcher = self.oldest_due_ms, None
-                    self._left_due_ms = self._queue.clock_ms() if due_ms is None else due_ms
-                raise _LeaseLost
-
-    async def _keep_share(self, dispatcher: Dispatcher, lease: int, lost: asyncio.Event) -> None:
-        while True:
+    async def _work_under_a_lease(self, member: Member) -> None:
+        lost = asyncio.Event()
+        async with self._store.lease(self._lease_s, on_lost=lost.set) as lease:
+            await member.join(lease.id)
             try:
-                if not await self._balance(dispatcher, lease):
-                    lost.set()
-                    return
-            except KvError as error:  # running jobs go on as long as the lease does
-                self._warn("worker waits for the store", error.code)
-                await asyncio.sleep(PAUSE_S)
+                async with asyncio.TaskGroup() as group:
+                    await self._dispatch(member, group, lease, lost)
+            finally:
+                if not lease.lost:
+                    await member.release()
 
-    async def _balance(self, dispatcher: Dispatcher, lease: int) -> bool:
-        """Take or give up partitions. If the share is right, wait for a change. Return False if the lease is gone."""
-        store, prefix = self._store, self._queue.workers_prefix
-        found = await store.range(prefix=prefix)
-        keys = [b"%bowner/%02d" % (prefix, number) for number in range(len(self._queue.partition_prefixes))]
-        records = {record.key: record for record in sorted(found.records, key=lambda record: record.create_revision)}
-        members = [record.lease for key, record in records.items() if key.startswith(prefix + b"member/")]
-        if lease not in members:
-            return False
-        share = len(keys) // len(members) + (members.index(lease) < len(keys) % len(members))
-        fences = {
-            number: unchanged(key, records[key].mod_revision)
-            for number, key in enumerate(keys)
-            if key in records and records[key].lease == lease
-        }
-        for number, partition in tuple(dispatcher.partitions.items()):
-            if fences.get(number) != partition.fence:  # the store was restored, or a person has deleted the record
-                await dispatcher.close(number, 0.0)
-        owned = sorted(fences, key=lambda number: number not in dispatcher.partitions)
-        for number in owned[:share]:
-            if number not in dispatcher.partitions:
-                dispatcher.open(number, fences[number])
-        wanted = [key for key in keys if key not in records][: max(0, share - len(owned))]
-        if wanted:
-            await store.txn(success=[Txn((absent(key),), (Put(key, b"", lease),)) for key in wanted])
-            return True
+    async def _dispatch(self, member: Member, group: asyncio.TaskGroup, lease: Lease, lost: asyncio.Event) -> None:
+        """Do jobs in `group`. Raises `_LeaseLost` or `CancelledError`, upon which `group` cancels the handlers."""
+        attempt = partial(self._try, lease)
+        dispatcher = Dispatcher(self._store, self._queue, self._handlers, self._at_once, group, attempt, self._warn)
         self._dispatcher = dispatcher
-        if len(owned) > share:
-            async with asyncio.TaskGroup() as group:
-                for number in owned[share:]:
-                    group.create_task(self._hand_over(dispatcher, number, fences[number]))
-        else:
-            async with store.watch(prefix=prefix, from_revision=found.revision + 1) as changes:
-                await anext(changes)
-        return True
-
-    async def _hand_over(self, dispatcher: Dispatcher, number: int, fence: Compare) -> None:
-        if number in dispatcher.partitions:
-            await dispatcher.close(number, _HAND_OVER_S)
+        member.use(dispatcher)
+        ends = [group.create_task(member.follow()), group.create_task(member.shed()), group.create_task(lost.wait())]
         try:
-            await self._store.txn([fence], [Delete(fence.key)])
-        except KvError as error:  # the next `_balance` tries again
-            self._warn("worker waits for the store", error.code)
-            await asyncio.sleep(PAUSE_S)
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            raise _LeaseLost
+        except asyncio.CancelledError:
+            member.stop()
+            await asyncio.wait(ends, timeout=self._stop_s, return_when=asyncio.FIRST_COMPLETED)
+            raise
+        finally:
+            dispatcher.stop()
+            for job in (run.job for run in dispatcher.gate.running if not lease.lost):
+                self._log_job(logging.WARNING, "job cut off, and left to another worker", job)
+            due_ms, self._dispatcher = self.oldest_due_ms, None
+            self._left_due_ms = self._queue.clock_ms() if due_ms is None else due_ms
+            member.end()
 
     # --- an attempt ---------------------------------------------------------------------------------------------------
 
@@ -246,11 +238,22 @@ class Worker:
             self.log(logging.INFO, "job has changed meanwhile", kind=job.kind, subject=job.subject)
         except KvError as error:
             self.log(logging.WARNING, "job interrupted", kind=job.kind, subject=job.subject, code=error.code)
+            if not isinstance(error, Refused) or error.code == "access_denied":  # other jobs would fare no better
+                self._note_interruption()
             return False
         except Exception as error:  # one job must not stop all others
             self.log(logging.ERROR, "job interrupted", error, kind=job.kind, subject=job.subject, code=self.INTERNAL)
             return False
+        self._interrupted_since_ms = None
         return True
+
+    def _note_interruption(self) -> None:
+        """Tell the dispatcher if all attempts have been interrupted for the time of a lease."""
+        now = self._queue.clock_ms()
+        if self._interrupted_since_ms is None:
+            self._interrupted_since_ms = now
+        elif self._dispatcher is not None and now - self._interrupted_since_ms > self._lease_s * 1000:
+            self._dispatcher.unwritten_since_ms = self._interrupted_since_ms
 
     async def attempt(self, run: JobRun) -> tuple[Ending, str]:
         """Call the handler, and retry or park the job if that fails. Return the outcome, and the code of its reason.
@@ -264,15 +267,23 @@ class Worker:
                 raise Park(self.UNREADABLE, "This version of the worker cannot read the job")
             if handler is None:
                 raise Park(self.UNKNOWN_KIND, f"this worker has no handler for {job.kind}")
+            if run._mark is not None:
+                await run._write_mark(run._mark)
             await handler(run)
             if not run.is_ended:
                 raise RuntimeError(f"the handler of {job.kind} returned without ending its job")
         except Again as again:
-            self._log_job(logging.INFO, "job postponed", job, code=again.code)
+            if run._has_crashed:
+                self._log_job(logging.ERROR, "a worker has died while it ran only this job", job, code=again.code)
+            else:
+                self._log_job(logging.INFO, "job postponed", job, code=again.code)
             return await self._again(run, again.code, again.after_s), again.code
         except Park as park:
             return await self._park(run, park.code, park.detail), park.code
         except Refused as refused:
+            if refused.code in CONFLICTS:
+                self._log_job(logging.WARNING, "job has had repeated conflicts", job, why=str(refused))
+                return await self._again(run, self.CONFLICT, detail=str(refused)), self.CONFLICT
             if refused.is_passing:  # like an outage, this is not a failed attempt
                 raise
             self._log_job(logging.ERROR, "job refused", job, refused)
@@ -291,6 +302,8 @@ class Worker:
 
     async def _again(self, run: JobRun, code: str, after_s: float | None = None, detail: str = "") -> Ending:
         """Schedule the next attempt. If this was the last one, park the job."""
+        if run._is_cut_off:  # the handler has turned its cancellation into another error
+            raise JobLost(f"{run.job.kind} {run.job.subject}")
         failed = run.job.attempt + 1
         if failed >= self._queue.attempts_max:
             return await self._park(run, code, f"{failed} attempts failed{': ' if detail else ''}{detail}")

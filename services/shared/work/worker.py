@@ -19,6 +19,7 @@ import kvstore
 from kvstore import Ending, JobRun
 from services.shared.store.leases import forget_lost
 from services.shared.web import tracing
+from services.shared.web.runner import GRACE_S
 from services.shared.work.metrics import WorkMetrics
 
 PAUSE_S: Final = 1.0  # before background work begins again after an error
@@ -28,7 +29,8 @@ log = structlog.get_logger("services.work")
 
 
 class Worker(kvstore.Worker):
-    """One worker of a queue of `jobs.queue_of`. `options` are those of `kvstore.Worker`."""
+    """One worker of a queue of `jobs.queue_of`. `options` are those of `kvstore.Worker`. At a stop, its jobs get as
+    long as the requests of a service, unless `stop_s` is given."""
 
     def __init__(
         self,
@@ -39,6 +41,7 @@ class Worker(kvstore.Worker):
         metrics: WorkMetrics | None = None,
         **options: Any,
     ) -> None:
+        options.setdefault("stop_s", GRACE_S)
         super().__init__(store, queue, {kind: partial(_handle, one) for kind, one in handlers.items()}, **options)
         tracing.trace_store(store)
         self._metrics = metrics or WorkMetrics(CollectorRegistry(), ())
@@ -47,7 +50,9 @@ class Worker(kvstore.Worker):
     @property
     def why_not_working(self) -> str:
         """Say why the worker takes no jobs now. Empty if it is working."""
-        return "" if self.is_working else "This worker has no lease, or has not looked for its share of the jobs yet"
+        return (
+            "" if self.is_working else "This worker has no lease, or cannot see its share of the jobs. Its log says why"
+        )
 
     async def keep_running(self) -> None:
         """Run inside a service, and start again after an error. No request would notice that the worker has stopped."""

@@ -141,6 +141,7 @@ class PaidShop:
             queue_of(Service.ORDERS),
             work.handlers,
             lease_s=self._lease_s,
+            stop_s=0,
             chance=random.Random(seed),
             also_parked=work.also_parked,
         )

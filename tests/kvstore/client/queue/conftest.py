@@ -11,7 +11,7 @@ from tests.stores import embedded_store
 
 @pytest.fixture
 async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[kvstore.Client]:
-    for module in ("dispatch", "worker"):
+    for module in ("dispatch", "sharing", "upgrade", "worker"):
         monkeypatch.setattr(f"kvstore.client.queue.{module}.PAUSE_S", 0.01)
     async with embedded_store(tmp_path / "store") as opened:
         yield opened

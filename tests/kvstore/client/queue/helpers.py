@@ -31,7 +31,7 @@ async def running(*workers: kvstore.Worker) -> AsyncIterator[None]:
 
 
 def working(store: kvstore.Client, count: int = 1, **handlers: Handler) -> Any:
-    return running(*(kvstore.Worker(store, QUEUE, handlers) for _ in range(count)))
+    return running(*(kvstore.Worker(store, QUEUE, handlers, stop_s=0) for _ in range(count)))
 
 
 async def counted(run: JobRun) -> None:

@@ -32,7 +32,7 @@ BILL = Bill(Decimal("1.10"))
 
 @asynccontextmanager
 async def working(queue: TypedQueue[Any], handler: Any) -> AsyncIterator[None]:
-    task = asyncio.create_task(queue.work(handler))
+    task = asyncio.create_task(queue.work(handler, stop_s=0))
     try:
         yield
     finally:
@@ -125,28 +125,6 @@ async def test_dead_letters_are_listed_retried_and_dropped(store: kvstore.Client
     assert await text_of(store, "effects") == "1"
 
 
-async def test_a_job_that_ends_its_workers_becomes_a_dead_letter(store: kvstore.Client) -> None:
-    queue = store.queue(b"q/", str, attempts_max=2, pause_min_s=0)
-    begun: asyncio.Queue[int] = asyncio.Queue()
-
-    async def handler(txn: Transaction, job: TypedJob[str]) -> None:
-        if job.value == "deadly":
-            begun.put_nowait(job.attempt)
-            await asyncio.Event().wait()
-
-    await queue.put("harmless")
-    async with working(queue, handler):
-        await counts_become(queue, 0, 0, 0)
-    await queue.put("deadly")
-    for attempt in range(2):
-        async with working(queue, handler):
-            assert await asyncio.wait_for(begun.get(), PATIENCE_S) == attempt
-    async with working(queue, handler):
-        await counts_become(queue, 0, 0, 1)
-    assert [(letter.value, letter.code) async for letter in queue.dead_letters()] == [("deadly", "interrupted")]
-    assert (await store.range(prefix="q/", count_only=True)).count == 1, "no mark is left"
-
-
 async def test_bad_input_is_refused_before_anything_is_sent(store: kvstore.Client) -> None:
     texts: TypedQueue[Any] = store.queue("texts", str)
     for value in (1, object()):
@@ -183,7 +161,7 @@ def test_blocking_handlers_run_in_threads_until_the_client_is_closed(tmp_path: P
         with kv.transaction() as txn:
             for value in ("meet", "meet", "exit", "stop", "forgets to await", "writes outside"):
                 queue.within(txn).put(value)
-        with kv.watch(prefix=("jobs",)) as changes:
+        with kv.watch(prefix="_queue/jobs/") as changes:
             worker = threading.Thread(target=queue.work, args=[handler], daemon=True)
             worker.start()
             while queue.counts() != (0, 0, 4):

@@ -158,10 +158,7 @@ async def test_a_job_that_is_written_again_while_it_runs_is_done_again(store: kv
     assert [record.value async for record in store.scan(prefix=DONE)] == [b"1"]
 
 
-async def test_workers_share_evenly_and_hand_over_only_after_their_running_jobs(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvstore.client.queue.worker._HAND_OVER_S", PATIENCE_S)
+async def test_workers_share_evenly_and_hand_over_only_after_their_running_jobs(store: kvstore.Client) -> None:
     held = Held()
     async with working(store, kind=held):
         await put(store, "kind", range(100))
@@ -175,21 +172,6 @@ async def test_workers_share_evenly_and_hand_over_only_after_their_running_jobs(
             await all_done(store)
         await shares_become(store, 16)
     assert sorted(map(int, held.begun)) == list(range(200))
-
-
-async def test_a_job_that_hangs_does_not_keep_its_partition(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvstore.client.queue.worker._HAND_OVER_S", 0.01)
-    held = Held()
-    async with working(store, kind=held):
-        await put(store, "kind", range(100))
-        await becomes(lambda: len(held.begun) == 100, "all jobs have begun")
-        async with working(store, kind=counted):
-            await shares_become(store, 8, 8)
-            held.release.set()
-            await all_done(store)
-    assert [record.value async for record in store.scan(prefix=DONE)] == [b"1"] * 100
 
 
 async def test_a_worker_that_has_lost_its_lease_changes_nothing_and_joins_again(store: kvstore.Client) -> None:
@@ -319,9 +301,8 @@ class Unsteady:
 
 @pytest.mark.parametrize("loses", [False, True])
 async def test_each_effect_happens_once_while_workers_join_and_answers_are_late_or_lost(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, loses: bool
+    store: kvstore.Client, loses: bool
 ) -> None:
-    monkeypatch.setattr("kvstore.client.queue.worker._HAND_OVER_S", PATIENCE_S)
     chance, queue = random.Random(1), kvstore.Queue(b"queue/", partitions=3)
     attempts: Counter[tuple[str, int]] = Counter()
 

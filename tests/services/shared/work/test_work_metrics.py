@@ -41,7 +41,7 @@ class Told:
         self.registry = CollectorRegistry()
         handlers = dict.fromkeys(KINDS, handler)
         self.metrics = WorkMetrics(self.registry, handlers, CODES)
-        self.worker = Worker(store, queue_of(Service.ORDERS), handlers, metrics=self.metrics, lease_s=lease_s)
+        self.worker = Worker(store, queue_of(Service.ORDERS), handlers, metrics=self.metrics, lease_s=lease_s, stop_s=0)
         self.app = operators_app(
             store, metrics=Metrics(self.registry), why_not_ready=lambda: self.worker.why_not_working
         )

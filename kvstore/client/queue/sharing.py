@@ -1,0 +1,233 @@
+"""How the workers of a queue share its partitions.
+
+Each worker has one lease. Under it are a record that makes it a member, and one for each partition that it owns. The
+revision of the latter is its fencing token. All workers watch these records. A worker with less than its share takes
+free partitions. So no job needs a claim of its own, and no two workers ask for the same job.
+
+A worker with more than its share releases partitions, but only those in which no job runs (`Dispatcher.shed`).
+
+A member is *away* while it stops, while it cannot work, and while a suspect runs alone for long. Its share is then 0.
+If it cannot even release its partitions, it ends its lease.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from kvstore.client.queue.dispatch import PAUSE_MAX_S, PAUSE_S, Dispatcher
+from kvstore.client.queue.jobs import Queue
+from kvstore.client.queue.store import Store
+from kvstore.client.queue.suspects import POLL_S, Marks
+from kvstore.protocol.errors import KvError, Refused
+from kvstore.protocol.model import Add, Compare, Delete, Put, Txn, absent, unchanged
+from kvstore.system.backoff import backoff_s
+
+_AWAY: Final = b"away"
+_HANGS_S: Final = 600.0  # few jobs take ten minutes, so a job that does is logged, once
+
+
+class Member:
+    """One worker among the others, through all its leases. `log` is `Worker.log`.
+
+    For each lease, call `join`, and then run `follow` and `shed` together.
+    """
+
+    _dispatcher: Dispatcher
+
+    def __init__(
+        self, store: Store, queue: Queue, lease_s: float, assumes_crash: bool, log: Callable[..., None]
+    ) -> None:
+        self._store = store
+        self._queue = queue
+        self._lease_s = lease_s
+        self._assumes_crash = assumes_crash
+        self._log = log
+        self._woken = asyncio.Event()
+        self._unreleased: list[Marks] = []  # of partitions that are closed, and may still be ours in the store
+        self._is_stopping = False
+        self._failures = 0  # how often the worker could not work, since it last worked for a while
+        self._next_try_s = 0.0  # on the loop's clock
+        self._lease = self._share = 0
+        self._is_needed = False  # all members are away
+        self._value = b""  # of the member's record
+        self._opened: dict[int, Compare] = {}  # the last fence of each partition. None is opened twice
+        self._unbalanced_since_ms: int | None = None
+        self.knows_share = False
+        self.unable_since_ms: int | None = None
+
+    def _warn(self, error: KvError) -> None:
+        # Closing the client stops a worker, so it is not a fault. If the worker goes on, `Worker.run` warns.
+        level = logging.DEBUG if error.code == "closed" else logging.WARNING
+        self._log(level, "worker waits for the store", code=error.code)
+
+    async def join(self, lease: int) -> None:
+        """Become a member. Raises `KvError`."""
+        await self.release()  # after an outage, the last lease may still exist
+        self._lease, self._share, self._unbalanced_since_ms = lease, 0, None
+        await self._tell(b"" if self.unable_since_ms is None else _AWAY)
+
+    async def _tell(self, value: bytes) -> None:
+        self._value = b"unknown"  # until the store answers
+        await self._store.put(b"%bmember/%d" % (self._queue.workers_prefix, self._lease), value, lease=self._lease)
+        self._value = value
+
+    def stop(self) -> None:
+        """Start no more jobs. `shed` returns when none is running."""
+        self._is_stopping = True
+        self._dispatcher.shed(0, is_leaving=True)
+        self._woken.set()
+
+    def end(self) -> None:
+        """Note that the running jobs are being cut off. Call `release` when they have ended."""
+        self.knows_share = False
+        self._unreleased += [partition.marks for partition in self._dispatcher.partitions.values()]
+
+    async def release(self) -> bool:
+        """Release the partitions that are closed. Return False if the store has not taken all of that."""
+
+        async def release(marks: Marks) -> None:
+            try:
+                await marks.release(self._store)
+            except KvError as error:
+                errors.append(error)
+            else:
+                self._unreleased.remove(marks)
+
+        errors: list[KvError] = []
+        await asyncio.gather(*map(release, tuple(self._unreleased)))
+        if errors:
+            self._warn(errors[0])
+        return not errors
+
+    # --- taking partitions --------------------------------------------------------------------------------------------
+
+    def use(self, dispatcher: Dispatcher) -> None:
+        """Set the dispatcher of the current lease."""
+        self._dispatcher = dispatcher
+
+    async def follow(self) -> None:
+        """Keep the share up to date, and take free partitions. Return if the lease is gone."""
+        while True:
+            try:
+                if not await self._balance():
+                    return
+            except KvError as error:  # running jobs go on as long as the lease does
+                if isinstance(error, Refused) and error.is_passing:  # a full store is full for all workers
+                    self._unbalanced_since_ms = None
+                self._warn(error)
+                await asyncio.sleep(PAUSE_S)
+
+    async def _balance(self) -> bool:
+        """Take partitions. If there is none to take, wait for a change. Return False if the lease is gone."""
+        store, queue, dispatcher, lease = self._store, self._queue, self._dispatcher, self._lease
+        if self._unbalanced_since_ms is None:
+            self._unbalanced_since_ms = queue.clock_ms()
+        prefix = queue.workers_prefix
+        found = await store.range(prefix=prefix)
+        keys = [b"%bowner/%02d" % (prefix, number) for number in range(len(queue.partition_prefixes))]
+        records = {record.key: record for record in sorted(found.records, key=lambda record: record.create_revision)}
+        members = {record.lease: record.value for key, record in records.items() if key.startswith(prefix + b"member/")}
+        if lease not in members:
+            return False
+        able = [member for member, value in members.items() if value != _AWAY]
+        self._is_needed = not able
+        self._share = len(keys) // len(able) + (able.index(lease) < len(keys) % len(able)) if lease in able else 0
+        fences = {
+            number: unchanged(key, records[key].mod_revision)
+            for number, key in enumerate(keys)
+            if key in records and records[key].lease == lease
+        }
+        for number, partition in tuple(dispatcher.partitions.items()):
+            if fences.get(number) != partition.marks.fence:  # the store was restored, or a person deleted the record
+                await dispatcher.close(number)
+        new = {n: Marks(queue, n, fence) for n, fence in fences.items() if self._opened.get(n) != fence}
+        loads = (marks.load(store, self._assumes_crash) for marks in new.values())
+        for error in filter(None, await asyncio.gather(*loads, return_exceptions=True)):
+            raise error
+        for number, marks in new.items():
+            self._opened[number] = marks.fence
+            dispatcher.open(number, marks)
+        if self._is_stopping:
+            self.stop()
+        self._woken.set()
+        free = [number for number, key in enumerate(keys) if key not in records and not self._is_stopping]
+        if wanted := free[: max(0, self._share - len(fences))]:
+            takes = [Txn((absent(keys[n]),), (Put(keys[n], b"", lease), Add(queue.begun_key(n), 1))) for n in wanted]
+            # No record has the key `prefix`. But a full store takes only writes that also delete.
+            await store.txn(success=[Delete(prefix), *takes])
+            return True
+        self.knows_share, self._unbalanced_since_ms = True, None
+        async with store.watch(prefix=prefix, from_revision=found.revision + 1) as changes:
+            await anext(changes)
+        return True
+
+    # --- giving partitions up -----------------------------------------------------------------------------------------
+
+    async def shed(self) -> None:
+        """Release the partitions above the share. Return after `stop`, or if only the end of the lease frees them."""
+        dispatcher, hanging = self._dispatcher, None
+        while True:
+            self._woken.clear()
+            if not self._is_stopping:
+                await self._check_ability()
+            gate = dispatcher.gate
+            is_away = self._is_stopping or self.unable_since_ms is not None or gate.alone_for_s > self._lease_s
+            share = 0 if is_away else self._share
+            for number in dispatcher.shed(share, is_leaving=is_away):
+                self._unreleased.append(dispatcher.partitions[number].marks)
+                await dispatcher.close(number)
+                break  # `close` lets other tasks run, so choose again
+            else:
+                if self._is_stopping and not dispatcher.partitions:
+                    return
+                is_told = await self._publish(_AWAY if is_away else b"")
+                is_stuck = not is_told or self._has_lasted(self._unbalanced_since_ms)
+                if is_stuck and self.unable_since_ms is not None and not dispatcher.partitions:
+                    return
+                oldest = next(iter(gate.running), None)
+                if oldest is not None and oldest is not hanging and gate.age_s(oldest) > _HANGS_S:
+                    hanging, job = oldest, oldest.job
+                    self._log(logging.WARNING, "job has run for ten minutes", kind=job.kind, subject=job.subject)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_S if is_told and len(dispatcher.partitions) > share else PAUSE_S):
+                        await self._woken.wait()
+
+    async def _publish(self, value: bytes) -> bool:
+        """Write the member's record, and release the closed partitions. Return False if the store refuses."""
+        try:
+            if value != self._value:
+                await self._tell(value)
+        except KvError as error:
+            self._warn(error)
+            return False
+        return not self._unreleased or await self.release()
+
+    def _has_lasted(self, since_ms: int | None) -> bool:
+        return since_ms is not None and self._queue.clock_ms() - since_ms > self._lease_s * 1000
+
+    async def _check_ability(self) -> None:
+        """Set `unable_since_ms` after trouble for the time of a lease. Clear it when the jobs can be seen again."""
+        queue, now_s = self._queue, asyncio.get_running_loop().time()
+        troubles = (self._dispatcher.trouble_since_ms, self._unbalanced_since_ms)
+        since_ms = min((ms for ms in troubles if ms is not None), default=None)
+        is_unable = self._has_lasted(since_ms)
+        if self.unable_since_ms is None:
+            if is_unable:
+                self._log(logging.ERROR, "worker cannot work, and gives its share to the others")
+                self._failures = self._failures + 1 if now_s < self._next_try_s + 2 * PAUSE_MAX_S else 0
+                self.unable_since_ms = since_ms
+                self._next_try_s = now_s + backoff_s(self._failures, PAUSE_S, PAUSE_MAX_S, 1.0)
+        elif self.knows_share and not is_unable and (now_s >= self._next_try_s or self._is_needed):
+            prefix = queue.partition_prefixes[0]
+            try:
+                async with self._store.watch(prefix=prefix, deletes=False):
+                    await self._store.range(prefix=prefix, limit=1)
+            except KvError as error:
+                self._warn(error)
+            else:
+                self._log(logging.INFO, "worker asks for its share again")
+                self.unable_since_ms = None
