@@ -24,7 +24,7 @@
 | `ended-session/…`, `signed-out…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
 | `credit…` | store credit: see `credit.py` | never |
-| `job/…`, `worker/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
+| `job/…`, `worker/…`, `begun/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
 
 The fields that are `Personal` are encrypted with the user's own key. `personal_data` reads and writes such records. So
 a record whose user was erased says nothing about a person, even if a copy of it is left somewhere.

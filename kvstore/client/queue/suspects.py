@@ -128,7 +128,8 @@ class Gate:
     @property
     def alone_for_s(self) -> float:
         """For how many seconds a suspect has been running alone, or 0."""
-        return 0.0 if self._alone_since is None else self._time() - self._alone_since
+        since = self._alone_since  # the gate of another thread may ask
+        return 0.0 if since is None else self._time() - since
 
     @asynccontextmanager
     async def admitted(self, mark: bytes) -> AsyncIterator[None]:
@@ -148,8 +149,8 @@ class Gate:
     async def _alone(self) -> AsyncIterator[None]:
         process = os.getpid()
         try:
-            while self.running or _running_alone.setdefault(process, self) is not self:
-                if self.running and self.is_long(next(iter(self.running))):
+            while self.running or (other := _running_alone.setdefault(process, self)) is not self:
+                if self.is_long(next(iter(self.running))) if self.running else other.alone_for_s > _PATIENCE_MIN_S:
                     self.open.set()
                 else:
                     self.open.clear()

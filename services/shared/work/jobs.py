@@ -7,7 +7,7 @@ Each service has its queues below its own prefix, so no other service can write 
 
 | prefix | holds |
 |---|---|
-| `{service}/job/`, `{service}/worker/` | the queue for the service's own work, and its workers |
+| `{service}/job/`, `{service}/worker/`, `{service}/begun/` | the queue for the service's own work, and its workers |
 | `{service}/delivery/` | the queue for webhooks. The processes that serve requests work on it |
 | `orders/mail/` | the queue for mails about orders. The same processes work on it |
 | `{service}/parked/` | the jobs of all queues that need a person |
