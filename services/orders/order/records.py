@@ -17,7 +17,7 @@
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
 | `unpaid/…` | an integer: see `unpaid_counts.py` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
-| `job/…`, `worker/…`, `begun/…` | work that is to be done for an order: see `services.shared.work.jobs` and `job_handlers.py` |
+| `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `job_handlers.py` |
 
 The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six
 digits in keys, so that they sort. The `machine` of a part is the table of its states. Its noun, such as `payment`,
