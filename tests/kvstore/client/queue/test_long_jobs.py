@@ -54,7 +54,12 @@ class Broken:
     def __getattr__(self, name: str) -> Any:
         if name in self.failing:
             raise self._error(f"{name} fails", code=self._code)
-        return getattr(self._store, name)
+        return self._short_watch if name == "watch" and "events" in self.failing else getattr(self._store, name)
+
+    def _short_watch(self, **options: Any) -> kvstore.Watch:
+        watch = self._store.watch(**options)
+        watch.revisions = lambda: self.events  # type: ignore[method-assign]  # it stands, and then fails
+        return watch
 
 
 async def stopped(task: asyncio.Task[None]) -> None:
@@ -332,7 +337,7 @@ async def test_a_handler_cannot_try_to_finish_for_ever(store: kvstore.Client, mo
 
 @pytest.mark.parametrize(
     ("failing", "code"),
-    [(("watch",), "timeout"), (("range",), "timeout"), (("scan",), "timeout"), (("txn", "put"), "access_denied")],
+    [*(((call,), "timeout") for call in ("watch", "range", "scan")), (("txn", "put"), "access_denied")],
 )
 async def test_a_worker_that_cannot_work_gives_its_share_away_until_it_can(
     store: kvstore.Client, failing: tuple[str, ...], code: str
@@ -360,3 +365,15 @@ async def test_a_worker_that_cannot_work_gives_its_share_away_until_it_can(
             client.failing = ()
             await shares_become(store, 8, 8)
             await becomes(lambda: worker.is_working and worker.oldest_due_ms is None, "no lag")
+
+
+async def test_watches_that_fail_as_soon_as_they_stand_do_not_count_as_working(
+    store: kvstore.Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    client: Any = Broken(store)
+    client.failing, now_ms = ("events",), 1000
+    worker = Worker(client, kvstore.Queue(QUEUE.prefix, partitions=1, clock_ms=lambda: now_ms), {"kind": counted})
+    async with running(worker):
+        await becomes(lambda: "the watch of jobs has ended" in caplog.text, "a failure")
+        now_ms = 9000
+        await becomes(lambda: "cannot work" in caplog.text, "it has given up")
