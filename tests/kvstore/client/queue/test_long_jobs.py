@@ -359,9 +359,8 @@ async def test_a_worker_that_cannot_work_gives_its_share_away_until_it_can(
             client.failing = failing
             await put(store, "kind", range(50))
             await all_done(store)
-            await becomes(lambda: not worker.is_working and not worker.share, "it has given up")
+            await becomes(lambda: worker.oldest_due_ms and not (worker.is_working or worker.share), "it is away")
             await shares_become(store, 16)
-            assert worker.oldest_due_ms is not None
             client.failing = ()
             await shares_become(store, 8, 8)
             await becomes(lambda: worker.is_working and worker.oldest_due_ms is None, "no lag")
