@@ -25,7 +25,6 @@ from kvstore.client.pool import Route
 from kvstore.client.session import WriteCall
 from kvstore.client.transaction import Transaction
 from kvstore.protocol import codec
-from kvstore.protocol.delegation import DelegationRequest
 from kvstore.protocol.errors import Conflict, KvError, Refused, Unavailable
 from kvstore.protocol.model import (
     TXN_OPERATIONS_MAX,
@@ -277,12 +276,7 @@ def _hold_ms(took_s: float) -> int:
     return min(round((HOLD_S_MIN + 2 * took_s) * 1000), HOLD_MS_MAX)
 
 
-async def ask_leader(client: TurnCalls, request: DelegationRequest, timeout_s: float) -> object:
-    """Return the result of a request for the leader's memory. It may come there twice. Raises `KvError`."""
-    return await client._answer(_send(client, request, timeout_s))
-
-
-def _send(client: TurnCalls, request: TurnRequest | DelegationRequest, timeout_s: float) -> ReadCall:
+def _send(client: TurnCalls, request: TurnRequest, timeout_s: float) -> ReadCall:
     state = client._loop_state()
     deadline, level = state.loop.time() + timeout_s, codec.ReadLevel.LINEARIZABLE
     call = ReadCall(state.dispatcher, state.loop, deadline, encode_turn(request), level, 0, Route.LEADER)

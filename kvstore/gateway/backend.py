@@ -133,7 +133,7 @@ class Backend:
 
     def runner_of(self, store: Store) -> Runner:
         if store not in self._runners:
-            self._runners[store] = Runner(store, self.sandboxes, self.cursors, self.libraries, self.texts)
+            self._runners[store] = Runner(store, self.sandboxes, self.cursors, self.libraries)
         return self._runners[store]
 
     def waits_of(self, store: Store) -> Watches:

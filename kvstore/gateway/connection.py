@@ -340,11 +340,6 @@ class Connection(asyncio.Protocol):
         """Run commands that need more than one request to the store."""
         self.backend.runner_of(self.store).run(script_run)
 
-    @property
-    def queued(self) -> int:
-        """How many commands wait behind those that run now."""
-        return len(self._queue)
-
     def join(self, most: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
         """Let up to `most` of the next commands run with the present one, and return what `prepare` makes of them.
         They end before the first one for which it returns None. The answer must have the replies of all of them."""

@@ -17,11 +17,11 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice
 from math import ceil
 from operator import itemgetter
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -42,10 +42,6 @@ _LINE_KEYS_MAX = TURN_KEYS_MAX // 2
 # Scripts in one batch. More would make the first of them wait long for the last.
 _TOGETHER_MAX = 64
 _TOGETHER_BYTES_MAX = 8 * 1024 * 1024
-GATHER_S = 0.001
-"""A client sends the scripts of a pipeline one by one, within about this time."""
-# A batch costs the nodes as much as ten scripts. So it is worth waiting for most of those that are expected.
-_EXPECTED_SHARE, _GATHER_S_MAX = 0.8, 0.03
 # Scripts join a batch for this long after its start. They use its time, which must not be too old.
 _GROWS_S = 0.05
 
@@ -58,22 +54,11 @@ class Pipeline(Protocol):
 
     parts: list[Part]
 
-    @property
-    def queued(self) -> int:
-        """How many commands have come behind the parts."""
-
     def join(self, most: int) -> None:
         """Add up to `most` scripts that have come by now."""
 
     def put_back(self) -> None:
         """Remove all parts. They run later, one by one."""
-
-
-class Receipt(NamedTuple):
-    """The record that gets the replies for another gateway, and the revision that it must have (`delegation.py`)."""
-
-    key: bytes
-    revision: int
 
 
 class ScriptRun(Struct):
@@ -82,8 +67,7 @@ class ScriptRun(Struct):
     Some of the `commands` may be EVAL with the text of its script. `keys` are the keys that they will probably read.
     `until` is when the client has to get its answer. `watched` are keys that must not have changed before.
     `runs_alone` is true if it has failed together with others. If it has lost an attempt, `lost_s` is how long that
-    took. With `stays_here`, it is not delegated. If it has a `receipt`, it has come from another gateway, and
-    `answered` gets a revision above 0 only if it has taken effect.
+    took.
     """
 
     database: int
@@ -96,8 +80,6 @@ class ScriptRun(Struct):
     runs_alone: bool = False
     lost_s: float | None = None
     pipeline: Pipeline | None = None
-    stays_here: bool = False
-    receipt: Receipt | None = None
 
     @property
     def parts(self) -> list[Part]:
@@ -116,30 +98,13 @@ class ScriptRun(Struct):
 
 
 class Line:
-    """Runs that go in batches, one batch after the other. `worker` is the task that takes the next batch.
-
-    `grows` is true if the sandbox has let further scripts join the last batch.
-    """
+    """Runs that go in batches, one batch after the other. `worker` is the task that takes the next batch."""
 
     def __init__(self) -> None:
         self.waiting: deque[ScriptRun] = deque()
         self.contested: dict[bytes, None] = {}  # keys of records; the newest one is last
         self.last_turn: frozenset[bytes] = frozenset()  # its keys
         self.worker: asyncio.Task[None] | None = None
-        self.grows = False
-        self._expected, self._expected_until = 0.0, 0.0
-
-    def expect(self, count: int, took_s: float) -> None:
-        """Note that a batch of this many scripts has ended, and that their clients will probably send more at once."""
-        self._expected = min(_TOGETHER_MAX, _EXPECTED_SHARE * (count + _size(self.waiting)))
-        self._expected_until = asyncio.get_running_loop().time() + min(took_s / 2, _GATHER_S_MAX)
-
-    async def gather(self, taken: Sequence[ScriptRun] = ()) -> None:
-        """Wait a moment for the expected scripts. Otherwise the clients would form two groups, which go by turns."""
-        while asyncio.get_running_loop().time() < self._expected_until:
-            if _size(chain(taken, self.waiting)) >= self._expected:
-                return
-            await asyncio.sleep(GATHER_S)  # a pipeline grows without telling anybody
 
     def take(self) -> list[ScriptRun]:
         """Remove and return the next runs that may go together."""
@@ -169,12 +134,6 @@ class Line:
                 room -= len(run.pipeline.parts)
 
 
-def _size(runs: Iterable[ScriptRun]) -> int:
-    """Return about how many scripts the first runs have, with those in their pipelines."""
-    runs = islice(runs, _TOGETHER_MAX)
-    return sum([1 if run.pipeline is None else 1 + len(run.pipeline.parts) + run.pipeline.queued for run in runs])
-
-
 class Batch:
     """Runs of a line that go together. While a sandbox runs them, those that come meanwhile may join.
 
@@ -184,19 +143,11 @@ class Batch:
     def __init__(self, line: Line, runs: list[ScriptRun]) -> None:
         """Runs that join are appended to `runs`."""
         self._line, self._runs = line, runs
-        line.grows = False
         self._began = asyncio.get_running_loop().time()
         self._places = [place for place, run in enumerate(runs) for _ in run.parts]  # for each part, its run
 
-    async def grow(self, left_min_s: float) -> More:
+    def grow(self, left_min_s: float) -> More:
         """Let the next scripts join, if they have this much time left and have not lost before. Return them."""
-        self._line.grows = True
-        if not (more := self._join(left_min_s)).parts:
-            await self._line.gather(self._runs)
-            more = self._join(left_min_s)
-        return more
-
-    def _join(self, left_min_s: float) -> More:
         now, runs = asyncio.get_running_loop().time(), self._runs
         if now > self._began + _GROWS_S:
             return More([])

@@ -20,10 +20,9 @@ If other writers are faster, the runs go to a line that takes turns at the leade
 
 Turns only decide who is next. Whether a batch takes effect is always decided by the revisions of its keys.
 
-Three things make a busy queue cheaper, if the access key may read and write all Redis keys. A sandbox keeps its records
+Two things make a busy queue cheaper, if the access key may read and write all Redis keys. A sandbox keeps its records
 between batches, and the commit has the resulting records in the place of the commands (`mirror.py`). Scripts that come
-while such a batch runs still join it. And gateways that compete let one of them run the scripts of all
-(`delegation.py`). If one of these fails, the runs go the way above.
+while such a batch runs still join it. If one of these fails, the runs go the way above.
 """
 
 from __future__ import annotations
@@ -38,18 +37,16 @@ from typing import Any, cast
 from msgspec import msgpack
 
 from kvstore.client.turns import Turn
-from kvstore.gateway.contention import GATHER_S, Batch, Line, Lines, ScriptRun
+from kvstore.gateway.contention import Batch, Line, Lines, ScriptRun
 from kvstore.gateway.cursors import Cursors
-from kvstore.gateway.delegation import TAKEN_BACK_S, Delegation, packed_replies
 from kvstore.gateway.libraries import Libraries, Library
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.pages import Snapshot
 from kvstore.gateway.runs import Check, Checked, Done, Failed, More, Outcome, Question, Run, Task
 from kvstore.gateway.sandbox import TOGETHER_S, Sandboxes
 from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
-from kvstore.gateway.texts import Texts
 from kvstore.protocol.errors import KvError
-from kvstore.protocol.model import EFFECTS, INT64_MAX, Block, WatchedKey
+from kvstore.protocol.model import EFFECTS, Block, WatchedKey
 from kvstore.redis import answers, effects
 from kvstore.redis.errors import CommandError
 from kvstore.redis.registry import COMMANDS
@@ -67,8 +64,8 @@ _ALONE_S = 4.2
 _READ_S, _READ_IN_SANDBOX_S = 30.0, 9.0
 # If the store tells no changes or takes no effects, it is not asked for this long. To ask costs one round trip.
 _NOT_FOLLOWING_S = 1.0
-# With receipts, the commands of a batch have to fit into one request.
-_WITH_RECEIPTS_MAX, _WITH_RECEIPTS_BYTES_MAX = 4096, 512 * 1024
+# A batch grows only if its scripts have this much time left. If one that joins is slow, the others have to run again.
+_GROWS_LEFT_S = 3.5
 _LATE = not_run(
     "its time was over: it waited for other scripts, or other clients changed its keys each time that it ran"
 )
@@ -80,15 +77,12 @@ _Source = Snapshot | Turn | None
 class Runner:
     """Carries out the script runs of the clients that use one access key."""
 
-    def __init__(
-        self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries, texts: Texts
-    ) -> None:
+    def __init__(self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries) -> None:
         self._libraries = libraries
         self._store = store
         self._sandboxes = sandboxes
         self._cursors = cursors
         self._lines = Lines(store.root)
-        self._delegation = Delegation(store, texts, self._add, self._again, self._lines.note_need)
         self._workers: dict[asyncio.Task[Any], Line] = {}
         self._reads: set[asyncio.Task[None]] = set()
         self._follows_from = -inf  # in the time of the loop
@@ -102,9 +96,6 @@ class Runner:
             self._reads.add(reading := loop.create_task(self._read(run)))
             reading.add_done_callback(self._reads.discard)
             return
-        self._add(run)
-
-    def _add(self, run: ScriptRun) -> None:
         line = self._lines.of(run)
         line.waiting.append(run)
         self._go_on(line)
@@ -123,7 +114,6 @@ class Runner:
 
     def stop(self) -> None:
         """Run nothing more, and leave the runs without an answer."""
-        self._delegation.stop()
         for worker, line in self._workers.items():
             line.waiting.clear()
             worker.cancel()
@@ -177,26 +167,16 @@ class Runner:
         turn = Turn(self._store.client, self._store.chance, self._lines.note_need)
         try:
             while line.waiting and line.worker is worker:
-                if line.contested and self._delegation.takes(line.waiting[0]):
-                    await asyncio.sleep(GATHER_S)  # the rest of a pipeline would miss the batch
-                    await self._delegation.send(line.take)
-                    continue
-                if not line.grows:
-                    await line.gather()
                 if line.contested:
-                    self._delegation.note_competition()
                     await self._wait_for_turn(line, turn)
                 runs = []
                 for run in line.take():
-                    if run.until - loop.time() < (LEFT_MIN_S if run.receipt is None else TAKEN_BACK_S):
+                    if run.until - loop.time() < LEFT_MIN_S:
                         run.answered(self._store.with_cause(_LATE), NO_REVISION)
                     else:
                         runs.append(run)
                 if runs:
-                    began = loop.time()
                     await self._run(line, runs, turn)
-                    if any(run.receipt for run in runs):
-                        line.expect(sum([len(run.parts) for run in runs]), loop.time() - began)
                 turn.end()
         finally:
             turn.end()
@@ -218,8 +198,7 @@ class Runner:
         parts = [part for run in runs for part in run.parts]
         lost_s, began = max([run.lost_s for run in runs if run.lost_s is not None], default=None), loop.time()
         may_follow = lost_s is None and began >= self._follows_from and not any(run.watched for run in runs)
-        # If a script that joins is slow, the others need the time to run again.
-        may_grow = not runs[0].runs_alone and until >= began + TAKEN_BACK_S
+        may_grow = not runs[0].runs_alone and until >= began + _GROWS_LEFT_S
         task = Run(self._store.root, self._store.chance.getrandbits(62), parts, may_follow, may_grow)
         batch = Batch(line, runs)
         limit_s = _ALONE_S if len(parts) == 1 else TOGETHER_S
@@ -236,14 +215,10 @@ class Runner:
                 break
             if isinstance(done, Done) and not await self._changed(done.watched, until):
                 break
-        answer, revision, is_shared = answers.CHANGED, 0, any(run.receipt for run in runs)
+        answer, revision = answers.CHANGED, 0
         if isinstance(done, Done):
             done.replies = batch.by_run(done.replies)
-            packed = _with_receipts(done, runs) if is_shared else done.effects
-            if is_shared and not packed:
-                self._again(_without_delegated(runs))
-                return
-            answer, revision = await self._commit(done, packed, task.seed, runs, turn)
+            answer, revision = await self._commit(done, task.seed, runs, turn)
             is_refused = bool(done.effects) and answer.startswith(answers.REFUSED)
             if is_refused or (may_follow and not done.has_followed):
                 self._follows_from = loop.time() + _NOT_FOLLOWING_S
@@ -252,7 +227,7 @@ class Runner:
                 return
         turn.end()
         is_stuck = answer.startswith(answers.REFUSED) or (answer == answers.CHANGED and lost_s is not None)
-        only_reads = not (is_shared or (isinstance(done, Done) and done.writes))
+        only_reads = not (isinstance(done, Done) and done.writes)
         if is_stuck and only_reads and not any(run.watched for run in runs):
             parts = [part for run in runs for part in run.parts]
             limit_s = limit_s if len(parts) == 1 else TOGETHER_S
@@ -266,8 +241,6 @@ class Runner:
             watched = self._read_by(done.effects) if isinstance(done, Done) and done.effects else done.watched
             keys = await self._changed(watched, until) if is_changed else [answer.removeprefix(answers.DEFERRED)]
             self._lines.note_loss(line, runs, keys)
-            if lost_s is not None or not keys:  # a sender may have taken its scripts back
-                runs = _without_delegated(runs)
             self._again(await self._without_aborted(runs))
         elif answer[:1].isalpha():  # refused: nothing has changed
             self._fail(runs, refusal(answer), revision)
@@ -280,13 +253,11 @@ class Runner:
             for run in runs:
                 run.answered(b"".join([next(replies) for _ in run.parts]), revision)
 
-    async def _commit(
-        self, done: Done, packed: bytes | None, seed: int, runs: list[ScriptRun], turn: Turn
-    ) -> tuple[bytes, int]:
-        """Have the store write or check what runs have done, with `packed` effects. Returns what `Store.ask` does."""
+    async def _commit(self, done: Done, seed: int, runs: list[ScriptRun], turn: Turn) -> tuple[bytes, int]:
+        """Have the store write or check what runs have done. Returns what `Store.ask` does."""
         until = min([run.until for run in runs])
         watched = (*done.watched, *[one for run in runs for one in run.watched])
-        commands = ((EFFECTS, packed), *done.commands) if packed else tuple(done.commands)
+        commands = ((EFFECTS, done.effects),) if done.effects else tuple(done.commands)
         block = Block(0, 3, commands, watched, done.now_ms, seed)
         if commands:
             return await self._store.commit(block, turn, until)
@@ -297,10 +268,9 @@ class Runner:
 
     def _fail(self, runs: list[ScriptRun], reply: bytes, revision: int) -> None:
         """Answer a run that has changed nothing with an error. If there are several, let each of them run alone."""
-        if len(runs) == len(runs[0].parts) == 1 and runs[0].receipt is None:
+        if len(runs) == len(runs[0].parts) == 1:
             runs[0].answered(self._store.with_cause(reply), revision)
             return
-        runs = _without_delegated(runs)
         for run in runs:
             run.runs_alone = True
             if run.pipeline is not None:
@@ -372,7 +342,7 @@ class Runner:
     async def _answer(self, question: Question, until: float, source: _Source, batch: Batch | None) -> bytes | More:
         if question.kind == "more":
             assert batch is not None, "no other task may grow"
-            return await batch.grow(TAKEN_BACK_S)
+            return batch.grow(_GROWS_LEFT_S)
         if question.kind == "store" and isinstance(source, Snapshot):
             return await source.ask(question.database, 3, question.commands)
         if question.kind == "store":
@@ -389,31 +359,6 @@ class Runner:
             return error_reply(failure)
         except CommandError as damaged:
             return error(damaged.text)
-
-
-def _with_receipts(done: Done, runs: list[ScriptRun]) -> bytes | None:
-    """Return the packed effects of a batch, with the replies for other gateways. None: these cannot be committed."""
-    size_bytes = sum([sum(map(len, args)) for args in done.commands]) + sum([len(one.key) for one in done.watched])
-    is_large = len(done.commands) + len(done.watched) > _WITH_RECEIPTS_MAX or size_bytes > _WITH_RECEIPTS_BYTES_MAX
-    if is_large or done.has_cursors or sum(map(len, done.replies)) > effects.PACKED_BYTES_MAX:
-        return None
-    found, at = effects.unpack(done.effects) if done.effects else effects.Effects({}, {}, 0, INT64_MAX), 0
-    for run in runs:
-        replies = done.replies[at : (at := at + len(run.parts))]
-        if run.receipt is not None:
-            if run.receipt.key in found.written:  # the scripts have come twice
-                return None
-            found.read[run.receipt.key] = run.receipt.revision
-            found.written[run.receipt.key] = packed_replies(run.receipt, replies)
-    return effects.packed_if_small(found)
-
-
-def _without_delegated(runs: list[ScriptRun]) -> list[ScriptRun]:
-    """Give back the runs of other gateways, and return the others."""
-    for run in runs:
-        if run.receipt is not None:
-            run.answered(answers.CHANGED, 0)
-    return [run for run in runs if run.receipt is None]
 
 
 def _only_reads(name: bytes) -> bool:

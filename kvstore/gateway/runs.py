@@ -123,7 +123,6 @@ class Done(Struct, array_like=True, tag=4):
     - `effects`: if there are packed effects, they take the place of the commands and the keys.
     - `is_confirmed`: one answer of the store has confirmed all that was read.
     - `has_followed`: the records came from the mirror.
-    - `has_cursors`: a reply may have a cursor, which only this gateway knows.
     """
 
     replies: list[bytes]
@@ -133,7 +132,6 @@ class Done(Struct, array_like=True, tag=4):
     effects: bytes | None
     is_confirmed: bool
     has_followed: bool
-    has_cursors: bool
 
     @property
     def writes(self) -> bool:
@@ -232,7 +230,6 @@ class _Runner:
         self._may_grow = task.may_grow and self._follows and not _calls_functions(task.parts)
         self._after_ms = 0  # when the last part has come
         self._effects: bytes | None = None
-        self._has_cursors = False
         self._commands: list[tuple[bytes, ...]] = []
         self._sent: set[tuple[int, bytes, bytes]] = set()  # the database, name and key of those in `_OFTEN_IDLE`
         self._selected = 0  # the database that the store will use for the next command
@@ -270,9 +267,7 @@ class _Runner:
             self._has_grown or (self._follows and self._mirror.has_met_expired)
         )
         commands, watched = ([], ()) if self._effects else (self._commands, copy.watched)
-        done = Done(
-            replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows, self._has_cursors
-        )
+        done = Done(replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows)
         if copy.runs:
             watched = copy.watched
             shared = self._begin(may_guess=False)
@@ -410,7 +405,6 @@ class _Runner:
         elif name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
             reply = run_one(shared, args)
         else:
-            self._has_cursors = True
             reply = run_one(shared, [*args[:place], self._ask(Question("name", [args[place]])), *args[place + 1 :]])
             if isinstance(reply, list):
                 reply[0] = self._ask(Question("number", [reply[0]]))

@@ -43,7 +43,7 @@ class Texts:
 
     def remember(self, text: bytes) -> bytes:
         """Return the SHA-1 of a script, which can be found by it from now on."""
-        sha = sha_of(text)
+        sha = _sha_of(text)
         self._known[sha] = text
         return sha
 
@@ -65,7 +65,7 @@ class Texts:
         """Return the text of a script, or None. Raises `KvError`."""
         if (text := self.known(sha)) is None and len(sha) == 40:
             record = await self._client.get(self._prefix + sha.lower())
-            if record is not None and sha_of(record.value) == sha.lower():
+            if record is not None and _sha_of(record.value) == sha.lower():
                 text = record.value
                 self.remember(text)
         return text
@@ -84,7 +84,7 @@ class Texts:
         self._known.clear()
 
 
-def sha_of(text: bytes) -> bytes:
+def _sha_of(text: bytes) -> bytes:
     return sha1(text, usedforsecurity=False).hexdigest().encode()
 
 

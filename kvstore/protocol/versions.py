@@ -24,7 +24,6 @@ So members can be upgraded one after the other, in any order. As long as one old
 | | the leader defers blocks of Redis commands during a turn |
 | | Redis keys have a time of their own, which the clocks of a majority confirm |
 | 11 | a gateway may follow the changes of Redis keys (`_CHANGES`), and commit the effects of scripts (`_EFFECTS`) |
-| | the leader passes scripts from one gateway to another |
 | | the calls of TIME in one entry get different microseconds |
 | | the writes of a script are refused if its time is much later than that of their entry |
 | 12 | history has a checksum, and the ids of sessions and leases depend on it |

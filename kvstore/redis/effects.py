@@ -2,7 +2,7 @@
 
 A gateway runs scripts on a copy of the records. It could then send their commands, and each node would run them again.
 But to write the resulting records takes a node less than half as long. So the gateway sends the block
-`_EFFECTS packed`, if it can (`gateway/mirror.py`). The receipts of `gateway/delegation.py` are written in the same way.
+`_EFFECTS packed`, if it can (`gateway/mirror.py`).
 
 A node cannot tell what such records mean. So the client must be allowed to read and write all records of the root.
 It could then write the same records with a transaction.

@@ -9,7 +9,6 @@ calls `reply` exactly once with the answer, at once or later on the loop:
   request on (`relay.py`);
 - reads are checked here, and go to `Reads`;
 - requests for a turn go to `Turns`, which may also make a write wait;
-- scripts that one gateway sends to another go to `Delegations`;
 - watches go to the `WatchHub`, which sends their events through the client's connection;
 - status, membership and hand-over of leadership go to consensus.
 
@@ -41,7 +40,6 @@ from msgspec import Struct
 
 from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen
-from kvstore.protocol.delegation import is_delegation
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.turns import is_turn
 from kvstore.raft.birth import Birth, born_id
@@ -52,7 +50,6 @@ from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.admission import Admission, ended
 from kvstore.server.batcher import Batcher, operations_in
 from kvstore.server.certificate import NodeCertificate
-from kvstore.server.delegation import Delegations
 from kvstore.server.events import RecentEvents
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.log_clock import LogClock
@@ -156,7 +153,6 @@ class ServerNode:
         self._batcher: Batcher
         self._screening: Screening
         self._turns: Turns
-        self._delegations: Delegations
         self._reads: Reads
         self._watches: WatchHub
         self._relay: Relay
@@ -270,7 +266,6 @@ class ServerNode:
         self._maintenance.stop()
         self._watches.stop()
         self._turns.end_all(shutting_down())
-        self._delegations.end_all()
         await self._within(DRAIN_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
@@ -298,7 +293,6 @@ class ServerNode:
         self._maintenance.stop()
         self._watches.stop()
         self._turns.end_all(shutting_down())
-        self._delegations.end_all()
         if self.listener is not None:
             self.listener.stop_accepting()
         if self._raft.is_leader and sum(member.voter for member in self._raft.members) > 1:
@@ -350,7 +344,6 @@ class ServerNode:
         if self._running:
             self._watches.gone(connection)
             self._turns.gone(connection)
-            self._delegations.gone(connection)
 
     def status(self, *, digest: bool = False) -> model.NodeStatus:
         """Return the status of this node. With `digest` it hashes the whole state, and may pause."""
@@ -472,11 +465,10 @@ class ServerNode:
             if frame.level not in (codec.ReadLevel.LINEARIZABLE, codec.ReadLevel.LOCAL):
                 raise Refused(f"there is no read level {frame.level}")
         except Refused as error:
-            # These are asked only here, so that reads do not pay for it.
-            if not is_turn(frame.request) and not is_delegation(frame.request):
+            if not is_turn(frame.request):  # asked only here, so that reads do not pay for it
                 reply(refusal(frame.id, error))
             elif self._raft.is_leader:
-                (self._turns if is_turn(frame.request) else self._delegations).handle(frame, reply, connection)
+                self._turns.handle(frame, reply, connection)
             else:
                 reply(self._failure(frame.id, not_leading(self._raft)))
             return
@@ -665,7 +657,6 @@ class ServerNode:
             self._reads.followers.began_to_lead()
         else:
             self._turns.end_all(not_leading(self._raft))
-            self._delegations.end_all()
         self._batcher.leadership_changed(leading)
 
     def _applied(self) -> None:
@@ -678,7 +669,6 @@ class ServerNode:
         if machine.access is not self._access:
             self._access_changed(machine.access)
         self._reads.applied()
-        self._delegations.applied()
         self._watches.applied()
         self._quota.look()
         self._batcher.entry_version = max(machine.version, versions.OLDEST)
@@ -764,7 +754,6 @@ class ServerNode:
             self.options.cluster_id,
         )
         self._turns = Turns(env, lambda: self.machine, self._batcher, self._failure)
-        self._delegations = Delegations(env, lambda: self.machine, self._reads, self._failure)
         self._watches = WatchHub(env, raft, lambda: self.machine, self._failure)
         self._relay = Relay(env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure)
         first_key = self.options.admin_key

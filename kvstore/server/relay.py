@@ -29,13 +29,12 @@ import msgspec
 from msgspec import Struct
 
 from kvstore.protocol import codec
-from kvstore.protocol.delegation import is_delegation
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import RESULT_BYTES_MAX
 from kvstore.protocol.turns import is_turn
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
-from kvstore.server.replies import ClientConnection, Reply, holding, not_leading, refusal, share_used, shutting_down
+from kvstore.server.replies import ClientConnection, Reply, holding, not_leading, share_used, shutting_down
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.access import NOBODY, NODE, Access
 from kvstore.system.countdown import Countdown
@@ -143,10 +142,6 @@ class Relay:
         else:
             actor = NOBODY if connection is None else connection.actor
             if (caller := self._access().caller(actor)) != ADMINS:
-                if isinstance(frame, codec.Read) and is_delegation(frame.request):
-                    # Three of these would fill the share, and keep out the commit that they wait for.
-                    reply(refusal(frame.id, Refused("scripts are delegated only on a direct connection to the leader")))
-                    return
                 if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, _weight_bytes(frame)):
                     reply(self.failure(frame.id, share_used("requests that are passed on")))
                     return

@@ -577,11 +577,6 @@ class Machine:
             return _ONLY_BY_COMMANDS
         return _FORBIDDEN if type(request) is RunCommands and is_forbidden(request, rights) else None
 
-    def mod_revision(self, key: bytes) -> int:
-        """Return the revision at which a record was last written, or 0 if there is none. Raises `StorageFailed`."""
-        packed = self._records.get(key)
-        return 0 if packed is None else layout.mod_revision_of(packed)
-
     def kept_answer(self, write: codec.Write, actor: int) -> bytes | None:
         """Return the answer that an earlier attempt of this write has got, or None."""
         session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)

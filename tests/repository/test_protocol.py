@@ -17,7 +17,7 @@ from msgspec import NODEFAULT, Raw, Struct
 from msgspec.structs import fields
 
 from kvstore.client.session import _REFUSED_BEFORE_THE_LOG
-from kvstore.protocol import codec, delegation, errors, model, turns
+from kvstore.protocol import codec, errors, model, turns
 from kvstore.protocol.keys import key_bytes
 from tests.imports import ROOT
 from tests.kvstore.server.test_access import served
@@ -80,7 +80,6 @@ def reference() -> Iterator[str]:
         for struct in sorted(set(structs) - set(_ONLY_NODES), key=lambda each: each.__struct_config__.tag):
             kinds = {
                 "turn": turns.TurnRequest,
-                "delegation": delegation.DelegationRequest,
                 "read": model.Read,
                 "write": model.Mutation,
                 "operation": model.Operation,
@@ -94,7 +93,7 @@ def reference() -> Iterator[str]:
     yield "\n### Frames of a node"
     yield from table(get_args(codec.ServerFrame))
     yield "\n### Requests and results\n\nAn *operation* may also stand in a `Txn`."
-    requests = model.Read, model.Mutation, turns.TurnRequest, delegation.DelegationRequest
+    requests = model.Read, model.Mutation, turns.TurnRequest
     yield from table([struct for union in requests for struct in get_args(union)], is_request=True)
     yield from table(get_args(model.Result))
     yield "\n### Parts without a tag\n\n| name | the fields of the array, or the numbers |\n|---|---|"

@@ -22,8 +22,7 @@ from tests.workloads.base import ATTEMPTS
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
 # While all disks are away, an empty cluster answers in place of ours. The client refuses it, so nothing has run.
 _OTHER_CLUSTER = "[wrong_cluster]"
-# In the short stalls, others write the keys of a script, or the keys expire. In the longest one, a gateway that has
-# sent its scripts to another one takes them back (`kvstore/gateway/delegation.py`).
+# In the short stalls, others write the keys of a script, or the keys expire. In the longest one, its turn ends.
 _STALLS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)
 
 

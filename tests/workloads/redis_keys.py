@@ -30,8 +30,6 @@ OPERATIONS_PER_GROUP, UNKNOWN_PER_GROUP = 60, 5
 TOGETHER_MAX = 5
 _PAUSE_S = 0.01
 _BOTH = (True, False)
-# A gateway needs about two rounds to learn that another one runs the scripts.
-_COMPETING_ROUNDS = 6
 # Runs the commands that it gets, each of them as a list of its words.
 SCRIPT = b"""
 local replies = {}
@@ -102,9 +100,6 @@ class RedisKeysWorkload:
                 await act(redis, worker, group, chance)
 
         kind = chance.random()
-        if 0.65 < kind <= 0.8:
-            await all_ended(self._compete(self._gateways.of(kv, number), worker, group, chance) for number in range(3))
-            return
         if kind > 0.8:
             gateways = [gateway, self._gateways.of(kv, 1)]
             await all_ended(self._contend(one, worker, group, chance, by_script=by) for one in gateways for by in _BOTH)
@@ -165,16 +160,6 @@ class RedisKeysWorkload:
                     await all_ended(self._run_script(redis, worker, group, one, chance) for one in scripts)
                 else:
                     await self._run_plain(redis, worker, group, [(b"RPUSH", b"l", b"v%d" % next(self._values))])
-
-    async def _compete(self, gateway: OwnGateway, worker: int, group: _Group, chance: Random) -> None:
-        """Use the list as a queue, with scripts alone. Then one gateway runs the scripts of the others. Each script
-        leaves an element of its own, so it shows if one has run twice."""
-        with gateway.connected() as redis:
-            for _ in range(_COMPETING_ROUNDS):
-                if group.is_worn_out:
-                    return
-                scripts = [(self._push(1), (b"LPOP", b"l"), self._set_fields(1)) for _ in range(chance.randint(1, 2))]
-                await all_ended(self._run_script(redis, worker, group, one, chance) for one in scripts)
 
     async def finish(self, kv: Client) -> None:
         gateway = self._gateways.of(kv)

@@ -57,10 +57,6 @@ class _Pipeline:
         self._connection = connection
         self.parts: list[Part] = []
 
-    @property
-    def queued(self) -> int:
-        return self._connection.queued
-
     def join(self, most: int) -> None:
         self.parts += self._connection.join(most, self._part_of)
 

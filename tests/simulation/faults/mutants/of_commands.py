@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.gateway import runner
 from kvstore.gateway.copy import Copy
-from kvstore.gateway.delegation import Delegation
 from kvstore.gateway.mirror import Mirror
 from kvstore.gateway.watches import Watches
 from kvstore.raft.clocks import Clocks
@@ -109,21 +107,3 @@ def trusted_guesses_are_never_checked(patches: Patches) -> None:
 def mirrors_miss_changes(patches: Patches) -> None:
     """A mirror goes to the present revision, but leaves out the first entry that has changed records."""
     patches.rewrite(Mirror, "follow", ("*(changes.changed or ())", "*(changes.changed or ())[1:]"))
-
-
-@mutant("X18p")
-def receipts_are_not_checked(patches: Patches) -> None:
-    """A gateway commits the scripts of another one, although that one has taken them back."""
-    patches.rewrite(runner, "_with_receipts", ("found.read[run.receipt.key] = run.receipt.revision", "pass"))
-
-
-@mutant("X18q")
-def senders_keep_their_receipts(patches: Patches) -> None:
-    """A gateway takes its scripts back and runs them, but does not delete their receipt first."""
-    patches.rewrite(Delegation, "_settled", ("[model.Delete(key)]", "[]"))
-
-
-@mutant("X18r")
-def receipts_get_the_replies_of_others(patches: Patches) -> None:
-    """Each receipt gets the first replies of the batch, and not those of its own scripts."""
-    patches.rewrite(runner, "_with_receipts", ("[at : (at := at + len(run.parts))]", "[: len(run.parts)]"))
