@@ -50,15 +50,13 @@ class Backend:
         self._stores: dict[Credentials, Store] = {}
         self._runners: dict[Store, Runner] = {}
         self._waits: dict[Store, Watches] = {}
-        # Scripts and programs may hold a cursor as a double, which has 53 bits.
-        self.cursors = Cursors(lambda: self.chance.getrandbits(53) + 1)
+        self.cursors = Cursors(self.random_number)
         self._logging_in: dict[Credentials, asyncio.Task[Store]] = {}
         self._log_ins = Usage()  # by address
         self._tasks: set[asyncio.Task[None]] = set()
         self.channels = Channels()
         self.libraries = Libraries(client, REDIS_ROOT)
         self.texts = Texts(client, REDIS_ROOT)
-        self.settings: dict[str, str] = {}
         self.address = ""
         self.replicas = 0
         self.run_id = f"{self.chance.getrandbits(160):040x}"
@@ -71,6 +69,10 @@ class Backend:
     @staticmethod
     def wall_s() -> int:
         return int(time.time())
+
+    def random_number(self) -> int:
+        """Return a number from 1 on that no other gateway is likely to choose. Lua and JavaScript hold it exactly."""
+        return self.chance.getrandbits(52) + 1
 
     def begin(self, work: Coroutine[object, object, None]) -> None:
         """Run a coroutine in the background."""

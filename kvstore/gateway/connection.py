@@ -11,6 +11,10 @@ subscribed to more than it can read.
 All that a connection holds counts in the share of its access key. If it grows beyond that share, it is closed. A
 client that has not logged in is a *stranger*. It is not read while one of its commands waits, and it may send only
 small ones.
+
+If a client closes or resets its connection, the commands that have arrived still run, up to the first blocking one.
+Until then the connection keeps its place and its memory in the pools, so closed connections cannot pile up. If the
+gateway ends a connection, as for QUIT or CLIENT KILL, the commands that wait are dropped.
 """
 
 from __future__ import annotations
@@ -20,7 +24,7 @@ import itertools
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from typing import TypeVar, cast
 
 from msgspec import Struct
@@ -30,6 +34,7 @@ from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.pages import Pages, has_pages
 from kvstore.gateway.replies import Unwanted
 from kvstore.gateway.requests import OVERHEAD_BYTES, Command, Oversized, Requests, size_of
+from kvstore.gateway.rights import Right, check, is_granted
 from kvstore.gateway.runs import keys_of
 from kvstore.gateway.statistics import Statistics
 from kvstore.gateway.store import (
@@ -60,6 +65,8 @@ from kvstore.redis.uploads import TOO_LARGE
 from kvstore.shares import Caller, Usage
 from kvstore.system.descriptors import current_limit, shares_of
 from kvstore.system.rate_limited_log import LOG_EVERY_S
+from kvstore.system.sockets import unread_bytes
+from kvstore.system.tls import TlsStream
 
 _T = TypeVar("_T")
 _log = logging.getLogger("kvstore")
@@ -79,8 +86,8 @@ _AT_ONCE_MAX = 256
 # Commands and bytes of one block. So a long pipeline does not hold up the commands of others.
 _TOGETHER_MAX = 256
 _TOGETHER_BYTES_MAX = 256 * 1024
-# If a client closes later than this after its last bytes, it has given up waiting, and may send its commands again.
-_CLOSES_AT_ONCE_S = 0.1
+# If a client closes this long after its last bytes, it has given up waiting. Few clients have a shorter timeout.
+_GIVES_UP_S = 0.9
 # The gateway answers a local command in one turn of its loop, and each argument may add to the reply.
 _LOCAL_ARGUMENTS_MAX = 10_000
 # The memory of the largest transaction that the store takes.
@@ -92,49 +99,66 @@ Handle = Callable[["Connection", Command], "bytes | None"]
 
 
 class Handler(Struct, frozen=True):
-    """`count` is the number of arguments with the name, or the least number as a negative one. `is_local` is true if
-    the handler never needs the store, so a transaction may contain the command. HELP shows the `subcommands`."""
+    """`count` is the number of arguments with the name, or the least number as a negative one. `needs` is the right for
+    the command, or for each subcommand. A subcommand that it does not name is refused, with the `advice`. `is_local` is
+    true if the handler never needs the store, so a transaction may contain the command."""
 
     handle: Handle
     count: int
+    needs: Right | Mapping[bytes, Right]
     is_local: bool
-    subcommands: str = ""
+    advice: str
 
     def __call__(self, connection: Connection, args: Command) -> bytes | None:
-        """Run the command. An error of the command is a reply."""
+        """Run a command that has passed `check`, and whose right the client has. An error of the command is a reply."""
         try:
-            self.check(args)
-            if self.subcommands and len(args) == 2 and args[1].upper() == b"HELP":
-                return connection.encode(helpful(args[0].decode().upper(), self.subcommands.split()))
+            if not isinstance(self.needs, Right) and len(args) == 2 and args[1].upper() == b"HELP":
+                names = sorted(name.decode() for name in self.needs if name)
+                return connection.encode(helpful(args[0].decode().upper(), names))
             return self.handle(connection, args)
         except CommandError as wrong:
             return error(wrong.text)
 
-    def check(self, args: Command) -> None:
-        """Raise `CommandError` if the number of arguments is wrong."""
+    def check(self, args: Command) -> Right:
+        """Return the right that a call needs. Raises `CommandError` if it has none, or a wrong number of arguments."""
         if len(args) != self.count if self.count >= 0 else len(args) < -self.count:
             raise wrong_count(args[0].decode(errors="replace"))
         if self.is_local and len(args) > _LOCAL_ARGUMENTS_MAX:
             raise CommandError(f"ERR this command may have {_LOCAL_ARGUMENTS_MAX} arguments; ask for less at a time")
+        if isinstance(self.needs, Right):
+            return self.needs
+        what = args[1][:128] if len(args) > 1 else b""
+        if (right := self.needs.get(what.upper())) is not None:
+            return right
+        if what.upper() != b"HELP":
+            advice = self.advice or f"Try {args[0].decode().upper()} HELP."
+            raise CommandError(f"ERR unknown subcommand '{what.decode(errors='replace')}'. {advice}")
+        if len(args) > 2:
+            raise wrong_count(f"{args[0].decode()}|help")
+        return Right.LOGIN
 
 
 HANDLERS: dict[bytes, Handler] = {}
 
 
-def handler(name: str, count: int, *, is_local: bool = False, subcommands: str = "") -> Callable[[Handle], Handle]:
+def handler(
+    name: str, count: int, needs: Right | Mapping[bytes, Right], *, is_local: bool = False, advice: str = ""
+) -> Callable[[Handle], Handle]:
     """Register the function as the handler of a command."""
 
     def register(handle: Handle) -> Handle:
-        HANDLERS[name.encode()] = Handler(handle, count, is_local, subcommands)
+        HANDLERS[name.encode()] = Handler(handle, count, needs, is_local, advice)
         return handle
 
     return register
 
 
 class Transaction:
-    """The commands between MULTI and EXEC. `is_broken` is true if one of them was refused."""
+    """The commands between MULTI and EXEC. `is_broken` is true if one of them was refused. EXEC checks the `rights`
+    that they need."""
 
     def __init__(self) -> None:
+        self.rights: dict[Right, None] = {}
         self.commands: list[Command] = []
         self.size_bytes = 0
         self.is_broken = False
@@ -149,8 +173,9 @@ class Transaction:
                 raise CommandError(TOO_LARGE)
             if name in RUN_LUA:
                 keys_of(args)
+                self.rights[HANDLERS[name].check(args)] = None
             elif name in HANDLERS and HANDLERS[name].is_local:
-                HANDLERS[name].check(args)
+                self.rights[HANDLERS[name].check(args)] = None
             elif name in HANDLERS and name not in COMMANDS:
                 raise CommandError("ERR Command not allowed inside a transaction")
             else:
@@ -207,6 +232,8 @@ class Connection(asyncio.Protocol):
         self._queued_bytes = self._counted_bytes = 0
         self._has_place = False
         self.is_closing = False
+        """True if no further command will run."""
+        self._is_ending = self._is_released = False
         self._plain: dict[bytes, bool] = {}  # empty until the client may use the store
         self._requests = Requests()
         self._queue: deque[Command] = deque()
@@ -216,7 +243,9 @@ class Connection(asyncio.Protocol):
         self._reads = True
         self._feed_due = False
         self.has_sent_all = False
-        """True if the client has closed its half of the connection."""
+        """True if the client has closed the connection, or only its own half. TCP does not say which."""
+        self.has_given_up = False
+        """True if it has waited for a reply before that. It may send its commands again."""
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
@@ -233,32 +262,43 @@ class Connection(asyncio.Protocol):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self.is_closing = True
-        self._transport = None
-        self._queue.clear()
-        if self.cancel_wait is not None:
-            self.cancel_wait("")
-        self.connections.lost(self)
-        self._leave_pools()
+        transport, self._transport, self._is_paused = self._transport, None, False
+        if self.is_closing:
+            self._release()
+            return
+        # A reply to a client that has closed resets the connection, maybe before all its commands are read.
+        if isinstance(exc, OSError) and transport is not None:
+            rest = unread_bytes(transport.get_extra_info("socket"))
+            if self.cancel_wait is None:
+                self._receive(transport.decrypted(rest) if isinstance(transport, TlsStream) else rest)
+        self.eof_received()
 
     def data_received(self, data: bytes) -> None:
-        if self.is_closing:
-            return
-        self.statistics.received_bytes += len(data)
         is_idle = not self.is_busy and not self._queue
-        commands = self._requests.feed(data)
-        self._queue.extend(commands)
-        self._queued_bytes += sum(map(size_of, commands))
-        self.used_at = self.backend.now()
-        if is_idle:
+        self._receive(data)
+        if is_idle and not self.is_closing:
             self._advance()
         self._update_reading()
 
+    def _receive(self, data: bytes) -> None:
+        if self.is_closing or self._is_ending:
+            return
+        self.statistics.received_bytes += len(data)
+        commands = self._requests.feed(data)
+        self._queue.extend(commands)
+        self._queued_bytes += sum(map(size_of, commands))
+        if data:
+            self.used_at = self.backend.now()
+
     def eof_received(self) -> bool:
         """Return True to stay open for the commands that wait. Tools such as `nc` close their half after sending."""
-        is_at_once = self.backend.now() - self.used_at < _CLOSES_AT_ONCE_S
-        self.has_sent_all = is_at_once and self.cancel_wait is None and (self.is_busy or bool(self._queue))
-        return self.has_sent_all
+        if not self.has_sent_all:
+            self.has_sent_all = True
+            self.has_given_up = self._reads and self.backend.now() - self.used_at > _GIVES_UP_S
+        if not self.is_closing:
+            self._advance()
+            self._update_reading()
+        return True
 
     def pause_writing(self) -> None:
         self._is_paused = True
@@ -285,11 +325,11 @@ class Connection(asyncio.Protocol):
         """Let the client use the store, with the rights of `user`."""
         self._leave_pools()
         self._store = store
-        if self._transport is not None:
+        if not self._is_released:
             self._has_place = True
             self.connections.places.add(store.caller)
         self.user = user
-        self.statistics = self.connections.statistics_of(user)
+        self.statistics = self.connections.statistics_of(_LOCAL if store is self.backend.own else user)
         self.statistics.log_ins += 1
         self.may_subscribe_until = 0.0
         self._plain = self.connections.plain
@@ -319,7 +359,7 @@ class Connection(asyncio.Protocol):
         elif not self.is_closing:
             self._send_replies()
             self._write(message)
-            if self._has_too_much_unread():
+            if self._unread_bytes > UNREAD_BYTES_MAX:
                 self.abort()
         self._count_memory()
 
@@ -359,7 +399,7 @@ class Connection(asyncio.Protocol):
     def put_back(self) -> None:
         """Undo `join`, because the commands cannot run together. They will run one by one."""
         self._running, joined = self._running[:1], self._running[1:]
-        if joined and not self.is_closing:
+        if joined and not (self.is_closing or self._is_ending):
             self._queue.extendleft(reversed(joined))
             size_bytes = sum(map(size_of, joined))
             self._queued_bytes += size_bytes
@@ -384,6 +424,19 @@ class Connection(asyncio.Protocol):
 
         self.backend.begin(run())
 
+    def run_with(self, rights: Collection[Right], run: Callable[[], bytes | None]) -> bytes | None:
+        """Call `run` if the client has all these rights. Returns the reply like a handler."""
+        if all(is_granted(right, self.store) for right in rights):
+            return run()
+
+        async def checked() -> bytes | None:
+            for right in rights:
+                await check(right, self.store, self.until)
+            return b"" if self.is_closing else run()
+
+        self.work(checked())
+        return None
+
     def told(self, failure: bytes) -> bytes:
         """Return an error of the store as this client has to get it.
 
@@ -398,6 +451,8 @@ class Connection(asyncio.Protocol):
         """
         if failure.startswith(NOAUTH) and (self.has_run or (self._store is self.backend.own and self.backend.has_key)):
             failure = loading("the store refuses the access key that this connection uses [unauthenticated]")
+        if self.has_sent_all and failure.startswith((LOADING, NOT_RUN)):
+            self.connections.warn(f"commands of the closed connection {self.peer} did not run: {failure[1:-2]!r}")
         if not failure.startswith(LOADING):
             return _AFTER_LOADING if self._is_refused and failure.startswith(NOT_RUN) else failure
         if self.has_run:
@@ -460,28 +515,43 @@ class Connection(asyncio.Protocol):
 
     def close(self) -> None:
         """Close the connection when the client has read what was written."""
-        self.is_closing = True
-        self._queue.clear()
+        self._stop()
         if self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
         """Close the connection at once, even if the client reads nothing."""
-        self.is_closing = True
+        self._stop()
         if self._transport is not None:
             self._transport.abort()
 
     def end(self) -> None:
         """Close the connection when this turn of the loop is over, and its replies are sent. Run no more commands."""
+        self._is_ending = True
         self._queue.clear()
         asyncio.get_running_loop().call_soon(self.close)
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
+    def _stop(self) -> None:
+        """Drop the commands that wait, and end a blocking one."""
+        self.is_closing = True
+        self._queue.clear()
+        if self.cancel_wait is not None:
+            self.cancel_wait("")
+        if self._transport is None:
+            asyncio.get_running_loop().call_soon(self._release)
+
+    def _release(self) -> None:
+        """Give back all that the connection holds. Its socket is closed, and no further command will run."""
+        self._is_released = True
+        self.connections.lost(self)
+        self._leave_pools()
+
     def _advance(self) -> None:
         """Run the commands that wait, until one of them has to wait for its reply."""
         queue, work = self._queue, 0
-        while queue and not self.is_busy and not (self._is_paused and self._has_too_much_unread()):
+        while queue and not self.is_busy and not (self._is_paused and self._unread_bytes > UNREAD_BYTES_MAX):
             if self._is_refused:
                 self._out.append(_AFTER_LOADING * len(queue))
                 queue.clear()
@@ -500,10 +570,11 @@ class Connection(asyncio.Protocol):
                 requests.refuse("unauthenticated bulk length")
             if self._requests.error:
                 self._out.append(error(self._requests.error))
-        is_over = is_idle and (self._is_refused or bool(self._requests.error))
+        has_run_all = self.has_sent_all and not self._requests.has_more
+        is_over = is_idle and (self._is_refused or bool(self._requests.error) or has_run_all)
         self._send_replies()
         # A client that has closed its half may be gone. So it must not wait for a key, and take a job with it.
-        if is_over or (self.has_sent_all and (self.cancel_wait is not None or not (self.is_busy or queue))):
+        if is_over or (self.has_sent_all and self.cancel_wait is not None):
             self.close()
 
     def _go_on(self) -> None:
@@ -578,13 +649,13 @@ class Connection(asyncio.Protocol):
         self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until, on_late=on_late)
 
     async def _read_in_pages(self, args: Command, answered: Answered) -> None:
-        """Run a read whose reply is too large for one request. It ends if the client leaves."""
+        """Run a read whose reply is too large for one request. It ends if the client gives up."""
 
         def grown(size_bytes: int) -> None:
             self.check_memory(size_bytes)
             self.running_bytes += size_bytes
             self._count_memory()
-            if self.is_closing:
+            if self.is_closing or self.has_given_up:
                 raise CommandError("ERR the connection is closed")
 
         before_bytes = self.running_bytes
@@ -607,14 +678,14 @@ class Connection(asyncio.Protocol):
         self._begin((args,), size_of(args), writes=name in _MAY_WRITE or (name in COMMANDS and COMMANDS[name].writes))
         handler = HANDLERS.get(name)
         reply: bytes | None
-        if self._store is None and name not in _WITHOUT_STORE:
+        if self._store is None and (handler is None or handler.needs is not Right.NONE):
             reply = error("NOAUTH Authentication required.")
         elif self.is_subscribed and self.protocol == 2 and name not in _WHILE_SUBSCRIBED:
             reply = self._run_while_subscribed(args)
         elif self.transaction is not None and name not in _IN_TRANSACTION:
             reply = self.transaction.add(args)
         elif handler is not None:
-            reply = handler(self, args)
+            reply = self._run_handler(handler, args)
         else:
             reply = self._run_unusual(args)
         if reply is not None:
@@ -622,6 +693,15 @@ class Connection(asyncio.Protocol):
             self._count(reply)
             self._out.append(reply)
         return len(reply or b"")
+
+    def _run_handler(self, handler: Handler, args: Command) -> bytes | None:
+        try:
+            right = handler.check(args)
+        except CommandError as wrong:
+            return error(wrong.text)
+        if right is Right.NONE or is_granted(right, self.store):
+            return handler(self, args)
+        return self.run_with([right], lambda: handler(self, args))
 
     def _run_while_subscribed(self, args: Command) -> bytes:
         """Return the reply to a client that has subscribed. With RESP2, it expects nothing but messages."""
@@ -649,8 +729,9 @@ class Connection(asyncio.Protocol):
             self.statistics.sent_bytes += len(data)
             self._transport.write(data)
 
-    def _has_too_much_unread(self) -> bool:
-        return self._transport is not None and self._transport.get_write_buffer_size() > UNREAD_BYTES_MAX
+    @property
+    def _unread_bytes(self) -> int:
+        return 0 if self._transport is None else self._transport.get_write_buffer_size()
 
     @property
     def _pool(self) -> tuple[Usage, int, Caller]:
@@ -661,10 +742,10 @@ class Connection(asyncio.Protocol):
 
     def _count_memory(self) -> None:
         """Note how much memory the connection holds. Close it if that has grown beyond its share."""
-        if self._transport is None:
+        if self._is_released:
             return
         held = self._requests.held_bytes + self._queued_bytes + self.running_bytes + self.subscribed_bytes
-        held += self._transport.get_write_buffer_size() + len(self.name) + (self.watched_bytes if self.watched else 0)
+        held += self._unread_bytes + len(self.name) + (self.watched_bytes if self.watched else 0)
         held += 0 if self.transaction is None else self.transaction.size_bytes
         more = max(0, held - _GRANTED_BYTES) - self._counted_bytes
         if not more:
@@ -674,7 +755,8 @@ class Connection(asyncio.Protocol):
             usage.add(caller, more)
             self._counted_bytes += more
         else:
-            self.connections.evicted(self)
+            who = f"the access key {self.user!r}" if self.is_admitted else "its address"
+            self.connections.warn(f"closed the connection of {self.peer}: {who} has used its share of the memory")
             self.abort()
 
     def _leave_pools(self) -> None:
@@ -687,17 +769,21 @@ class Connection(asyncio.Protocol):
     def _update_reading(self) -> None:
         self._count_memory()
         transport = self._transport
-        if transport is None or self.is_closing or self.has_sent_all:
+        if self.is_closing:
             return
         # Programs read no reply until they have sent the whole pipeline. So go on reading, except from a stranger.
-        wanted = len(self._queue) < QUEUE_MAX and self._queued_bytes < QUEUE_BYTES_MAX
+        # A blocked client is read further, because only then does the gateway see that it has closed.
+        wanted = (len(self._queue) < QUEUE_MAX or self.cancel_wait is not None) and self._queued_bytes < QUEUE_BYTES_MAX
         wanted = wanted and (self._store is not None or not (self._is_paused or self.is_busy))
         if wanted and self._requests.has_more:
             wanted = False
             if not self._feed_due:
                 self._feed_due = True
                 asyncio.get_running_loop().call_soon(self._feed_more)
+        if transport is None or self.has_sent_all:
+            return
         if wanted and not self._reads:
+            self.used_at = self.backend.now()  # the client has waited for the gateway
             transport.resume_reading()
         elif not wanted and self._reads:
             transport.pause_reading()
@@ -710,7 +796,8 @@ class Connections:
     def __init__(self, backend: Backend, *, needs_auth: bool) -> None:
         self.backend = backend
         self.by_id: dict[int, Connection] = {}
-        self.next_id = itertools.count(1).__next__
+        # If all gateways counted from 1, CLIENT KILL with the id of another gateway would end the wrong client.
+        self.next_id = itertools.count(backend.random_number()).__next__
         self.accepted = 0
         self.places, self.memory, self.memory_of_strangers = Usage(), Usage(), Usage()
         """Connections that have logged in, their bytes, and the bytes of the others. Each connection counts itself."""
@@ -764,12 +851,11 @@ class Connections:
         else:
             self._strangers[connection.id] = connection
 
-    def evicted(self, connection: Connection) -> None:
-        """Note that a connection is closed because it holds too much memory."""
+    def warn(self, text: str) -> None:
+        """Log a warning about a connection, unless there has just been one. A client can cause any number of them."""
         if self.backend.now() >= self._quiet_until:
             self._quiet_until = self.backend.now() + LOG_EVERY_S
-            who = f"the access key {connection.user!r}" if connection.is_admitted else "its address"
-            _log.warning("closed the connection of %s: %s has used its share of the memory", connection.peer, who)
+            _log.warning("%s", text)
 
     def lost(self, connection: Connection) -> None:
         self.by_id.pop(connection.id, None)
@@ -823,7 +909,8 @@ class _OneByOne:
 
 _AFTER_LOADING = loading("not run, like the command before it")
 _NAME_BYTES_MAX = 64
+# Clients without a password are the user `default`, but an access key may have that name too. None has this one.
+_LOCAL = "*"
 _MAY_WRITE = frozenset({b"EXEC", b"EVAL", b"EVALSHA", b"FCALL", b"FUNCTION"})
-_WITHOUT_STORE = frozenset({b"AUTH", b"HELLO", b"QUIT", b"RESET"})
 _IN_TRANSACTION = frozenset({b"EXEC", b"DISCARD", b"MULTI", b"WATCH", b"QUIT", b"RESET"})
 _WHILE_SUBSCRIBED = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"QUIT", b"RESET"})

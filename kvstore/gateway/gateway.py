@@ -40,6 +40,8 @@ _SWEEPS_MAX, _SWEPT_FEW = 8, 1000
 _CHECK_KEYS_S = 1.0
 # A gateway is ready for this long after an answer of its cluster. An election must not take all gateways out of use.
 _READY_S = 15.0
+# A gateway that stops gives the commands of closed connections this long. systemd and Docker wait 10 s or more.
+_DRAIN_S, _POLL_S = 5.0, 0.01
 
 _log = logging.getLogger("kvstore")
 
@@ -108,7 +110,17 @@ class Gateway:
                 server.close()
         for transport in tuple(self._probes.open):
             transport.abort()
-        for connection in tuple(self.connections.by_id.values()):
+        connections = tuple(self.connections.by_id.values())
+        for connection in connections:
+            if not connection.has_sent_all:
+                connection.close()
+        # A client that has closed cannot notice that its commands are dropped, and will not send them again.
+        for _ in range(round(_DRAIN_S / _POLL_S)):
+            if all(connection.is_closing for connection in connections):
+                break
+            await asyncio.sleep(_POLL_S)
+        for connection in [one for one in connections if not one.is_closing]:
+            self.connections.warn(f"the gateway stops, and drops commands of the closed connection {connection.peer}")
             connection.close()
         await self.backend.close()
 

@@ -101,16 +101,12 @@ class Runner:
         self._go_on(line)
 
     async def check(self, code: bytes, until: float, *, is_library: bool) -> Library | None:
-        """Return the library with this code, or None for a script. Raises `CommandError` or `KvError` if the code is
-        wrong, or if the client may not run any."""
-        answer, _ = await self._store.ask(Block(0, 3, ((b"PING",),)), writes=False, until=until)
-        if answer[:1] == b"+":
-            outcome = await self._carry_out(Check(code, is_library), until, _ALONE_S)
-            if isinstance(outcome, Checked):
-                return outcome.library
-            assert isinstance(outcome, Failed), "a check has no other outcome"
-            answer = outcome.reply
-        raise CommandError(decoded((refusal(answer) if answer[:1].isalpha() else answer)[1:].rstrip()))
+        """Return the library with this code, or None for a script. Raises `CommandError` if the code is wrong."""
+        outcome = await self._carry_out(Check(code, is_library), until, _ALONE_S)
+        if isinstance(outcome, Checked):
+            return outcome.library
+        assert isinstance(outcome, Failed), "a check has no other outcome"
+        raise CommandError(decoded(outcome.reply[1:].rstrip()))
 
     def stop(self) -> None:
         """Run nothing more, and leave the runs without an answer."""

@@ -120,6 +120,10 @@ class Store:
         self.chance = chance
         self.counts: Counts | None = None
         """The newest counts that INFO has got."""
+        self.settings: dict[str, str] = {}
+        """The values that CONFIG SET has got for settings without an effect."""
+        self.uses_redis_until = 0.0
+        """Until this time of the loop, `rights.py` does not ask again whether the key has a right below the root."""
         self._trouble, self._trouble_at = "", 0.0
         self._writes = _Lane(self, writes=True, defers=True)
         self._reads = _Lane(self, writes=False)

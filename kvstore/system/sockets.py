@@ -8,6 +8,7 @@ limits.
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 from typing import Protocol
 
@@ -37,7 +38,19 @@ class Socket(Protocol):
     @property
     def family(self) -> int: ...
 
+    def fileno(self) -> int: ...
+
     def setsockopt(self, level: int, option: int, value: int, /) -> None: ...
+
+
+def unread_bytes(sock: Socket) -> bytes:
+    """Return what the system has received on a connection that has failed, and nobody has read. That is at most one
+    receive buffer. Linux keeps these bytes after a reset, and other systems may drop them."""
+    parts = []
+    with contextlib.suppress(OSError):  # the error of the connection, which comes after its last byte
+        while part := os.read(sock.fileno(), 256 * 1024):
+            parts.append(part)
+    return b"".join(parts)
 
 
 def keep_alive(sock: Socket) -> None:

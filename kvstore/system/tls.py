@@ -284,6 +284,22 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         """Give the protocol above everything that has arrived, unless it has paused."""
         if self._is_paused:
             return
+        records, is_at_end = self._decrypt()
+        if self._outgoing.pending:
+            self._send()  # the other side may have asked for new keys
+        if records and not self._below.is_closing():
+            self._deliver(records[0] if len(records) == 1 else b"".join(records))
+        if is_at_end:
+            self._end()
+            self.close()
+
+    def decrypted(self, last: bytes) -> bytes:
+        """Return what the protocol above has not got yet of a lost connection. `last` was still in the socket."""
+        self._incoming.write(last)
+        return b"".join(self._decrypt()[0])
+
+    def _decrypt(self) -> tuple[list[bytes], bool]:
+        """Return the records that are complete, and whether the other side has said goodbye after them."""
         incoming, read = self._incoming, self._tls.read
         records: list[bytes] = []
         is_at_end = False
@@ -298,13 +314,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             pass  # the rest of this record has not arrived yet
         except ssl.SSLError as error:
             self._break(error)
-        if self._outgoing.pending:
-            self._send()  # the other side may have asked for new keys
-        if records and not self._below.is_closing():
-            self._deliver(records[0] if len(records) == 1 else b"".join(records))
-        if is_at_end:
-            self._end()
-            self.close()
+        return records, is_at_end
 
     def _end(self) -> None:
         """Tell the protocol above that no more bytes will come."""

@@ -5,6 +5,9 @@ its keys, and the command runs again. Clients that wait for the same key get the
 
 A client may give up while the store takes something for it, or get `ERR outcome unknown` because the store is slow. As
 it can never get what was taken, that goes back to where it was.
+
+If a client has closed its connection, its blocking command does not run, and neither do the commands after it. In
+Redis, they would wait behind it until the client is dropped.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import hiredis
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import Command
+from kvstore.gateway.rights import Right
 from kvstore.gateway.store import LOADING, NO_REVISION, NOT_RUN, TIMEOUT_S, Store
 from kvstore.protocol.model import Block
 from kvstore.redis.registry import COMMANDS
@@ -77,8 +81,6 @@ class _Wait:
                 return self._over(self._end or self._null)
             if self._is_woken:
                 self.wake()
-            elif self._connection.has_sent_all:
-                self._connection.close()
             else:
                 self._waits.add(self, revision)
             return None
@@ -143,6 +145,9 @@ def run_blocking(connection: Connection, args: Command) -> bytes | None:
     assert waits is not None, "only such commands come here"
     timeout_s = waits(args)
     if timeout_s is not None:
+        if connection.has_sent_all:
+            connection.end()
+            return b""
         size_bytes = _WATCH_BYTES * len(awaited(args))
         connection.check_memory(size_bytes)
         connection.running_bytes += size_bytes
@@ -167,7 +172,10 @@ class _Since:
     def look(self) -> None:
         args = self._args
         if b"$" not in _ids(args):
-            _Wait(self._connection, args, self._timeout_s, has_begun=True).wake()
+            if self._connection.has_sent_all or self._connection.is_closing:
+                self._connection.close()
+            else:
+                _Wait(self._connection, args, self._timeout_s, has_begun=True).wake()
             return
         count = len(_ids(args))
         place = args.index(b"$", len(args) - count)
@@ -199,4 +207,4 @@ def _last_id(reply: bytes) -> bytes:
 
 for _name, _command in COMMANDS.items():
     if _command.waits is not None:
-        handler(_name.decode(), _command.count)(run_blocking)
+        handler(_name.decode(), _command.count, Right.KEYS)(run_blocking)

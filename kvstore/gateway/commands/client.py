@@ -10,6 +10,7 @@ from collections.abc import Callable
 
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.requests import Command
+from kvstore.gateway.rights import Right
 from kvstore.protocol.errors import Refused
 from kvstore.redis.errors import CommandError, not_an_integer, syntax_error, wrong_count
 from kvstore.redis.numbers import integer, natural
@@ -36,7 +37,7 @@ async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
     connection.admit(store, name.decode())
 
 
-@handler("AUTH", -2)
+@handler("AUTH", -2, Right.NONE)
 def auth(connection: Connection, args: Command) -> None:
     if len(args) > 3:
         raise syntax_error()
@@ -49,7 +50,7 @@ def auth(connection: Connection, args: Command) -> None:
     connection.work(run())
 
 
-@handler("HELLO", -1)
+@handler("HELLO", -1, Right.NONE)
 def hello(connection: Connection, args: Command) -> bytes | None:
     protocol = connection.protocol
     if len(args) > 1:
@@ -101,29 +102,33 @@ def hello(connection: Connection, args: Command) -> bytes | None:
     return None
 
 
-@handler("SELECT", 2)
+@handler("SELECT", 2, Right.LOGIN)
 def select(connection: Connection, args: Command) -> bytes:
     connection.select(args[1])
     return _OK
 
 
-@handler("QUIT", -1)
+@handler("QUIT", -1, Right.NONE)
 def quit_(connection: Connection, args: Command) -> bytes:
     connection.end()
     return _OK
 
 
-@handler("RESET", 1)
+@handler("RESET", 1, Right.NONE)
 def reset(connection: Connection, args: Command) -> bytes:
     connection.reset()
     return b"+RESET\r\n"
 
 
-@handler("ACL", -2, is_local=True)
+@handler(
+    "ACL",
+    -2,
+    {b"WHOAMI": Right.LOGIN},
+    advice="Use `kvstore access` to manage access keys; here is only ACL WHOAMI.",
+    is_local=True,
+)
 def acl(connection: Connection, args: Command) -> bytes:
-    if args[1].upper() == b"WHOAMI":
-        return connection.encode(connection.user.encode())
-    raise CommandError("ERR access keys are managed with `kvstore access`; here is only ACL WHOAMI")
+    return connection.encode(connection.user.encode())
 
 
 # --- CLIENT -----------------------------------------------------------------------------------------------------------
@@ -159,15 +164,13 @@ def _described(connection: Connection) -> str:
 @handler(
     "CLIENT",
     -2,
+    # LIST, KILL and UNBLOCK reach only the connections of the same access key.
+    dict.fromkeys(b"GETNAME GETREDIR ID INFO KILL LIST NO-EVICT REPLY SETINFO SETNAME UNBLOCK".split(), Right.LOGIN),
     is_local=True,
-    subcommands="GETNAME GETREDIR ID INFO KILL LIST NO-EVICT REPLY SETINFO SETNAME UNBLOCK",
 )
 def client(connection: Connection, args: Command) -> bytes:
-    what, rest = args[1].upper().decode(errors="replace"), args[2:]
-    run = _CLIENT.get(what)
-    if run is None:
-        raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try CLIENT HELP.")
-    least, most, function = run
+    what, rest = args[1].upper().decode(), args[2:]
+    least, most, function = _CLIENT[what]
     if not least <= len(rest) <= most:
         raise wrong_count(f"client|{what.lower()}")
     return connection.encode(function(connection, rest))
@@ -204,9 +207,11 @@ _HAS_SUBSCRIBED = {b"NORMAL": False, b"PUBSUB": True, b"MASTER": None, b"REPLICA
 def _reached(connection: Connection) -> list[Connection]:
     """Return the open connections that a client may see and end: those with the same access key. A client with the
     rights of the gateway itself reaches all."""
-    reaches_all = connection.store is connection.backend.own
-    connections = connection.connections.by_id.values()
-    return [one for one in connections if not one.is_closing and (reaches_all or one.user == connection.user)]
+    own = connection.backend.own
+    found = [one for one in connection.connections.by_id.values() if not one.is_closing]
+    if connection.store is own:
+        return found
+    return [one for one in found if one.is_admitted and one.store is not own and one.user == connection.user]
 
 
 def _list(connection: Connection, args: Command) -> bytes:

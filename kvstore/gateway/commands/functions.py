@@ -10,6 +10,7 @@ from kvstore.gateway.libraries import Library, packed, unpacked
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.matching import fitting
 from kvstore.gateway.requests import Command
+from kvstore.gateway.rights import Right
 from kvstore.gateway.runs import keys_of
 from kvstore.gateway.store import error_reply
 from kvstore.protocol.errors import KvError
@@ -17,8 +18,8 @@ from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import Members, Reply
 
 
-@handler("FCALL", -3)
-@handler("FCALL_RO", -3)
+@handler("FCALL", -3, Right.REDIS)
+@handler("FCALL_RO", -3, Right.REDIS)
 def call_function(connection: Connection, args: Command) -> None:
     keys: Command = []
     with suppress(CommandError):  # the sandbox returns this error, if it finds the function
@@ -26,7 +27,7 @@ def call_function(connection: Connection, args: Command) -> None:
     run_code(connection, args, keys)
 
 
-@handler("FUNCTION", -2, subcommands="DELETE DUMP FLUSH KILL LIST LOAD RESTORE STATS")
+@handler("FUNCTION", -2, dict.fromkeys(b"DELETE DUMP FLUSH KILL LIST LOAD RESTORE STATS".split(), Right.REDIS))
 def function(connection: Connection, args: Command) -> None:
     async def run() -> bytes:
         try:
@@ -39,7 +40,7 @@ def function(connection: Connection, args: Command) -> None:
 
 async def _run(connection: Connection, args: Command) -> Reply:
     stored, store, until = connection.backend.libraries, connection.store, connection.until
-    subcommand = decoded(args[1][:128])
+    subcommand = args[1].decode()
     match [args[1].upper(), *args[2:]]:
         case [b"LOAD", *options, code]:
             for option in options:
@@ -73,10 +74,8 @@ async def _run(connection: Connection, args: Command) -> Reply:
             raise CommandError(
                 f"ERR unknown subcommand or wrong number of arguments for '{subcommand}'. Try FUNCTION HELP."
             )
-        case [b"DELETE" | b"DUMP" | b"HELP" | b"KILL" | b"LOAD" | b"RESTORE" | b"STATS", *_]:
-            raise wrong_count(f"function|{subcommand}")
         case _:
-            raise CommandError(f"ERR unknown subcommand '{subcommand}'. Try FUNCTION HELP.")
+            raise wrong_count(f"function|{subcommand}")
     return "OK"
 
 

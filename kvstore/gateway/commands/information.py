@@ -8,6 +8,7 @@ from kvstore.gateway.commands.client import VERSION
 from kvstore.gateway.connection import HANDLERS, Connection, handler
 from kvstore.gateway.matching import check_patterns, fitting
 from kvstore.gateway.requests import Command
+from kvstore.gateway.rights import Right
 from kvstore.gateway.statistics import Calls
 from kvstore.gateway.store import NO_REVISION, NOAUTH, Counts
 from kvstore.protocol.model import Block
@@ -24,7 +25,7 @@ _WITH_COUNTS = frozenset({"clients", "memory", "stats", "commandstats", "errorst
 _DEFAULT = frozenset({"server", "persistence", "replication", "cluster", *_WITH_COUNTS} - {"commandstats"})
 
 
-@handler("INFO", -1, is_local=True)
+@handler("INFO", -1, Right.LOGIN, is_local=True)
 def info(connection: Connection, args: Command) -> bytes | None:
     """Never fails: libraries send it when they connect, and some give up after an error."""
 
@@ -59,7 +60,7 @@ def info_text(connection: Connection, args: Command) -> bytes:
     """
     backend, connections, counts = connection.backend, connection.connections, connection.store.counts
     size_bytes = None if counts is None else counts.size_bytes
-    sees_all = size_bytes is not None or _controls_gateway(connection)
+    sees_all = size_bytes is not None or connection.store.caller == ADMINS
     counted = connections.all_statistics() if sees_all else connection.statistics
     clients = [one for one in connections.by_id.values() if sees_all or one.statistics is counted]
     uptime_s = int(backend.now() - backend.started_at)
@@ -126,10 +127,6 @@ def _sections(args: Command) -> set[str]:
     return wanted | _DEFAULT if "default" in wanted else wanted
 
 
-def _controls_gateway(connection: Connection) -> bool:
-    return connection.store is connection.backend.own or connection.store.caller == ADMINS
-
-
 def _calls_text(calls: Calls) -> str:
     time_us = calls.time_s * 1e6
     times = f"usec={time_us:.0f},usec_per_call={time_us / max(1, calls.run):.2f}"
@@ -143,9 +140,7 @@ def _for_people(size_bytes: int) -> str:
 
 
 def _reset_statistics(connection: Connection) -> None:
-    """Reset the statistics of all clients. A client that does not control the gateway may not: others watch them."""
-    if not _controls_gateway(connection):
-        raise CommandError("NOPERM only an admin key may reset the statistics of a gateway")
+    """Reset the statistics of all clients."""
     connection.connections.accepted = 0
     for statistics in connection.connections.statistics.values():
         statistics.reset()
@@ -166,7 +161,8 @@ _FIXED = {
     "save": "",
     "timeout": "0",
 }
-# Settings of how Redis holds keys in memory. They can be set, and change nothing.
+# Settings of how Redis holds keys in memory. They change nothing, and each access key sees the values that it has set.
+_SETTING_CHARS_MAX = 64  # they are numbers, `yes` or `no`
 _WITHOUT_EFFECT = {
     "hash-max-listpack-entries",
     "hash-max-listpack-value",
@@ -192,7 +188,7 @@ _WITHOUT_EFFECT = {
 }
 
 
-@handler("CONFIG", -2, subcommands="GET RESETSTAT SET")
+@handler("CONFIG", -2, {b"GET": Right.REDIS, b"SET": Right.REDIS, b"RESETSTAT": Right.ADMIN})
 def config(connection: Connection, args: Command) -> bytes | None:
     what = args[1].upper()
     if what == b"GET" and len(args) > 2:
@@ -202,20 +198,18 @@ def config(connection: Connection, args: Command) -> bytes | None:
     elif what == b"RESETSTAT" and len(args) == 2:
         _reset_statistics(connection)
         return _OK
-    elif what in (b"GET", b"SET", b"RESETSTAT"):
-        raise wrong_count(f"config|{what.decode().lower()}")
     else:
-        raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try CONFIG HELP.")
+        raise wrong_count(f"config|{what.decode().lower()}")
     return None
 
 
 def _get_config(connection: Connection, patterns: Command) -> None:
     check_patterns(patterns)
 
-    def found(reply: bytes, revision: int) -> bytes:
-        if revision == NO_REVISION:
+    def found(reply: bytes, _revision: int) -> bytes:
+        if reply[:1] == b"-":
             return reply
-        settings = {**_FIXED, **connection.backend.settings, _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode()}
+        settings = {**_FIXED, **connection.store.settings, _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode()}
         names = fitting([text.lower() for text in patterns], [name.encode() for name in settings])
         chosen = {name: value for name, value in sorted(settings.items()) if name.encode() in names}
         return connection.encode({name.encode(): value.encode() for name, value in chosen.items()})
@@ -237,7 +231,9 @@ def _set_config(connection: Connection, args: Command) -> bytes | None:
             raise CommandError(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
     events = given.pop(_EVENTS, None)
     letters = None if events is None else _event_letters(events)
-    connection.backend.settings.update(given)
+    if any(len(value) > _SETTING_CHARS_MAX for value in given.values()):
+        raise CommandError(f"ERR CONFIG SET failed - a value may have {_SETTING_CHARS_MAX} characters")
+    connection.store.settings.update(given)
     if letters is None:
         return _OK
     connection.run([b"_SET_EVENTS", letters.encode()], lambda reply, _: reply, writes=True)
@@ -273,7 +269,9 @@ def _names() -> list[bytes]:
     return sorted({name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_")})
 
 
-@handler("COMMAND", -1, is_local=True, subcommands="COUNT DOCS GETKEYS INFO LIST")
+@handler(
+    "COMMAND", -1, dict.fromkeys([b"", b"COUNT", b"DOCS", b"GETKEYS", b"INFO", b"LIST"], Right.LOGIN), is_local=True
+)
 def command(connection: Connection, args: Command) -> bytes:
     what, rest = args[1].upper() if len(args) > 1 else b"INFO", args[2:]
     if what == b"COUNT" and not rest:
@@ -292,42 +290,47 @@ def command(connection: Connection, args: Command) -> bytes:
         if not keys:
             raise CommandError("ERR The command has no key arguments")
         return connection.encode(keys)
-    raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try COMMAND HELP.")
+    raise wrong_count(f"command|{what.decode().lower()}")
 
 
 # --- replication and persistence: the cluster does both by itself -----------------------------------------------------
 
 
-@handler("WAIT", 3, is_local=True)
+@handler("WAIT", 3, Right.LOGIN, is_local=True)
 def wait(connection: Connection, args: Command) -> bytes:
     """Returns how many other nodes surely have all writes of the client: a write is answered when a majority has it."""
     return connection.encode(connection.backend.replicas)
 
 
-@handler("ROLE", 1, is_local=True)
+@handler("ROLE", 1, Right.LOGIN, is_local=True)
 def role(connection: Connection, args: Command) -> bytes:
     return connection.encode([b"master", 0, []])
 
 
-@handler("SAVE", 1)
-@handler("BGREWRITEAOF", 1, is_local=True)
+@handler("SAVE", 1, Right.REDIS)
+@handler("BGREWRITEAOF", 1, Right.REDIS, is_local=True)
 def save(connection: Connection, args: Command) -> bytes:
     return _OK
 
 
-@handler("BGSAVE", -1, is_local=True)
+@handler("BGSAVE", -1, Right.REDIS, is_local=True)
 def bgsave(connection: Connection, args: Command) -> bytes:
     if [argument.upper() for argument in args[1:]] not in ([], [b"SCHEDULE"]):
         raise syntax_error()
     return b"+Background saving started\r\n"
 
 
-@handler("LASTSAVE", 1, is_local=True)
+@handler("LASTSAVE", 1, Right.LOGIN, is_local=True)
 def lastsave(connection: Connection, args: Command) -> bytes:
     return connection.encode(connection.backend.wall_s())
 
 
-@handler("SENTINEL", -2, is_local=True, subcommands="GET-MASTER-ADDR-BY-NAME MASTER MASTERS REPLICAS SENTINELS")
+@handler(
+    "SENTINEL",
+    -2,
+    dict.fromkeys(b"GET-MASTER-ADDR-BY-NAME MASTER MASTERS REPLICAS SENTINELS SLAVES".split(), Right.LOGIN),
+    is_local=True,
+)
 def sentinel(connection: Connection, args: Command) -> bytes:
     """Answer as a Sentinel whose only master is this gateway. So a client can name several gateways as its Sentinels,
     and uses one that answers."""
@@ -354,4 +357,4 @@ def sentinel(connection: Connection, args: Command) -> bytes:
         return connection.encode(master)
     if what in (b"SLAVES", b"REPLICAS", b"SENTINELS") and len(args) == 3:
         return connection.encode([])
-    raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try SENTINEL HELP.")
+    raise wrong_count(f"sentinel|{what.decode().lower()}")

@@ -8,6 +8,7 @@ from kvstore.gateway.channels import message_for
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.matching import fitting
 from kvstore.gateway.requests import Command
+from kvstore.gateway.rights import Right
 from kvstore.protocol.errors import KvError
 from kvstore.redis.errors import CommandError, wrong_count
 
@@ -27,8 +28,8 @@ def _count(connection: Connection) -> int:
     return len(connection.channels) + len(connection.patterns)
 
 
-@handler("SUBSCRIBE", -2)
-@handler("PSUBSCRIBE", -2)
+@handler("SUBSCRIBE", -2, Right.KEYS)
+@handler("PSUBSCRIBE", -2, Right.KEYS)
 def subscribe(connection: Connection, args: Command) -> bytes | None:
     """Subscribes at once: a program may publish from another connection before it has read this reply."""
     _check_names(args)
@@ -67,8 +68,8 @@ def subscribe(connection: Connection, args: Command) -> bytes | None:
     return None
 
 
-@handler("UNSUBSCRIBE", -1)
-@handler("PUNSUBSCRIBE", -1)
+@handler("UNSUBSCRIBE", -1, Right.LOGIN)
+@handler("PUNSUBSCRIBE", -1, Right.LOGIN)
 def unsubscribe(connection: Connection, args: Command) -> bytes:
     _check_names(args)
     verb = args[0].lower()
@@ -82,7 +83,7 @@ def unsubscribe(connection: Connection, args: Command) -> bytes:
     return b""
 
 
-@handler("PUBLISH", 3)
+@handler("PUBLISH", 3, Right.KEYS)
 def publish(connection: Connection, args: Command) -> None:
     """Returns how many clients of this gateway get the message, as each node of a Redis cluster does."""
     channels = connection.backend.channels
@@ -112,7 +113,7 @@ def publish(connection: Connection, args: Command) -> None:
         connection.run(args, sent, writes=True)
 
 
-@handler("PUBSUB", -2, is_local=True, subcommands="CHANNELS NUMPAT NUMSUB")
+@handler("PUBSUB", -2, dict.fromkeys(b"CHANNELS NUMPAT NUMSUB".split(), Right.MESSAGES), is_local=True)
 def pubsub(connection: Connection, args: Command) -> bytes:
     channels, what = connection.backend.channels, args[1].upper()
     if what == b"CHANNELS" and len(args) <= 3:
@@ -124,6 +125,4 @@ def pubsub(connection: Connection, args: Command) -> bytes:
         return connection.encode(reply)
     if what == b"NUMPAT" and len(args) == 2:
         return connection.encode(len(channels.patterns))
-    if what in (b"CHANNELS", b"NUMPAT"):
-        raise wrong_count(f"pubsub|{what.decode().lower()}")
-    raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try PUBSUB HELP.")
+    raise wrong_count(f"pubsub|{what.decode().lower()}")

@@ -8,14 +8,15 @@ from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.requests import Command
+from kvstore.gateway.rights import Right
 from kvstore.redis.errors import syntax_error
 from kvstore.redis.reply import error
 
 
-@handler("SCAN", -2)
-@handler("HSCAN", -3)
-@handler("SSCAN", -3)
-@handler("ZSCAN", -3)
+@handler("SCAN", -2, Right.KEYS)
+@handler("HSCAN", -3, Right.KEYS)
+@handler("SSCAN", -3, Right.KEYS)
+@handler("ZSCAN", -3, Right.KEYS)
 def scan(connection: Connection, args: Command) -> None:
     cursors, place = connection.backend.cursors, WITH_CURSOR[args[0].upper()]
     caller = connection.store.caller
@@ -23,8 +24,8 @@ def scan(connection: Connection, args: Command) -> None:
     connection.run(args, lambda reply, _: cursors.in_reply(caller, reply), writes=False)
 
 
-@handler("FLUSHDB", -1)
-@handler("FLUSHALL", -1)
+@handler("FLUSHDB", -1, Right.KEYS)
+@handler("FLUSHALL", -1, Right.KEYS)
 def flush(connection: Connection, args: Command) -> None:
     if len(args) > 2 or (len(args) == 2 and args[1].upper() not in (b"ASYNC", b"SYNC")):
         raise syntax_error()
@@ -35,10 +36,11 @@ def flush(connection: Connection, args: Command) -> None:
             return b"+OK\r\n"
         if reply == b":1\r\n":
             # A client that has given up may write new keys already. They must stay.
-            if not connection.is_closing:
-                connection.has_run = True
-                connection.renew()
-                connection.run(command, flushed, writes=True)
+            if connection.is_closing or connection.has_given_up:
+                return error("ERR partly done: some keys are deleted, and the client has closed its connection")
+            connection.has_run = True
+            connection.renew()
+            connection.run(command, flushed, writes=True)
             return None
         if is_first:
             return reply

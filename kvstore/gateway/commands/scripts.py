@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.requests import Command
+from kvstore.gateway.rights import Right
 from kvstore.gateway.runs import NO_SCRIPT, Part, keys_of
 from kvstore.gateway.store import NO_REVISION
 from kvstore.gateway.texts import RUN_LUA, with_texts
@@ -14,10 +15,10 @@ from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import error
 
 
-@handler("EVAL", -3)
-@handler("EVAL_RO", -3)
-@handler("EVALSHA", -3)
-@handler("EVALSHA_RO", -3)
+@handler("EVAL", -3, Right.REDIS)
+@handler("EVAL_RO", -3, Right.REDIS)
+@handler("EVALSHA", -3, Right.REDIS)
+@handler("EVALSHA_RO", -3, Right.REDIS)
 def run_script(connection: Connection, args: Command) -> bytes | None:
     keys, texts = keys_of(args), connection.backend.texts
     if (command := texts.with_known_text(args)) is not None:
@@ -83,7 +84,7 @@ class _Pipeline:
         return None if command is None else Part(connection.database, connection.protocol, [command], keys)
 
 
-@handler("SCRIPT", -2, subcommands="EXISTS FLUSH KILL LOAD")
+@handler("SCRIPT", -2, dict.fromkeys(b"EXISTS FLUSH KILL LOAD".split(), Right.REDIS))
 def script(connection: Connection, args: Command) -> bytes | None:
     texts, what = connection.backend.texts, args[1].upper()
 
@@ -106,10 +107,8 @@ def script(connection: Connection, args: Command) -> bytes | None:
         connection.work(flush())
     elif what == b"KILL" and len(args) == 2:
         return error("NOTBUSY No scripts in execution right now.")
-    elif what in (b"LOAD", b"EXISTS", b"KILL"):
-        raise wrong_count(f"script|{what.decode().lower()}")
     elif what == b"FLUSH":
         raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
     else:
-        raise CommandError(f"ERR unknown subcommand '{args[1].decode(errors='replace')}'. Try SCRIPT HELP.")
+        raise wrong_count(f"script|{what.decode().lower()}")
     return None

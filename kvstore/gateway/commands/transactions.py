@@ -14,6 +14,7 @@ from kvstore.gateway.contention import ScriptRun
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.gateway.replies import split
 from kvstore.gateway.requests import OVERHEAD_BYTES, Command
+from kvstore.gateway.rights import Right
 from kvstore.gateway.runs import keys_of
 from kvstore.gateway.store import NO_REVISION, refusal
 from kvstore.gateway.texts import RUN_LUA, with_texts
@@ -27,7 +28,7 @@ from kvstore.redis.reply import NO_LIST, error
 _LOCAL_BYTES_MAX = 8 * 1024 * 1024
 
 
-@handler("MULTI", 1)
+@handler("MULTI", 1, Right.LOGIN)
 def multi(connection: Connection, args: Command) -> bytes:
     if connection.transaction is not None:
         raise CommandError("ERR MULTI calls can not be nested")
@@ -41,7 +42,7 @@ def _leave(connection: Connection) -> None:
     connection.watched.clear()
 
 
-@handler("DISCARD", 1)
+@handler("DISCARD", 1, Right.LOGIN)
 def discard(connection: Connection, args: Command) -> bytes:
     if connection.transaction is None:
         raise CommandError("ERR DISCARD without MULTI")
@@ -49,13 +50,13 @@ def discard(connection: Connection, args: Command) -> bytes:
     return b"+OK\r\n"
 
 
-@handler("UNWATCH", 1, is_local=True)
+@handler("UNWATCH", 1, Right.LOGIN, is_local=True)
 def unwatch(connection: Connection, args: Command) -> bytes:
     connection.watched.clear()
     return b"+OK\r\n"
 
 
-@handler("WATCH", -2)
+@handler("WATCH", -2, Right.KEYS)
 def watch(connection: Connection, args: Command) -> bytes | None:
     if connection.transaction is not None:
         raise CommandError("ERR WATCH inside MULTI is not allowed")
@@ -78,7 +79,7 @@ def watch(connection: Connection, args: Command) -> bytes | None:
     return None
 
 
-@handler("EXEC", -1)
+@handler("EXEC", -1, Right.KEYS)
 def execute(connection: Connection, args: Command) -> bytes | None:
     transaction, watched = connection.transaction, tuple(connection.watched.values())
     if len(args) > 1:
@@ -90,8 +91,7 @@ def execute(connection: Connection, args: Command) -> bytes | None:
     if transaction.is_broken:
         raise CommandError("EXECABORT Transaction discarded because of previous errors.")
     connection.running_bytes += transaction.size_bytes
-    _Execution(connection, transaction.commands, watched).begin()
-    return None
+    return connection.run_with(transaction.rights, _Execution(connection, transaction.commands, watched).begin)
 
 
 class _Execution:
