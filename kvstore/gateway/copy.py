@@ -338,8 +338,7 @@ def _first_of(wants: list[Want], most: int) -> list[Want]:
 
 
 class Copy:
-    """`changes` are the records that the commands have written, or None if they have deleted them. `has_listed_keys` is
-    true if they have scanned a database. `watched` does not cover that."""
+    """`changes` are the records that the commands have written, or None if they have deleted them."""
 
     def __init__(self, fetched: Fetched, root: bytes) -> None:
         self._fetched = fetched
@@ -359,7 +358,6 @@ class Copy:
         self.work = Work()
         self.work.allow(_WORK_US_MAX)
         self.changes: dict[bytes, bytes | None] = {}
-        self.has_listed_keys = False
         self._read: dict[bytes, None] = {}
         self._guessed: dict[Want, None] = {}
         self._ids = 0
@@ -418,9 +416,7 @@ class Copy:
 
     def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         fetched, changes, is_first = self._fetched, self.changes, True
-        if not start.startswith(self._own):
-            self.has_listed_keys = True
-        elif not start.startswith(fetched.members):
+        if start.startswith(self._own) and not start.startswith(fetched.members):
             raise RequestRefused("ERR this command is not allowed in a script")
         while start < end:
             low, high = start, end

@@ -1,8 +1,9 @@
 """The cursors of SCAN, HSCAN, SSCAN and ZSCAN.
 
 The store continues at a name (`kvstore/redis/scans.py`), and clients expect a number. The gateway keeps the names of
-the newest numbers. If a client comes back with an unknown number, for example after a restart, its scan begins again.
-So it still gets everything, and some of it twice, as it may with Redis.
+the newest numbers. A number has no room for a name, so no other gateway can continue with it. An unknown number gets an
+error: a scan that began again in silence might never end. The numbers are random, so a cursor of another gateway, or
+from before a restart, is not taken for one of this gateway.
 """
 
 from __future__ import annotations
@@ -10,7 +11,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 
-from kvstore.redis.scans import NAME
 from kvstore.shares import Caller, Usage
 
 # Clients that have stopped in the middle leave their numbers here. This is room for 100,000 usual names. When it is
@@ -18,6 +18,10 @@ from kvstore.shares import Caller, Usage
 _KEPT_BYTES_MAX = 24 * 1024 * 1024
 _OVERHEAD_BYTES = 200
 _DIGITS_MAX = 20  # of a number with 64 bits. Python raises an error for some thousand digits
+UNKNOWN_CURSOR = (
+    "ERR invalid cursor: it is from another gateway or access key, from before a restart, or too old; begin again with "
+    "the cursor 0, and send all calls of a scan to one gateway"
+)
 COMMANDS = {b"SCAN": 1, b"HSCAN": 2, b"SSCAN": 2, b"ZSCAN": 2}
 """Which argument is the cursor."""
 
@@ -30,12 +34,12 @@ class Cursors:
         self._usage = Usage()
 
     def to_name(self, caller: Caller, cursor: bytes) -> bytes:
-        """Return what the store expects in the place of a client's cursor."""
-        if not cursor.isdigit():
-            return cursor if cursor[:1] != NAME else b"?"  # the store refuses it
-        if len(cursor) > _DIGITS_MAX:
-            return b"?"
-        return self._names[caller].get(int(cursor), b"0") if caller in self._names else b"0"
+        """Return what the store expects in the place of a client's cursor, or no bytes if that is unknown."""
+        if not cursor.isdigit() or len(cursor) > _DIGITS_MAX:
+            return b"?"  # the store refuses it
+        if not int(cursor):
+            return b"0"
+        return self._names[caller].get(int(cursor), b"") if caller in self._names else b""
 
     def to_number(self, caller: Caller, cursor: bytes) -> bytes:
         """Return what the client expects in the place of the store's cursor."""

@@ -1,8 +1,9 @@
 """Runs scripts, and other commands that need more than one request to the store, such as KEYS in a large database.
 
 The commands run in a sandbox (`sandbox.py`), on a copy of the records (`copy.py`). Then one request carries the
-commands that write to the store, with the revisions of all keys that were read. If one of these keys has changed,
-everything runs again on a new copy. So a script takes effect as a whole, at one moment, as in Redis.
+commands that write to the store, with the revisions of all keys that were read, and the ranges that were
+listed. If one of these has changed, everything runs again on a new copy. So a script takes effect as a whole, at one
+moment, as in Redis.
 
 Script runs that wait together go one after the other on the same copy, and take effect together: they are a batch. So
 many clients that run scripts on the same key do not hinder each other. The scripts of one pipeline also go together.
@@ -15,10 +16,11 @@ If other writers are faster, the runs go to a line that takes turns at the leade
    goes before the writes that wait, and ends the turn.
 3. If a run has lost before, the turn also guards each further key that the batch reads. If such a key has changed in
    between, the batch runs again in the same turn. So a script also wins if its keys depend on what it reads.
-4. A turn does not help against keys that expire, or that the access key may not write. So if a batch loses again and
-   has written nothing, it runs on a snapshot. That also happens if the store refuses to check its reads.
+4. A turn does not help against keys that expire, that are added to a listed range, or that the access key may not
+   write. So if a batch loses again and has written nothing, it runs on a snapshot. That also happens if the store
+   refuses to check its reads.
 
-Turns only decide who is next. Whether a batch takes effect is always decided by the revisions of its keys.
+Turns only decide who is next. Whether a batch takes effect is always decided by its commit.
 
 Two things make a busy queue cheaper, if the access key may read and write all Redis keys. A sandbox keeps its records
 between batches, and the commit has the resulting records in the place of the commands (`mirror.py`). Scripts that come
@@ -118,7 +120,7 @@ class Runner:
 
     async def _read(self, run: ScriptRun) -> None:
         """Do a run that only reads. It reads a snapshot, so it needs no turn, and no writer can make it run again."""
-        task = Run(self._store.root, self._store.chance.getrandbits(62), run.parts)
+        task = Run(self._store.root, self._store.chance.getrandbits(62), run.parts, is_snapshot=True)
         until = asyncio.get_running_loop().time() + _READ_S
         outcome, revision = await self._on_snapshot(task, until, _READ_IN_SANDBOX_S)
         if isinstance(outcome, Done):
@@ -222,12 +224,13 @@ class Runner:
                 self._again(runs)
                 return
         turn.end()
-        is_stuck = answer.startswith(answers.REFUSED) or (answer == answers.CHANGED and lost_s is not None)
+        is_unchecked = answer == answers.TOO_LARGE or answer.startswith(answers.REFUSED)
+        is_stuck = is_unchecked or (answer == answers.CHANGED and lost_s is not None)
         only_reads = not (isinstance(done, Done) and done.writes)
         if is_stuck and only_reads and not any(run.watched for run in runs):
             parts = [part for run in runs for part in run.parts]
             limit_s = limit_s if len(parts) == 1 else TOGETHER_S
-            read, read_at = await self._on_snapshot(Run(task.root, task.seed, parts), until, limit_s)
+            read, read_at = await self._on_snapshot(Run(task.root, task.seed, parts, is_snapshot=True), until, limit_s)
             if isinstance(read, Done) and not read.writes:
                 done, answer, revision = read, b"", read_at
         if answer == answers.CHANGED or answer.startswith(answers.DEFERRED):
@@ -253,9 +256,9 @@ class Runner:
         """Have the store write or check what runs have done. Returns what `Store.ask` does."""
         until = min([run.until for run in runs])
         watched = (*done.watched, *[one for run in runs for one in run.watched])
-        commands = ((EFFECTS, done.effects),) if done.effects else tuple(done.commands)
+        commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
         block = Block(0, 3, commands, watched, done.now_ms, seed)
-        if commands:
+        if done.writes:
             return await self._store.commit(block, turn, until)
         if not done.is_confirmed or len(watched) > len(done.watched) or turn.keys:
             # Make sure that all reads are of one moment, and that they are not old.

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.gateway.copy import Changed, Copy, Denied, Fetched, TooLarge, WrongGuess
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
+from kvstore.gateway.cursors import UNKNOWN_CURSOR
 from kvstore.gateway.hints import LOOP_MIN, Calls, Hints
 from kvstore.gateway.libraries import Library, find_function, unpacked
 from kvstore.gateway.lua import Call, Scripts
@@ -29,6 +30,7 @@ from kvstore.protocol.model import AT, WatchedKey
 from kvstore.redis import answers, effects
 from kvstore.redis.database import Shared
 from kvstore.redis.errors import DAMAGED, CommandError, RequestRefused, wrong_count
+from kvstore.redis.listings import LISTING, Listings
 from kvstore.redis.numbers import integer
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
@@ -71,7 +73,7 @@ class Run(Struct, array_like=True, tag=1):
     """Run the parts one after the other on one copy. The outcome is `Done`, `Stale` or `Failed`.
 
     With `may_follow`, the records may come from the sandbox's mirror (`mirror.py`). If they do, and with `may_grow`,
-    the sandbox asks for `More` whenever it has run all parts.
+    the sandbox asks for `More` whenever it has run all parts. With `is_snapshot`, all reads are of one moment.
     """
 
     root: bytes
@@ -79,6 +81,7 @@ class Run(Struct, array_like=True, tag=1):
     parts: list[Part]
     may_follow: bool = False
     may_grow: bool = False
+    is_snapshot: bool = False
 
 
 class More(Struct, array_like=True, tag=8):
@@ -106,7 +109,7 @@ class Question(Struct, array_like=True, tag=3):
     | `store` | what the store answers to the block of `commands`, which only read, with this `at_ms` |
     | `more` | `More` |
     | `libraries` | the packed libraries, or the bytes of an error |
-    | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`) |
+    | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`). Empty if it is unknown |
     """
 
     kind: Literal["store", "more", "libraries", "name", "number"]
@@ -120,6 +123,7 @@ class Done(Struct, array_like=True, tag=4):
     """The reply to each part, also to those of `More`, and what the store has to do for them.
 
     - `commands`, `watched`, `now_ms`: the commands that write, the keys that were read, and the time of the run.
+    - `listed`: the commands that check the ranges of keys that were listed (`kvstore/redis/listings.py`).
     - `effects`: if there are packed effects, they take the place of the commands and the keys.
     - `is_confirmed`: one answer of the store has confirmed all that was read.
     - `has_followed`: the records came from the mirror.
@@ -132,6 +136,7 @@ class Done(Struct, array_like=True, tag=4):
     effects: bytes | None
     is_confirmed: bool
     has_followed: bool
+    listed: list[tuple[bytes, ...]]
 
     @property
     def writes(self) -> bool:
@@ -161,8 +166,8 @@ Ask = Callable[[Question], bytes | More]
 
 
 class _TooEarly(Exception):  # it says what has happened
-    """A part of `More` needs something that is older than the part, and that no commit checks: the time, the libraries,
-    or the list of the keys."""
+    """A part of `More` needs something that is older than the part, and that no commit checks: the time, or the
+    libraries."""
 
 
 def keys_of(args: Command) -> Sequence[bytes]:
@@ -230,6 +235,7 @@ class _Runner:
         self._may_grow = task.may_grow and self._follows and not _calls_functions(task.parts)
         self._after_ms = 0  # when the last part has come
         self._effects: bytes | None = None
+        self._listings = Listings()
         self._commands: list[tuple[bytes, ...]] = []
         self._sent: set[tuple[int, bytes, bytes]] = set()  # the database, name and key of those in `_OFTEN_IDLE`
         self._selected = 0  # the database that the store will use for the next command
@@ -262,18 +268,20 @@ class _Runner:
             pass  # `Copy` limits the number of wrong guesses
         # A batch without the mirror may be one that has lost because of a wrong guess.
         self._mirror.note_guesses(were_right=self._follows and not copy.runs)
+        read, commands, listed = copy.watched if copy.runs or not self._effects else (), self._commands, []
+        if self._listings and not task.is_snapshot:
+            listed = self._listings.commands(self._begin(may_guess=False))
         # The first request was before the parts of `More`. So it may lack writes that their clients have seen.
         is_confirmed = fetched.requests == 1 and not (
             self._has_grown or (self._follows and self._mirror.has_met_expired)
         )
-        commands, watched = ([], ()) if self._effects else (self._commands, copy.watched)
-        done = Done(replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows)
+        commands, watched = ([], ()) if self._effects else (commands, read)
+        done = Done(replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows, listed)
         if copy.runs:
-            watched = copy.watched
             shared = self._begin(may_guess=False)
             with suppress(Changed):  # then the result is too old as well, and the store will say so
                 for one in _calls_in(self.parts):
-                    self._hints.learn(one, shared.database(one.database), watched)
+                    self._hints.learn(one, shared.database(one.database), read)
         return done
 
     @property
@@ -289,7 +297,7 @@ class _Runner:
         """Return the records as they are in the store."""
         task, copy = self._task, self._copy
         copy.begin(may_guess=may_guess)
-        self._commands, self._sent, self._selected = [], set(), 0
+        self._commands, self._sent, self._selected, self._listings = [], set(), 0, Listings()
         shared = Shared(copy, task.root, self._fetched.now_ms, self._fetched.now_ms, task.seed, writes=True)
         shared.leapt_ms = self._fetched.leapt_ms
         shared.lives_from_ms += self._after_ms
@@ -319,7 +327,7 @@ class _Runner:
         is_large = (
             max(len(self._commands), len(copy.changes)) > effects.RECORDS_MAX or copy.work.done_us > _EFFECTS_US_MAX
         )
-        if is_large or not mirror.allows_effects(shared.relative_deadlines):
+        if is_large or self._listings or not mirror.allows_effects(shared.relative_deadlines):
             return None
         shared.is_time_sure = True
         shared.prolong(mirror.late_ms or 0)
@@ -337,7 +345,7 @@ class _Runner:
     def _all_parts(self, shared: Shared) -> Iterator[Part]:
         """Yield the parts that are known, and then those that come meanwhile."""
         yield from self.parts
-        while self._may_grow and not self._copy.has_listed_keys and (more := self._ask_for_more()).parts:
+        while self._may_grow and (more := self._ask_for_more()).parts:
             self.parts += more.parts
             self._after_ms, shared.lives_from_ms = more.after_ms, shared.now_ms + more.after_ms
             if _calls_functions(more.parts):
@@ -347,8 +355,6 @@ class _Runner:
             self._expect(shared, more.parts)
             yield from more.parts
         self._may_grow = False
-        if self._copy.has_listed_keys and self._has_grown:
-            raise _TooEarly
 
     def _run_parts(self, shared: Shared, libraries: list[Library]) -> list[bytes]:
         all_replies, room_bytes = [], REPLY_BYTES_MAX
@@ -404,10 +410,15 @@ class _Runner:
             reply, writes = _run_and_compare(shared, args)
         elif name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
             reply = run_one(shared, args)
+        elif cursor := self._ask(Question("name", [args[place]])):
+            args = [*args[:place], cursor, *args[place + 1 :]]
+            reply = run_one(shared, args)
         else:
-            reply = run_one(shared, [*args[:place], self._ask(Question("name", [args[place]])), *args[place + 1 :]])
-            if isinstance(reply, list):
-                reply[0] = self._ask(Question("number", [reply[0]]))
+            reply = CommandError(UNKNOWN_CURSOR)
+        if name in LISTING and not isinstance(reply, CommandError):
+            self._listings.note(number, args, reply)
+        if name in WITH_CURSOR and isinstance(reply, list):
+            reply[0] = self._ask(Question("number", [reply[0]]))
         if isinstance(reply, (list, tuple, dict)):
             found = reply[1] if name in WITH_CURSOR and not isinstance(reply, dict) else reply
             if len(found) >= LOOP_MIN:

@@ -28,6 +28,7 @@ So members can be upgraded one after the other, in any order. As long as one old
 | | the writes of a script are refused if its time is much later than that of their entry |
 | 12 | history has a checksum, and the ids of sessions and leases depend on it |
 | | each access key has the time of its last change |
+| | the commit of a script checks the keys that the script has listed (`_LISTED`) |
 
 Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/proofs.py`).
 
@@ -53,6 +54,7 @@ WITH_TTL = 9
 WITH_REDIS_LOAD = 10
 WITH_EFFECTS = 11
 WITH_CHECKSUM = 12
+WITH_LISTINGS = 12
 _SINCE: dict[type, int] = {
     model.RevokeCertificates: WITH_REVOCATION,
     model.SetAppendAccess: WITH_APPEND,

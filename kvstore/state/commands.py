@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Iterator
 from functools import partial
 from heapq import merge
-from itertools import islice
+from itertools import islice, takewhile
 from operator import itemgetter
 
 from msgspec import Struct
@@ -23,7 +23,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
-from kvstore.redis import answers, effects, registry, uploads
+from kvstore.redis import answers, effects, listings, registry, uploads
 from kvstore.redis.database import REDIS_ROOT, Shared, deadline_in
 from kvstore.redis.errors import DAMAGED, RequestRefused
 from kvstore.redis.registry import SHORT_ARGS_MAX, counted
@@ -259,6 +259,14 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
     if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
         return answers.CHANGED
+    commands = block.commands
+    if commands and commands[0][0] == listings.LISTED and view.rules >= versions.WITH_LISTINGS:
+        checks = list(takewhile(lambda args: args[0] == listings.LISTED, paced(commands, 1)))
+        present = records.shared(root, now_ms, committed_ms, 0, writes=False)
+        present.leapt_ms = time.leapt_ms
+        if not all(_is_listed(present, args, rights) for args in checks):
+            return answers.CHANGED
+        commands = commands[len(checks) :]
     if block.at_ms:
         # The script has got its time from other clocks than this entry. Its keys would live longer by the difference.
         if moment.writes and block.at_ms > present_ms + DOUBT_MS_MAX and view.rules >= versions.WITH_EFFECTS:
@@ -268,7 +276,6 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
         if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
             return answers.CHANGED
-    commands = block.commands
     if commands and commands[0][0] == model.EFFECTS and view.rules >= versions.WITH_EFFECTS:
         if not _write_effects(records, root, commands[0], rights, moment):
             return answers.CHANGED
@@ -311,6 +318,17 @@ def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: W
     for watched in work.each(block.watched, 2):
         if not rights.reads.hold(root + b"%d/%b" % (watched.database, watched.key), None):
             raise RequestRefused(NO_PERMISSION)
+
+
+def _is_listed(shared: Shared, args: tuple[bytes, ...], rights: Rights) -> bool:
+    """Return whether the condition of a `listings.LISTED` holds. Raises `RequestRefused`."""
+    shared.view.work.spend(_BLOCK_US)
+    if len(args) != 6 or not (args[1].isdigit() and len(args[1]) <= 2 and int(args[1]) < model.DATABASES):
+        raise RequestRefused(_MISUSED)
+    database = shared.database(int(args[1]))
+    if not (rights.is_admin or rights.reads.hold(database.prefix, model.prefix_end(database.prefix))):
+        raise RequestRefused(NO_PERMISSION)
+    return listings.digest(database, *args[2:5]) == args[5]
 
 
 def _are_unchanged(

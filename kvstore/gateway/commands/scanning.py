@@ -6,10 +6,11 @@ from functools import partial
 
 from kvstore.gateway.connection import Connection, handler
 from kvstore.gateway.cursors import COMMANDS as WITH_CURSOR
+from kvstore.gateway.cursors import UNKNOWN_CURSOR
 from kvstore.gateway.lua_values import decoded
 from kvstore.gateway.requests import Command
 from kvstore.gateway.rights import Right
-from kvstore.redis.errors import syntax_error
+from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.reply import error
 
 
@@ -21,6 +22,8 @@ def scan(connection: Connection, args: Command) -> None:
     cursors, place = connection.backend.cursors, WITH_CURSOR[args[0].upper()]
     caller = connection.store.caller
     args[place] = cursors.to_name(caller, args[place])
+    if not args[place]:
+        raise CommandError(UNKNOWN_CURSOR)
     connection.run(args, lambda reply, _: cursors.in_reply(caller, reply), writes=False)
 
 

@@ -43,7 +43,7 @@ class Sandbox:
         return outcome
 
     def commit(self, done: Done) -> bytes:
-        return self.node.run(Block(0, 3, tuple(done.commands), done.watched, done.now_ms, 1))[0]
+        return self.node.run(Block(0, 3, (*done.listed, *done.commands), done.watched, done.now_ms, 1))[0]
 
     def _ask(self, question: Question) -> bytes:
         if question.kind != "store":

@@ -45,15 +45,13 @@ def grown(store: Store, first: Part, *later: Part, meanwhile: str = "PING") -> D
 @pytest.mark.parametrize(
     ("meanwhile", "call"),
     [
-        ("SET new 1", "'KEYS', 'n*'"),
-        ("SET new 1", "'DBSIZE'"),
         ("PING", "'TIME'"),
         ("PING", "'PTTL', 'a'"),
         ("PING", "'XPENDING', 's', 'g', '-', '+', 1"),
         ("PING", "'XCLAIM', 's', 'g', 'other', 30, '1-1', 'JUSTID'"),
     ],
 )
-def test_a_script_that_joins_sees_the_time_and_the_names_of_its_own_moment(meanwhile: str, call: str) -> None:
+def test_a_script_that_joins_sees_the_time_of_its_own_moment(meanwhile: str, call: str) -> None:
     store = Store("SET a 1 PX 9000", "XADD s 1-1 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g c STREAMS s >")
     asks = script(f"return call({call})")
     done = grown(store, script("return 1"), asks, meanwhile=meanwhile)
@@ -61,6 +59,13 @@ def test_a_script_that_joins_sees_the_time_and_the_names_of_its_own_moment(meanw
     assert isinstance(alone, Done)
     assert done.replies == [b":1\r\n", *alone.replies]
     assert len(grown(store, asks, asks).replies) == 1, "nobody joins such a script, so it does not run again"
+
+
+@pytest.mark.parametrize("call", ["'KEYS', 'n*'", "'DBSIZE'"])
+def test_what_a_script_that_joins_has_listed_is_checked(call: str) -> None:
+    store = Store("SET a 1")
+    done = grown(store, script("return 1"), script(f"return call({call})"), meanwhile="SET new 1")
+    assert not store.commit(done)
 
 
 def test_what_a_script_that_joins_has_read_is_checked() -> None:

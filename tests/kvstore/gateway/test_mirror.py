@@ -60,7 +60,7 @@ class Store(Node):
         """Do what the gateway does with the outcome. Returns whether it has taken effect."""
         if done.is_confirmed and not done.writes:
             return True
-        commands = ((EFFECTS, done.effects),) if done.effects else tuple(done.commands)
+        commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
         (answer,) = self.run(Block(0, 3, commands, done.watched, done.now_ms, 1))
         assert answer in (b"", answers.CHANGED)
         return not answer
@@ -203,7 +203,7 @@ def test_names_that_the_store_never_gets_do_not_fill_the_mirror(monkeypatch: pyt
 
 # The gateway runs the first ones itself. The others depend on the seed, which a node takes from its revision.
 LEFT_OUT = frozenset(b"CLIENT HRANDFIELD SPOP".split())
-# A batch that lists keys does not watch them.
+# A batch that lists keys is not disturbed: what a flush has found, and where a page of SCAN ends, is not checked.
 LISTING = frozenset(b"DBSIZE FLUSHALL FLUSHDB KEYS SCAN".split())
 WITH_TIME = [
     "PEXPIRE {key} {life}", "PEXPIRE {key} {life} GT", "PEXPIREAT {key} {soon}", "PTTL {key}", "PERSIST {key}",

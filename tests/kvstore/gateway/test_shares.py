@@ -229,4 +229,4 @@ def test_the_cursors_of_one_key_do_not_push_out_those_of_others() -> None:
     for _ in range(100):
         cursors.to_number("second", bytes(1_000_000))
     assert cursors.to_name("first", number) == b"name"
-    assert cursors.to_name("second", b"2") == b"0"
+    assert cursors.to_name("second", b"2") == b""
