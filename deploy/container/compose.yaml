@@ -1,4 +1,4 @@
-# Three nodes with backup, console and Redis gateway, the shop, a payment provider that moves no money, and a proxy:
+# Three nodes with backup, console and Redis gateways, the shop, a payment provider that moves no money, and a proxy:
 #
 #     docker compose --file deploy/container/compose.yaml up --build --detach
 #     curl --insecure https://orders.localhost:8443/v1/products
@@ -68,7 +68,7 @@ services:
           --address localhost --address users.localhost --address orders.localhost
         test -e /certs/console.pem || kvstore certs server console --certs /certs --address localhost
         test -e /certs/redis-server.pem || kvstore certs server redis-server --certs /certs \
-          --address localhost --address redis
+          --address localhost --address redis --address redis-standby
         for name in n1 n2 n3 admin backup console redis users orders worker pages proxy; do
           mkdir -p /certs/for/$$name
           cp -p /certs/ca.pem /certs/$$name.pem /certs/$$name.key /certs/for/$$name
@@ -147,7 +147,7 @@ services:
     ports: ["127.0.0.1:7400:7400"]
     command: kvstore console --listen 0.0.0.0:7400 --certificate /certs/console.pem
   # For Redis programs: rediss://NAME:SECRET@localhost:6380, or @redis:6379 from a container. Each needs an access key.
-  redis:
+  redis: &redis
     <<: *service
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/redis.pem&cluster_file=/data/cluster-id
@@ -160,6 +160,13 @@ services:
       test: [CMD, curl, --fail, --silent, "http://127.0.0.1:7442/readyz"]
       interval: 10s
       start_period: 30s
+  # Programs use this gateway only while the other one is unavailable: @localhost:6381, or @redis-standby:6379.
+  redis-standby:
+    <<: *redis
+    volumes:
+      - {type: volume, source: certs, target: /certs, read_only: true, volume: {subpath: for/redis}}
+      - redis-standby:/data
+    ports: ["127.0.0.1:6381:6379"]
 
   users:
     <<: *service
@@ -280,6 +287,7 @@ volumes:
   n3:
   backup:
   redis:
+  redis-standby:
   users:
   orders:
   worker:

@@ -57,8 +57,8 @@ def redis(
       kvstore redis
       redis-cli SET greeting hello
 
-    Any number of these processes can run, beside the programs that use them or beside the nodes. To copy the keys of a
-    Redis server, see `kvstore redis import --help`.
+    Let all programs use one of these processes, and run a second one on another machine as a standby. To copy the keys
+    of a Redis server, see `kvstore redis import --help`.
     """
     if context.invoked_subcommand is not None:
         if any(context.get_parameter_source(name) is ParameterSource.COMMANDLINE for name in context.params):

@@ -1,7 +1,7 @@
 """The gateway: a process that speaks Redis's protocol, and keeps everything in the cluster.
 
-It holds no data. So there can be any number of gateways, beside the programs that use them or beside the nodes, and one
-that ends loses nothing but its connections.
+It holds no data, so one that ends loses nothing but its connections and cursors. Usually one gateway is active, and
+another one is its standby. Several active ones are correct too, but their scripts compete.
 
 If the cluster refuses an access key, because the key or its secret has ended, the connections that use it end too.
 

@@ -1,8 +1,8 @@
 """The libraries of functions, in the store.
 
 All libraries are in one record, which is only written if it has not changed since it was read. So two clients cannot
-both take the name of a function. The gateway reads it with its own access key, because any client may call a function.
-It writes with the access key of the client, because the code will run with the rights of others.
+both take the name of a function. The gateway reads it with its own access key, because a function needs no right of
+its own. It writes with the access key of the client, because the code will run with the rights of others.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ again and again, and each program runs until it has seen that. It must go on as 
 `books` is another one: some tens of clients write, and at the end the books must balance (`books/`).
 
 The names with `-load` are job queues under load, each on a cluster of its own with three gateways (`load/`). No job may
-be lost, fail, or run twice. `bullmq-speed` compares BullMQ's time with that on a Redis server, without kills.
+be lost, fail, or run twice. `bullmq-speed` compares BullMQ's time through one gateway with that on a Redis server.
 
 `monitoring` checks what `redis_exporter` and `redis-cli --stat` show (`monitoring.py`).
 """

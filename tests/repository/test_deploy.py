@@ -300,7 +300,7 @@ def test_the_store_alone_has_a_backup_and_a_console_and_nothing_of_the_shop() ->
 
 
 def test_the_gateways_have_tls_an_access_key_and_probes_that_fit_their_ports() -> None:
-    deployment, _ = yaml.safe_load_all((DEPLOY / "kubernetes/redis/redis.yaml").read_text())
+    deployment, _ = yaml.safe_load_all((DEPLOY / "kubernetes/redis/active/redis.yaml").read_text())
     (container,) = deployment["spec"]["template"]["spec"]["containers"]
     compose = yaml.safe_load(COMPOSE.read_text())["services"]
     in_pod, in_compose = " ".join(container["command"]), compose["redis"]["command"]
@@ -326,8 +326,16 @@ def test_the_gateways_reach_the_store_and_only_their_clients_reach_them() -> Non
         "redis": [{"from": [{"podSelector": {"matchLabels": {"redis-client": "true"}}}], "ports": [{"port": "redis"}]}],
         "kvstore": [{"from": [{"podSelector": {"matchLabels": {"app": "redis"}}}], "ports": [{"port": "clients"}]}],
     }
-    (pod,) = (one["spec"]["template"]["spec"] for one in built if one["kind"] == "Deployment")
-    assert pod["securityContext"]["runAsNonRoot"]
+    pods = {one["metadata"]["name"]: one["spec"] for one in built if one["kind"] == "Deployment"}
+    services = {one["metadata"]["name"]: one["spec"]["selector"] for one in built if one["kind"] == "Service"}
+    assert services == {name: pod["template"]["metadata"]["labels"] for name, pod in pods.items()}
+    assert {name: labels["role"] for name, labels in services.items()} == {
+        "redis": "active",
+        "redis-standby": "standby",
+    }
+    for pod in pods.values():
+        assert pod["replicas"] == 1
+        assert pod["template"]["spec"]["securityContext"]["runAsNonRoot"]
 
 
 async def test_nginx_leads_each_name_to_its_service_and_hides_the_inbox(tmp_path: Path) -> None:

@@ -59,6 +59,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/gateway/test_shares.py::test_a_key_without_rights_runs_no_script",
         "kvstore/gateway/test_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
     ),
+    "curious-redis-client": ("kvstore/gateway/test_declared_rights.py",),
     "filled-log": ("kvstore/server/test_screening.py",),
     "slow-clients": ("services/shared/web/test_slow_clients.py",),
     "hidden-request": (

@@ -1,14 +1,3 @@
-apiVersion: v1
-kind: Service
-metadata:
-  name: redis
-spec:
-  selector: {app: redis}
-  # The cursor of a SCAN belongs to its gateway. So all connections of a program go to the same one.
-  sessionAffinity: ClientIP
-  ports:
-    - {name: redis, port: 6379, targetPort: redis}
----
 # Pods with the label `redis-client: "true"` reach the gateways.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy

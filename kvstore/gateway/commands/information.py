@@ -332,8 +332,8 @@ def lastsave(connection: Connection, args: Command) -> bytes:
     is_local=True,
 )
 def sentinel(connection: Connection, args: Command) -> bytes:
-    """Answer as a Sentinel whose only master is this gateway. So a client can name several gateways as its Sentinels,
-    and uses one that answers."""
+    """Answer as a Sentinel whose only master is this gateway. So a client can name the active gateway and the standby
+    as its Sentinels, and uses the first one that answers."""
     what = args[1].upper()
     host, _, port = connection.local_address.rpartition(":")
     host = host.strip("[]")

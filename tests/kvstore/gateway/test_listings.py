@@ -8,14 +8,17 @@ from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.gateway.runs import Done
 from kvstore.protocol import versions
+from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANYBODY, Block, RunCommands, SetAccess
 from kvstore.redis import answers
 from kvstore.state.access import NODE
+from kvstore.work import TooMuchWork
 from tests.fakes.gateway import Command, OwnGateway, RedisClient
 from tests.kvstore.gateway.test_copy import Sandbox, numbers, script
 from tests.kvstore.gateway.test_mirror import Store
@@ -106,6 +109,19 @@ async def test_a_semaphore_of_listed_keys_has_three_holders(clients: list[RedisC
     for _ in range(3):
         assert sorted(await asyncio.gather(*map(acquire, range(8)))) == [0] * 5 + [1] * 3
         assert await clients[0].run((b"DBSIZE",), (b"FLUSHDB",)) == [3, b"OK"]
+
+
+async def test_a_range_that_is_too_large_to_check_may_be_listed_only_by_a_script_that_reads(
+    clients: list[RedisClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.state.commands._is_listed", Mock(side_effect=TooMuchWork))
+    monkeypatch.setattr("kvstore.state.budget.Budget.too_much_work", lambda _: Refused("too much"))
+    reads, writes = b"return redis.call('DBSIZE')", b"redis.call('SET', 'b', redis.call('DBSIZE'))"
+    _, count, refused, value = await clients[0].run(
+        (b"SET", b"a", b"1"), (b"EVAL", reads, b"0"), (b"EVAL", writes, b"0"), (b"GET", b"b")
+    )
+    assert (count, value) == (1, None)
+    assert "ask for less" in str(refused)
 
 
 @pytest.mark.parametrize("scan", ["SCAN", "HSCAN h", "SSCAN s", "ZSCAN z"])

@@ -46,19 +46,19 @@ DIFFERS: Final = {
     "CONFIG": "Only `notify-keyspace-events` can be changed. Other settings are fixed, or have no effect",
     "DBSIZE": "An expired key counts until it is deleted, a second or two later. In a script, it reads all keys",
     "EVAL EVALSHA EVAL_RO EVALSHA_RO": "A script may take 4 seconds and 64 MiB. Its commands that write have the "
-    "limits of a transaction. It cannot call COMMAND, INFO, LASTSAVE or PUBSUB. If it lists keys, it may miss those "
-    "that are made at the same moment",
+    "limits of a transaction. It cannot call COMMAND, INFO, LASTSAVE or PUBSUB. It may "
+    "[list keys](#scripts-that-list-keys)",
     "FCALL FCALL_RO FUNCTION": "See [Functions](#functions)",
     "FLUSHALL FLUSHDB": "A large database is deleted in several steps, not at one moment. It may take longer "
-    "than 5 seconds, and ends if its client leaves",
+    "than 5 seconds, and ends if its client gives up waiting",
     "GEORADIUS GEORADIUS_RO GEORADIUSBYMEMBER GEORADIUSBYMEMBER_RO GEOSEARCH GEOSEARCHSTORE": "Without ASC or DESC, "
     "the order may be another one. STOREDIST may differ in the last digits",
     "HINCRBYFLOAT INCRBYFLOAT": "Results have up to 17 decimals, and Redis rounds them to 64 bits. "
     "Hexadecimal numbers are refused",
     "HRANDFIELD SPOP SRANDMEMBER ZRANDMEMBER": "If a key has more than 1,000 members, some are chosen more often than "
     "others",
-    "HSCAN SCAN SSCAN ZSCAN": "A cursor belongs to its gateway. At another one, or after a restart, the scan begins "
-    "again",
+    "HSCAN SCAN SSCAN ZSCAN": "A cursor belongs to its gateway. At another one, or after a restart, it gets "
+    "[an error](#several-gateways)",
     "INFO": "See [Statistics](#statistics). A field that is not counted is left out",
     "LASTSAVE": "It returns the present time",
     "MEMORY": "USAGE returns about how much a node needs on its disk",

@@ -1,4 +1,4 @@
-# Gateways for Redis programs (docs/redis.md): rediss://NAME:SECRET@redis:6379, with an access key of the cluster.
+# The gateway for Redis programs (docs/redis.md): rediss://NAME:SECRET@redis:6379, with an access key of the cluster.
 #
 # The secret `redis` has KVSTORE_URL. `redis-certs` has ca.pem, the certificate `redis` that the gateways show to the
 # nodes, and the certificate `redis-server` that they show to programs.
@@ -7,15 +7,19 @@ kind: Deployment
 metadata:
   name: redis
 spec:
-  # A gateway holds no data, so there can be any number. Each uses one core, and more for scripts.
-  replicas: 2
+  # A scan needs the gateway at which it began, and scripts on the same keys are slower through several gateways.
+  replicas: 1
   selector:
-    matchLabels: {app: redis}
+    matchLabels: {app: redis, role: active}
   template:
     metadata:
-      labels: {app: redis}
+      labels: {app: redis, role: active}
     spec:
       terminationGracePeriodSeconds: 30
+      # A gateway holds no data. If its machine is lost, it need not wait for the usual five minutes to start elsewhere.
+      tolerations:
+        - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
+        - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 10}
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1
@@ -55,11 +59,11 @@ spec:
         - name: certs
           secret: {secretName: redis-certs, defaultMode: 0440}
 ---
-apiVersion: policy/v1
-kind: PodDisruptionBudget
+apiVersion: v1
+kind: Service
 metadata:
   name: redis
 spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels: {app: redis}
+  selector: {app: redis, role: active}
+  ports:
+    - {name: redis, port: 6379, targetPort: redis}

@@ -1,0 +1,9 @@
+# Maintenance of the machines leaves one of the two gateways running.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: redis
+spec:
+  minAvailable: 1
+  selector:
+    matchLabels: {app: redis}

@@ -1,0 +1,13 @@
+# The standby gateway, behind the Service `redis-standby`. docs/deploy.md says how to switch to it.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [../active]
+nameSuffix: -standby
+patches:
+  - target: {kind: Deployment}
+    patch: |
+      - {op: replace, path: /spec/selector/matchLabels/role, value: standby}
+      - {op: replace, path: /spec/template/metadata/labels/role, value: standby}
+  - target: {kind: Service}
+    patch: |
+      - {op: replace, path: /spec/selector/role, value: standby}
