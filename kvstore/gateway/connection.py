@@ -65,7 +65,7 @@ from kvstore.redis.uploads import TOO_LARGE
 from kvstore.shares import Caller, Usage
 from kvstore.system.descriptors import current_limit, shares_of
 from kvstore.system.rate_limited_log import LOG_EVERY_S
-from kvstore.system.sockets import unread_bytes
+from kvstore.system.sockets import last_peer, unread_bytes
 from kvstore.system.tls import TlsStream
 
 _T = TypeVar("_T")
@@ -251,9 +251,10 @@ class Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        # The client may have sent its commands and a reset before the gateway has accepted its connection.
+        peer = transport.get_extra_info("peername") or last_peer(transport.get_extra_info("socket"))
         self.peer, self.local_address = (
-            f"{address[0]}:{address[1]}" if address else ""
-            for address in (transport.get_extra_info("peername"), transport.get_extra_info("sockname"))
+            f"{address[0]}:{address[1]}" if address else "" for address in (peer, transport.get_extra_info("sockname"))
         )
         self.host = self.peer.rpartition(":")[0]
         why_not = self.connections.opened(self)

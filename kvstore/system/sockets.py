@@ -10,6 +10,8 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import sys
+from ipaddress import ip_address
 from typing import Protocol
 
 # The system asks the other end after 15 s without data, then every 5 s. The third question without an answer is the
@@ -30,6 +32,8 @@ _OPTIONS = (
     ("TCP_KEEPCNT", KEEP_ALIVE_PROBES),
     ("TCP_USER_TIMEOUT", 1000 * UNACKNOWLEDGED_MAX_S),
 )
+_SO_PEERNAME = 28  # of Linux. Python has no name for it
+_ADDRESS_PLACES = {socket.AF_INET: (4, 8), socket.AF_INET6: (8, 24)}  # in a `sockaddr`
 
 
 class Socket(Protocol):
@@ -41,6 +45,16 @@ class Socket(Protocol):
     def fileno(self) -> int: ...
 
     def setsockopt(self, level: int, option: int, value: int, /) -> None: ...
+
+
+def last_peer(sock: socket.socket) -> tuple[str, int] | None:
+    """Return the host and port of the other end of a connection that was reset. Only Linux still tells them."""
+    if sys.platform == "linux" and sock.family in _ADDRESS_PLACES:
+        start, end = _ADDRESS_PLACES[sock.family]
+        with contextlib.suppress(OSError):  # then the caller treats the other end as unknown
+            address = sock.getsockopt(socket.SOL_SOCKET, _SO_PEERNAME, end)
+            return str(ip_address(address[start:end])), int.from_bytes(address[2:4], "big")
+    return None
 
 
 def unread_bytes(sock: Socket) -> bytes:

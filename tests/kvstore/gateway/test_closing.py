@@ -47,14 +47,13 @@ async def served(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
 
 
 async def send_and_close(opened: Gateway, data: bytes, *, resets: bool = False) -> None:
-    """Send and close before the gateway reads. Return when the gateway has forgotten the connection."""
+    """Send and close before the gateway accepts. Return when the gateway has forgotten the connection."""
     connections = opened.connections
-    count = len(connections.by_id)
+    count, accepted = len(connections.by_id), connections.accepted
     with socket.create_connection(split_address(opened.address)) as sock:
-        await until(lambda: len(connections.by_id) > count)
         sock.sendall(data)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
-    await until(lambda: len(connections.by_id) == count)
+    await until(lambda: connections.accepted > accepted and len(connections.by_id) == count)
 
 
 @pytest.mark.parametrize("resets", [False, True] if sys.platform == "linux" else [False])
