@@ -33,7 +33,9 @@ SCRIPT = b"EVAL \"redis.call('INCR', 'n')\" 0\r\n"
 
 @pytest.fixture(autouse=True)
 def short_queues(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With these limits, the gateway stops reading and parsing in the middle of a short pipeline."""
+    """With these limits, the gateway stops reading and parsing in the middle of a short pipeline. Each look at its
+    clock takes a second, so it sees each close long after the last command."""
+    monkeypatch.setattr("kvstore.gateway.backend.Backend.now", iter(range(1_000_000)).__next__)
     monkeypatch.setattr("kvstore.gateway.connection.QUEUE_MAX", 10)
     monkeypatch.setattr("kvstore.gateway.connection._TOGETHER_MAX", 20)
     monkeypatch.setattr("kvstore.gateway.requests._HEADS_AT_ONCE_MAX", 60)
@@ -118,10 +120,7 @@ async def test_the_close_of_a_blocked_client_is_seen_behind_a_long_pipeline(tmp_
         assert (await redis.llen("jobs"), await redis.get("n")) == (1, None)
 
 
-async def test_a_client_that_closes_its_half_late_gets_all_replies(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvstore.gateway.backend.Backend.now", iter(range(1_000_000)).__next__)
+async def test_a_client_that_closes_its_half_late_gets_all_replies(tmp_path: Path) -> None:
     async with served(tmp_path) as (opened, _):
         reader, writer = await asyncio.open_connection(*split_address(opened.address))
         with closing(writer):

@@ -110,11 +110,8 @@ async def test_commands_wait_while_their_client_has_too_much_to_read(
             assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b"end\r\n+OK\r\n")
 
 
-async def test_a_client_that_closes_its_half_after_sending_is_served(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_client_that_closes_its_half_after_sending_is_served(tmp_path: Path) -> None:
     """`nc -N` and `socat` do that."""
-    monkeypatch.setattr("kvstore.gateway.backend.Backend.now", staticmethod(lambda: 0.0))
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
         reader, writer = await asyncio.open_connection(*split_address(opened.address))
         with closing(writer):
