@@ -13,6 +13,7 @@ from bench import (
     backups,
     compare,
     core,
+    costly,
     http,
     micro,
     pages,
@@ -73,6 +74,7 @@ def main() -> int:
     sale.add_arguments(commands.add_parser("sale", help="paid sales a second, and what one costs each process"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, in turn"))
     tail.add_arguments(commands.add_parser("tail", help="the slowest writes during a backup, a join and compactions"))
+    costly.add_arguments(commands.add_parser("costly", help="sequential puts of one key, beside a costly key"))
     aging.add_arguments(commands.add_parser("aging", help="do requests cost more after a million deletions?"))
     pages.add_arguments(commands.add_parser("pages", help="how long two pages of a running `make run` take"))
     large_shop.add_arguments(commands.add_parser("large-shop", help="lists and searches with many products and orders"))
@@ -111,7 +113,7 @@ def main() -> int:
         return exit_code(lambda: protection.run(tried, options.rounds, options.window, console), console)
     runs = {"redis": redis_gateway.run, "compare": compare.run, "tail": tail.run, "report": summary.run}
     runs |= {"pages": pages.run, "aging": aging.run, "sale": sale.run, "redis-sizes": redis_sizes.run}
-    runs |= {"large-shop": large_shop.run}
+    runs |= {"large-shop": large_shop.run, "costly": costly.run}
     if options.command in runs:
         return exit_code(lambda: runs[options.command](options, console), console)
     if options.command == "http":

@@ -10,12 +10,14 @@ Admins may use the whole pool. In a cluster without access keys, every client is
 
 This is the "dynamic threshold" by which network switches share their buffers (Choudhury and Hahne, 1998). It needs no
 setting, and does not have to know how many callers there are. It is pure, so the state machine uses it as well.
+
+Time is a pool too, but nobody gives it back. So it has a rule of its own: see `TimeShares`.
 """
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Hashable, Iterable, Iterator
+from collections import Counter, deque
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import chain
 from typing import Generic, Protocol, TypeVar
 
@@ -23,6 +25,23 @@ Caller = Hashable
 """The holder of a share: the number or the name of an access key, or `ADMINS`."""
 ADMINS = -1
 """All callers who may use the reserve: admin keys, and the nodes themselves."""
+
+# While others need the time, a caller gets one part of this many.
+_TIME_PARTS = 3
+# A debt of this size is allowed. It is 0.2 s of work: more than a garbage collection and some large requests take.
+BURST_S = 0.6
+# The longest wait. Clients give up after about 5 s, and the request that has waited needs time as well.
+DEBT_S_MAX = 3.0
+# No step holds a loop for longer (`make costs`). If one seems to, the process was stopped, and no caller is at fault.
+STEP_S_MAX = 0.1
+# A client that sends one request after the other is heard of within this time.
+LOOK_S = 0.01
+# How long a caller may receive in each `LOOK_S` while it waits. This is enough for some thousand keep-alives a second.
+_RECEIVE_S = LOOK_S / 20
+# For this time, a caller is expected to do again what it has done.
+_RECENT_S = 10.0
+# A cluster has 1,000 access keys, and each has two accounts at a node. Only addresses of strangers can be more.
+_ACCOUNTS_MAX = 4096
 
 
 class Usage:
@@ -105,3 +124,144 @@ class FairQueue(Generic[_Item]):
     def clear(self) -> None:
         self._lines.clear()
         self._count = 0
+
+
+class Account:
+    """The time of one caller, in seconds. `used_s` and `waited_s` only grow. The debt is `paid_at` minus now."""
+
+    __slots__ = ("costly_until", "paid_at", "receive_s", "receivers", "seen_at", "used_s", "waited_s", "waiters")
+
+    def __init__(self) -> None:
+        self.used_s = self.waited_s = self.paid_at = self.seen_at = self.costly_until = self.receive_s = 0.0
+        self.waiters: dict[Callable[[], object], None] = {}
+        self.receivers: dict[Callable[[], object], None] = {}
+
+
+class TimeShares:
+    """Shares the time of one process: a caller that has used much of it waits while others need it.
+
+        if not time.waits(caller, go_on):
+            began = time.now()
+            ...  # one step of its work
+            time.charge_step(caller, began)
+
+    Example: a request takes 0.5 s. If another caller is active, the first one then waits for 1.5 s.
+
+    - Each second of work is a debt of `_TIME_PARTS` seconds, which the clock pays off (a leaky bucket). So a caller
+      that needs less than a third of the time never waits.
+    - If its debt is over `BURST_S`, a caller waits until the debt is paid. If no caller with less than half of this
+      debt was active lately, the debt is cancelled instead. So a caller is not slowed when it is alone, or beside
+      others that are as busy.
+    - For each `LOOK_S` of the wait that nobody uses, `BURST_S` of the debt are cancelled. So a caller that sends a
+      request now and then costs the busy one little. Disks are shared in this way ("anticipatory scheduling", Iyer and
+      Druschel, 2001).
+
+    Each access key is a caller of its own here, also an admin key. `ADMINS` is never charged, and never waits.
+    """
+
+    def __init__(self, now: Callable[[], float], call_later: Callable[..., object]) -> None:
+        """`now` is a monotonic clock, and `call_later` is that of the loop."""
+        self.now = now
+        self._call_later = call_later
+        self.accounts: dict[Caller, Account] = {}
+        self.waiting: dict[Caller, Account] = {}
+        """The callers that wait now."""
+        self.under_way: Counter[Caller] = Counter()
+        """The callers whose requests wait for a disk or for other nodes. They count as active. No count is 0."""
+
+    def charge_step(self, caller: Caller, began: float) -> float:
+        """Charge the time since `began`, in which the loop did nothing else. Returns the time now."""
+        now = self.now()
+        self.charge(caller, now - began if now - began < STEP_S_MAX else STEP_S_MAX, now)
+        return now
+
+    def charge(self, caller: Caller, seconds: float, now: float) -> None:
+        """Charge work that has just ended. The caller may begin to wait by this. Calls nothing back."""
+        if caller == ADMINS:
+            return
+        account = self.accounts.get(caller) or self._open(caller)
+        account.used_s += seconds
+        account.seen_at = now
+        paid_at = account.paid_at = (account.paid_at if account.paid_at > now else now) + seconds * _TIME_PARTS
+        if paid_at <= now + BURST_S:
+            return
+        account.paid_at = min(paid_at, now + DEBT_S_MAX)
+        if seconds * _TIME_PARTS > BURST_S:
+            account.costly_until = now + _RECENT_S
+        if caller in self.waiting:
+            return
+        if self._is_needed(account, now - _RECENT_S, now):
+            self.waiting[caller], account.receive_s = account, _RECEIVE_S
+            self._call_later(LOOK_S, self._look, caller, now, account.used_s)
+        else:
+            account.paid_at = now
+
+    def waits(self, caller: Caller, go_on: Callable[[], object]) -> bool:
+        """Return True if the caller must begin no work now. Then `go_on` is called later, and has to ask again."""
+        account = self.waiting.get(caller)
+        if account is not None:
+            account.waiters[go_on] = None
+        return account is not None
+
+    def may_receive(self, caller: Caller) -> bool:
+        """Return whether frames of the caller may be read now. A caller that waits may still send a few, so that its
+        keep-alives arrive. Charge this work with `charge_receiving`."""
+        account = self.waiting.get(caller)
+        return account is None or account.receive_s > 0
+
+    def waits_to_receive(self, caller: Caller, go_on: Callable[[], object]) -> bool:
+        """Do the same as `waits`, by the rule of `may_receive`."""
+        if self.may_receive(caller):
+            return False
+        self.waiting[caller].receivers[go_on] = None
+        return True
+
+    def charge_receiving(self, caller: Caller, began: float) -> None:
+        """Do the same as `charge_step` for the reading of sockets."""
+        account = self.waiting.get(caller)
+        now = self.charge_step(caller, began)
+        if account is not None:
+            account.receive_s -= now - began
+
+    def is_costly(self, caller: Caller) -> bool:
+        """Return whether a single piece of the caller's work was more than a burst lately. Begin only one at a time
+        then: work is charged when it has ended."""
+        account = self.accounts.get(caller)
+        return account is not None and account.costly_until > account.seen_at and account.costly_until > self.now()
+
+    def _is_needed(self, account: Account, since: float, now: float) -> bool:
+        """Return whether a caller with less than half of this debt was active after `since`."""
+        paid_at_most = (now + account.paid_at) / 2
+        return any(
+            other.paid_at < paid_at_most and (other.seen_at > since or caller in self.under_way)
+            for caller, other in self.accounts.items()
+        )
+
+    def _look(self, caller: Caller, since: float, used_s: float) -> None:
+        """Decide whether a caller goes on waiting. `since` and `used_s` are from the last look."""
+        account, now = self.waiting[caller], self.now()
+        account.waited_s += now - since
+        # While its earlier work still runs, the others may be silent because they are stuck behind it.
+        if (account.used_s - used_s) * _TIME_PARTS < LOOK_S and not self._is_needed(account, since, now):
+            account.paid_at -= BURST_S
+        receivers = account.receivers
+        if account.paid_at > now:
+            self._call_later(LOOK_S, self._look, caller, now, account.used_s)
+            account.receive_s = min(account.receive_s + _RECEIVE_S, _RECEIVE_S)
+            while receivers and account.receive_s > 0:
+                go_on = next(iter(receivers))
+                del receivers[go_on]
+                go_on()
+        else:
+            del self.waiting[caller]
+            waiters, account.waiters, account.receivers = account.waiters | receivers, {}, {}
+            for go_on in waiters:
+                go_on()
+
+    def _open(self, caller: Caller) -> Account:
+        if len(self.accounts) >= _ACCOUNTS_MAX:
+            for old in sorted(self.accounts, key=lambda one: self.accounts[one].seen_at)[: _ACCOUNTS_MAX // 2]:
+                if old not in self.waiting:
+                    del self.accounts[old]
+        account = self.accounts[caller] = Account()
+        return account

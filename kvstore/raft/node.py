@@ -62,6 +62,7 @@ from kvstore.raft.wire.messages import (
 )
 from kvstore.raft.wire.outbox import Outbox
 from kvstore.raft.wire.transport import Identity, Transport
+from kvstore.shares import STEP_S_MAX
 from kvstore.system.env import Environment, Log
 from kvstore.system.meters import Meter
 from kvstore.system.rate_limited_log import RateLimitedLog
@@ -72,6 +73,8 @@ APPLY_SLICE_S = 0.01
 # While entries keep coming, a follower applies them only this often, unless a read waits. Several entries in a row cost
 # far less than each alone, and fewer acknowledgements wait behind them. Its local reads may be this much older.
 APPLY_TOGETHER_S = 0.005
+# A node that has more committed entries to apply is catching up. Their clients did this work long ago.
+_FRESH_ENTRIES = 16
 # A `ClockReply` for this round says that the peer can answer from now on.
 _CONNECTED = messages.NUMBER_MAX - 1
 
@@ -101,6 +104,8 @@ class RaftNode:
         self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         self.on_applied: Callable[[], None] = lambda: None
+        self.on_entry: Callable[[float, float], None] = lambda _seconds, _now: None
+        """Is told how long the last entry took to apply and to answer, unless the node is catching up."""
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.machine: StateMachine
         self._wal: Wal
@@ -120,6 +125,7 @@ class RaftNode:
         self._proposals = Proposals()
         self._clocks = Clocks(config.name)
         self._applying = Slices()  # a long entry takes several turns
+        self._entry_s = 0.0  # its time so far
         self._collects_until = -math.inf  # a busy follower applies nothing before this time
         self._raised_at = 0  # the log's synced position when the acknowledgements were last raised
         self.apply_times, self.sync_times = Meter(), Meter()
@@ -656,7 +662,7 @@ class RaftNode:
             self._alarm.set(self._collects_until)
             return
         self._collects_until = -math.inf
-        began = self._env.clock.monotonic()
+        began = now = self._env.clock.monotonic()
         while applied < limit:
             payload, index, term = wal.entries[applied + 1 - wal.first_index]
             assert index == applied + 1
@@ -675,21 +681,27 @@ class RaftNode:
                 # A bug. Without this entry, this replica would differ from the others, so it must not go on.
                 self._fail(InternalError(f"entry {index} of term {term} could not be applied: {error!r}"))
                 return
+            if not slices.is_paused:
+                applied = index
+                self._proposals.applied(index, term, result)
+            before, now = now, self._env.clock.monotonic()
+            self._entry_s += now - before if now - before < STEP_S_MAX else STEP_S_MAX
             if slices.is_paused:
                 self._wake()
                 break
-            applied = index
-            self._proposals.applied(index, term, result)
+            if limit - applied < _FRESH_ENTRIES:
+                self.on_entry(self._entry_s, now)
+            self._entry_s = 0.0
             if payload[0] == EntryKind.MEMBERS and not self._applied_members():
                 return
-            if applied < limit and self._env.clock.monotonic() > began + APPLY_SLICE_S:
+            if applied < limit and now > began + APPLY_SLICE_S:
                 self._wake()
                 break
         if more_follows and applied == limit:
             self._collects_until = began + APPLY_TOGETHER_S
         self._guard.applied_last = (machine.applied_term, applied)
         self._reads.applied(applied)
-        self.apply_times.observe(self._env.clock.monotonic() - began)
+        self.apply_times.observe(now - began)
         self.on_applied()
 
     # --- members ------------------------------------------------------------------------------------------------------

@@ -168,6 +168,7 @@ class Shared:
     - `now_ms`: the time for all commands of the request, in Redis time (`state/redis_time.py`).
     - `lives_from_ms`: the time from which times to live count. It is later than `now_ms` if a script began long ago.
     - `committed_ms`: the newest time that every node has or will have. In `apply`, it is `now_ms`.
+    - `is_time_logged`: true if the log has `now_ms`, from an entry that came after the request. So TIME may tell it.
     - `is_time_sure`: false if the real time may be much later. `leapt_ms`: the sum of the leaps after such times.
     - `writes`: false if the request may change nothing.
     - `seed`: makes the random numbers of a command that writes. It gets others after each of these commands.
@@ -188,6 +189,7 @@ class Shared:
         "allowance",
         "committed_ms",
         "count_keys",
+        "is_time_logged",
         "is_time_sure",
         "leapt_ms",
         "lives_from_ms",
@@ -208,7 +210,7 @@ class Shared:
         self.root = root
         self.now_ms = self.lives_from_ms = now_ms
         self.committed_ms = committed_ms
-        self.is_time_sure = False
+        self.is_time_logged, self.is_time_sure = writes, False
         self.leapt_ms = 0
         self.writes = writes
         self.seed = seed

@@ -332,7 +332,7 @@ def _flush(databases: Sequence[Database], most: int = sys.maxsize) -> bool:
 @command("TIME", 1, NO_KEYS)
 def time(db: Database, args: Args) -> Reply:
     shared, microseconds = db.shared, 0
-    if db.now_ms > shared.committed_ms or (shared.rules >= WITH_EFFECTS and not shared.writes):
+    if db.now_ms > shared.committed_ms or (shared.rules >= WITH_EFFECTS and not shared.is_time_logged):
         raise TimeNotCommitted  # otherwise another node, or the next leader, could show an earlier time
     if shared.rules >= WITH_EFFECTS:
         # Rate limiters use the time as a member of a set. So the calls of one entry or batch get different times.

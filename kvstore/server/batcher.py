@@ -6,9 +6,10 @@ the log, and one round trip. A single write on an idle node waits only for the e
 Rules
 - An entry is closed when it has `ENTRY_BYTES_MAX` or `ENTRY_OPERATIONS_MAX`. A larger request travels alone. At most
   `IN_FLIGHT_MAX` entries are under way at a time.
-- Each access key has a line of its own, and all admins have one together. The line that has not been first in an entry
-  for the longest time is first in the next one. Only the first request of an entry is never sent back for lack of
+- Each access key has a line of its own, and another one for its keep-alives. The line that has not been first in an
+  entry for the longest time is first in the next one. Only the first request of an entry is never sent back for lack of
   budget (`state/budget.py`). So the costly requests of one key cannot keep those of others out.
+- A line waits while its key has used too much time (`TimeShares`). After a costly entry, it has one entry under way.
 - The state machine returns one encoded result for each request, in order. So the place in the entry says whose it is.
 - Every request gets exactly one answer: its result, or a `Failure`. A `Failure` says that the request surely took no
   effect, unless its code is `outcome_unknown`.
@@ -22,7 +23,7 @@ for each entry. The batcher does not check requests (the node has done it), and 
 from __future__ import annotations
 
 import math
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from typing import Any
 
@@ -35,8 +36,8 @@ from kvstore.server.log_clock import LogClock
 from kvstore.server.redis_clock import RedisClock
 from kvstore.server.replies import Reply, not_leading, shutting_down
 from kvstore.server.slow_requests import SLOW_S, SlowRequests
-from kvstore.shares import ADMINS
-from kvstore.state.access import NOBODY
+from kvstore.shares import ADMINS, TimeShares
+from kvstore.state.access import NOBODY, keep_alives_of
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
 from kvstore.system.meters import Meter
@@ -49,9 +50,6 @@ ENTRY_BYTES_MAX = 1024 * 1024
 ENTRY_OPERATIONS_MAX = 512
 # One entry is synced, one is sent, one is applied, and one is next. With more, each would only be smaller.
 IN_FLIGHT_MAX = 4
-# A write waits for all entries before it, and four of the most costly ones take longer than a client waits. So after an
-# entry has taken `_COSTLY_S`, each key but those of admins has only one entry under way, for `_CAREFUL_S`.
-_COSTLY_S, _CAREFUL_S = 1.0, 30.0
 # The largest size of a request in an entry, without its own bytes: session, sequence number, and heads of arrays.
 _ITEM_OVERHEAD_BYTES = 32
 
@@ -80,6 +78,12 @@ def operations_in(request: model.Mutation) -> int:
     return 1
 
 
+def line_of(request: model.Mutation, account: int) -> int:
+    """Return the line for a write of a key (`Access.account`)."""
+    kind = type(request)
+    return keep_alives_of(account) if kind is model.KeepLease or kind is model.KeepSession else account
+
+
 class _Entry:
     """Requests that travel together, and the clients that wait for them."""
 
@@ -104,6 +108,7 @@ class Batcher:
         failure: Callable[[int, KvError], codec.Failure],
         on_pressure: Callable[[bool], None],
         slow: SlowRequests,
+        time: TimeShares,
     ) -> None:
         """`failure(id, error)` makes the answer for an error. It adds the leader's address if that helps."""
         self._env = env
@@ -115,8 +120,8 @@ class Batcher:
         self._slow = slow
         self._lines: dict[int, deque[_Entry]] = {}  # by caller. None is empty, and its last entry is open
         self._first_in: dict[int, int] = {}  # by caller: the number of the last entry in which it was first
-        self._under_way: Counter[int] = Counter()  # entries by caller
-        self._careful_until = 0.0
+        self._time = time
+        self._under_way = time.under_way  # entries by caller
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
@@ -148,7 +153,7 @@ class Batcher:
         self, write: codec.Write, reply: Reply, actor: int = NOBODY, caller: int = ADMINS, operations: int = 1
     ) -> None:
         """Take a write that was checked before. `actor` is who sent it (`state/access.py`), and `caller` is whose line
-        it joins (`kvstore/shares.py`). `operations` is from `operations_in`. O(1)."""
+        it joins (`Access.account`). `operations` is from `operations_in`. O(1)."""
         if self._stopping is not None:
             reply(self._failure(write.id, self._stopping))
             return
@@ -182,8 +187,10 @@ class Batcher:
             self._press()
 
     def after_earlier_writes(self, work: Callable[[], None]) -> None:
-        """Call `work` when as many writes have been answered as are unanswered now. That may be at once."""
-        self._barriers.append((self._answered + self._proposed_open + self._waiting_requests, work))
+        """Call `work` when as many writes have been answered as are unanswered now. That may be at once. The writes
+        of keys that wait for time do not count."""
+        held = sum(len(entry.items) for key, line in self._lines.items() if key in self._time.waiting for entry in line)
+        self._barriers.append((self._answered + self._proposed_open + self._waiting_requests - held, work))
         self._note_answered(0)
 
     def _note_answered(self, requests: int) -> None:
@@ -230,15 +237,19 @@ class Batcher:
     def _in_turn(self) -> list[int]:
         """Return the callers whose requests may go into the next entry, in order."""
         callers = list(self._lines)
-        if callers and self._env.clock.monotonic() < self._careful_until:
-            callers = [caller for caller in callers if caller == ADMINS or not self._under_way[caller]]
+        if callers and (self._in_flight or self._time.waiting):
+            callers = list(filter(self._may_go, callers))
         if len(callers) > 1:
             callers.sort(key=lambda caller: self._first_in.get(caller, -1))
         return callers
 
+    def _may_go(self, caller: int) -> bool:
+        time = self._time
+        return not (time.waits(caller, self._schedule) or (caller in self._under_way and time.is_costly(caller)))
+
     def _take(self, callers: list[int]) -> tuple[_Entry, list[int]]:
         """Join the first entries of these lines, as far as they fit. Returns the entry, and the callers in it."""
-        if len(self._first_in) > 2 * model.ACCESS_KEYS_MAX:  # most of these keys were removed
+        if len(self._first_in) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys were removed
             self._first_in.clear()
         self._first_in[callers[0]] = self.proposed_entries
         entry, taken = _Entry(math.inf), list[int]()
@@ -279,8 +290,6 @@ class Batcher:
                     del self._under_way[caller]
             now = self._env.clock.monotonic()
             self.commit_times.observe(now - proposed_at)
-            if error is None and now - proposed_at >= _COSTLY_S:
-                self._careful_until = now + _CAREFUL_S
             if now - entry.began >= SLOW_S:
                 self._slow.wrote(now - entry.began, entry.items)
             self._schedule()

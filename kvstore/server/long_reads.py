@@ -2,6 +2,7 @@
 
 One long read runs at a time, so that only one takes memory. It gets one slice in each turn of the loop. Access keys
 take turns, and so do the connections of each. So a client that sends thousands of long reads mostly delays itself.
+No read begins while its key waits for time (`TimeShares`).
 
 A read changes nothing. So if it turns out to be long while another one runs, it is dropped, and begins again later.
 """
@@ -14,7 +15,7 @@ from typing import NamedTuple
 
 from kvstore import work
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.shares import ADMINS
+from kvstore.shares import ADMINS, TimeShares
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 from kvstore.work import Slices, TooMuchWork
@@ -33,18 +34,20 @@ class Job(NamedTuple):
 
 
 class LongReads:
-    def __init__(self, env: Environment, machine: Callable[[], Machine]) -> None:
+    def __init__(self, env: Environment, machine: Callable[[], Machine], time: TimeShares) -> None:
         self._env = env
+        self._time = time
         self._machine = machine
         self._trying, self._running = Slices(), Slices()
         self._lines: dict[object, deque[Job]] = {}  # by connection. The first job of the first line may have begun
-        self._has_begun = False
+        self._has_begun = self._is_due = False
         self._slices = self._compacted = 0  # of the job that has begun: its slices, and the compacted revision
         self.waiting = 0
 
     def run(self, connection: object, job: Job) -> None:
-        """Run the first slice of a read now, unless its connection has a long read already."""
-        if connection not in self._lines:
+        """Run the first slice of a read now, unless its connection has a long read already, or its key waits. The
+        time of this slice is not charged here."""
+        if connection not in self._lines and job.caller not in self._time.waiting:
             self._trying.start(job.run)
             if not self._trying.is_paused:
                 return
@@ -53,9 +56,9 @@ class LongReads:
             else:
                 self._trying, self._running = self._running, self._trying
                 self._begun()
-                self._env.scheduler.call_soon(self._turn)
         self._lines.setdefault(connection, deque()).append(job)
         self.waiting += 1
+        self._schedule()
 
     def stop(self, error: KvError) -> None:
         """Answer all reads with an error."""
@@ -70,13 +73,33 @@ class LongReads:
         self._has_begun, self._slices, self._compacted = True, 0, machine.compacted_revision
         machine.paused_read = self._running
 
+    def _schedule(self) -> None:
+        if self._lines and not self._is_due:
+            self._is_due = True
+            self._env.scheduler.call_soon(self._turn)
+
+    def _may_go_on(self) -> bool:
+        """Return whether the first line may have a slice. If no read has begun, put a line first that may."""
+        lines, waits = self._lines, self._time.waits
+        if self._has_begun and not next(iter(lines.values()))[0].is_scan:
+            return True  # it is short enough, and would fail if it lasted until a compaction
+        for connection, line in lines.items():
+            if not waits(line[0].caller, self._schedule):
+                if not self._has_begun and connection is not next(iter(lines)):
+                    self._lines = {connection: line} | lines
+                return True
+        return False
+
     def _turn(self) -> None:
-        if not self._lines:
+        self._is_due = False
+        if not self._lines or not self._may_go_on():
             return
         connection, line = next(iter(self._lines.items()))
+        job, began = line[0], self._time.now()
         try:
-            self._step(line[0])
+            self._step(job)
         finally:
+            self._time.charge_step(job.caller, began)
             if not self._running.is_paused:
                 self._has_begun = False
                 self.waiting -= 1
@@ -86,8 +109,7 @@ class LongReads:
                     self._lines[connection] = line
                 if caller != ADMINS:  # a key with many connections gets no more turns than others
                     self._lines = dict(sorted(self._lines.items(), key=lambda item: item[1][0].caller == caller))
-            if self._lines:
-                self._env.scheduler.call_soon(self._turn)
+            self._schedule()
 
     def _step(self, job: Job) -> None:
         running = self._running

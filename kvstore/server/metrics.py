@@ -33,6 +33,8 @@ class Observed(Protocol):
 
     def times(self) -> dict[str, Meter]: ...
 
+    def time_by_key(self) -> dict[str, tuple[float, float]]: ...
+
     def proposed(self) -> tuple[int, int]: ...
 
     def watchers(self) -> tuple[int, int]: ...
@@ -123,6 +125,11 @@ class NodeCollector:
                         CounterMetricFamily)  # fmt: skip
         yield _labelled("kvstore_waiting", "Requests or entries that wait, by queue.", ("queue",),
                         [((queue,), depth) for queue, depth in node.queues().items()])  # fmt: skip
+        by_key = node.time_by_key().items()
+        yield _labelled("kvstore_key_busy_seconds", "Time that this node has worked for an access key.", ("key",),
+                        [((key,), used_s) for key, (used_s, _) in by_key], CounterMetricFamily)  # fmt: skip
+        yield _labelled("kvstore_key_held_seconds", "Time that a key has waited because it used too much.", ("key",),
+                        [((key,), waited_s) for key, (_, waited_s) in by_key], CounterMetricFamily)  # fmt: skip
         watches, lagging = node.watchers()
         yield _gauge("kvstore_watches", "Watches on this node.", watches)
         yield _gauge("kvstore_watches_lagging", "Watches that do not have all events yet.", lagging)

@@ -17,6 +17,8 @@ Rules
   and the client always hears something. A request that has waited too long is refused (`overloaded`).
 - One read from a socket may have thousands of frames. After `_TURN_US` of work, the rest waits for the next turn of the
   loop. Waiting connections take turns.
+- The time for a connection's frames is charged to its access key. If the key has used too much time, its connections
+  are read only a little: enough for keep-alives (`TimeShares`).
 - There is no task and no future for each request.
 
 The listener translates and counts. The node decides what a request means, and who the client is (`Handler`). If the
@@ -37,7 +39,7 @@ from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, Refused, Unavailable, error_for
 from kvstore.server.replies import ClientConnection, Reply, share_used, shutting_down
 from kvstore.server.throttle import HOLD_S, Throttle, is_sign_of_life
-from kvstore.shares import ADMINS, Usage
+from kvstore.shares import ADMINS, TimeShares, Usage
 from kvstore.state.access import NOBODY
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Listener, Log, Timer, listen
@@ -86,11 +88,15 @@ _NEEDS_TLS = codec.encode_frame(
 class Handler(Protocol):
     """The node, as a listener sees it."""
 
+    time: TimeShares
+
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None: ...
 
     def gone(self, connection: ClientConnection) -> None: ...
 
     def caller(self, connection: ClientConnection) -> int: ...
+
+    def account(self, connection: ClientConnection) -> int: ...
 
 
 class NativeStats(Struct, frozen=True):
@@ -120,6 +126,7 @@ class NativeListener:
         """`rate` is how many requests a second each connection may send (0: any number)."""
         self.rate = rate
         self.handle = handler.handle
+        self.time, self.account = handler.time, handler.account
         self._handler = handler
         self.call_soon = env.scheduler.call_soon
         self._env = env
@@ -310,6 +317,7 @@ class _Connection(asyncio.Protocol):
     """The connection of one client. The node uses it as a `ClientConnection`."""
 
     __slots__ = (
+        "_account",
         "_closing",
         "_flush_due",
         "_greeted",
@@ -317,6 +325,7 @@ class _Connection(asyncio.Protocol):
         "_held_bytes",
         "_in_flight",
         "_in_flight_bytes",
+        "_is_held",
         "_listener",
         "_out",
         "_out_bytes",
@@ -363,6 +372,8 @@ class _Connection(asyncio.Protocol):
         self.actor = NOBODY
         self.caller: int | None = None  # whose share it uses, once it has a place
         self._held_bytes = 0
+        self._account = ADMINS  # who is charged for its time. Before the Hello, nobody is
+        self._is_held = False  # true while it waits, because its key has used too much time
 
     # --- asyncio.Protocol ---------------------------------------------------------------------------------------------
 
@@ -390,15 +401,19 @@ class _Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        listener = self._listener
+        listener, time = self._listener, self._listener.time
         if listener.left_us <= 0:
             self._reader.keep(data)
             self._wait_for_loop()
+            return
+        if time.waiting and self._waits_for_time():
+            self._reader.keep(data)
             return
         if self._throttle is not None:
             self._line_up(self._throttle, data)
             self._count_buffers()
             return
+        began = time.now()
         try:
             for body in self._reader.feed(data):
                 if not self._receive(body):
@@ -409,6 +424,8 @@ class _Connection(asyncio.Protocol):
         except Refused as error:
             self._refuse(error)
             return
+        finally:
+            time.charge_receiving(self._account, began)
         self._count_buffers()
         if self._in_flight >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
             self.update_reading()
@@ -418,8 +435,17 @@ class _Connection(asyncio.Protocol):
         self._listener.waiting[self] = None
         self.update_reading()
 
+    def _waits_for_time(self) -> bool:
+        """Return True if the key of this connection has to wait. Then read no more, until `go_on` is called."""
+        if not self._listener.time.waits_to_receive(self._account, self.go_on):
+            return False
+        self._is_held = True
+        self.update_reading()
+        return True
+
     def go_on(self) -> None:
-        """Do the work for which the last turn of the loop had no time."""
+        """Do the work for which there was no time."""
+        self._is_held = False
         self._run_postponed()
         self.data_received(b"")
         self.update_reading()
@@ -454,8 +480,11 @@ class _Connection(asyncio.Protocol):
             if listener.left_us <= 0:
                 self._wait_for_loop()
                 return
+            if listener.time.waits_to_receive(self._account, self.go_on):
+                return
             began = listener.now()
             postponed.popleft()()
+            listener.time.charge_receiving(self._account, began)
             listener.spend(int((listener.now() - began) * 1e6))
 
     # --- requests and answers -----------------------------------------------------------------------------------------
@@ -512,6 +541,7 @@ class _Connection(asyncio.Protocol):
             self._fail("overloaded", share_used("the connections of this node").message)
             return
         self._greeted = True
+        self._account = self._listener.account(self)
         self._reader.frame_bytes_max = codec.FRAME_BYTES_MAX
         self._send(answer)
         self.update_reading()
@@ -624,6 +654,8 @@ class _Connection(asyncio.Protocol):
         except Refused as error:
             self._refuse(error)
             return
+        finally:
+            listener.time.charge_receiving(self._account, now)
         if throttle.waiting:
             self._turn = listener.later(throttle.turn_in_s(now), self._take_turn)
         self.update_reading()
@@ -663,7 +695,7 @@ class _Connection(asyncio.Protocol):
         if transport is None or transport.is_closing():
             return
         wanted = self._has_room and (self._throttle is None or not self._throttle.full)
-        wanted = wanted and self not in self._listener.waiting
+        wanted = wanted and not self._is_held and self not in self._listener.waiting
         if wanted and not self._reading:
             self._reading = True
             transport.resume_reading()

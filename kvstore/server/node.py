@@ -7,6 +7,7 @@ calls `reply` exactly once with the answer, at once or later on the loop:
 - writes are checked here, and go to the batcher: without an admin key, through `Screening`. A follower answers
   `not_leader` with the leader's address. If a client cannot reach that address, it asks the follower to pass the
   request on (`relay.py`);
+- a write that only reads is served as a linearizable read (`read_only.py`);
 - reads are checked here, and go to `Reads`;
 - requests for a turn go to `Turns`, which may also make a write wait;
 - watches go to the `WatchHub`, which sends their events through the client's connection;
@@ -33,6 +34,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, cast
 
 import msgspec
@@ -48,7 +50,7 @@ from kvstore.raft.storage_failure import StorageFailure, check_room
 from kvstore.raft.wire.connection import UNBORN
 from kvstore.server.admin_keys import AdminKeys
 from kvstore.server.admission import Admission, ended
-from kvstore.server.batcher import Batcher, operations_in
+from kvstore.server.batcher import Batcher, line_of, operations_in
 from kvstore.server.certificate import NodeCertificate
 from kvstore.server.events import RecentEvents
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
@@ -57,6 +59,7 @@ from kvstore.server.long_reads import Job
 from kvstore.server.maintenance import Maintenance
 from kvstore.server.native import NativeListener, NativeStats
 from kvstore.server.quota import QUOTA, Quota
+from kvstore.server.read_only import ReadOnlyWrites
 from kvstore.server.reads import Reads, Waiting
 from kvstore.server.recovery import Recovery
 from kvstore.server.redis_clock import RedisClock
@@ -66,8 +69,8 @@ from kvstore.server.screening import Screening
 from kvstore.server.slow_requests import SlowRequests
 from kvstore.server.turns import Turns
 from kvstore.server.watch import WatchHub
-from kvstore.shares import ADMINS
-from kvstore.state.access import NOBODY, Access
+from kvstore.shares import ADMINS, TimeShares
+from kvstore.state.access import NOBODY, Access, keep_alives_of
 from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
@@ -142,6 +145,7 @@ class ServerNode:
         self._env = env
         self._log = RecentEvents(log, env.clock)
         self._slow = SlowRequests(env.clock, lambda: self.machine.access)
+        self.time = TimeShares(env.clock.monotonic, env.scheduler.call_later)
         self._open_raft = open_raft
         self._running = False  # true while requests are taken
         self._started = self._stopped = False
@@ -154,6 +158,7 @@ class ServerNode:
         self._screening: Screening
         self._turns: Turns
         self._reads: Reads
+        self._read_only: ReadOnlyWrites
         self._watches: WatchHub
         self._relay: Relay
         self._maintenance: Maintenance
@@ -321,7 +326,7 @@ class ServerNode:
         if not self._running:
             reply(self._failure(frame.id, self._not_running()))
         elif kind is codec.Write:
-            self._write(cast(codec.Write, frame), reply, NOBODY if connection is None else connection.actor)
+            self._write(cast(codec.Write, frame), reply, connection)
         elif kind is codec.Read:
             self._read(cast(codec.Read, frame), reply, connection)
         elif isinstance(frame, (codec.Watch, codec.WatchCredit, codec.WatchCancel)):
@@ -338,6 +343,10 @@ class ServerNode:
     def caller(self, connection: ClientConnection | None) -> int:
         """Return whose share of the pools a connection uses (`kvstore/shares.py`)."""
         return self._access.caller(NOBODY if connection is None else connection.actor)
+
+    def account(self, connection: ClientConnection | None) -> int:
+        """Return who is charged for the time of a connection."""
+        return self._access.account(NOBODY if connection is None else connection.actor)
 
     def gone(self, connection: ClientConnection) -> None:
         """Forget the watches and turns of a connection that was closed."""
@@ -403,12 +412,13 @@ class ServerNode:
             reply(codec.StatusAnswer(frame.id, status))
 
         if frame.digest:
-            self._reads.long.run(actor, Job(tell, lambda error: reply(self._failure(frame.id, error)), is_scan=True))
+            job = Job(tell, lambda error: reply(self._failure(frame.id, error)), True, self._access.account(actor))
+            self._reads.long.run(actor, job)
         else:
             tell()
 
-    def _write(self, frame: codec.Write, reply: Reply, actor: int) -> None:
-        raft = self._raft
+    def _write(self, frame: codec.Write, reply: Reply, connection: ClientConnection | None) -> None:
+        raft, actor = self._raft, NOBODY if connection is None else connection.actor
         if not raft.is_leader:
             reply(self._failure(frame.id, not_leading(raft)))
             return
@@ -430,6 +440,11 @@ class ServerNode:
         except Unavailable as error:
             reply(self._failure(frame.id, error))
             return
+        if type(mutation) is not model.Put and self._read_only.only_reads(mutation, actor):
+            caller, account = self.caller(connection), self.account(connection)
+            read = Waiting(frame.id, cast(model.Read, mutation), reply, connection, caller, account)
+            self._read_only.serve(frame, actor, read)
+            return
         if self._turns.begun:
             if type(mutation) is model.RunCommands and mutation.blocks[-1:] == (model.DEFERS,):
                 sent, mutation = mutation, self._turns.defer(mutation, actor)
@@ -441,7 +456,9 @@ class ServerNode:
 
     def _submit(self, frame: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         if self._access.caller(actor) == ADMINS:
-            self._batcher.submit(frame, reply, actor, ADMINS, operations_in(mutation))
+            self._batcher.submit(
+                frame, reply, actor, line_of(mutation, self._access.account(actor)), operations_in(mutation)
+            )
         else:
             self._screening.submit(frame, mutation, reply, actor)
 
@@ -475,7 +492,7 @@ class ServerNode:
         if type(request) is model.ReadChanges and not self._raft.is_leader:
             reply(self._failure(frame.id, not_leading(self._raft)))
             return
-        read = Waiting(frame.id, request, reply, connection, self.caller(connection))
+        read = Waiting(frame.id, request, reply, connection, self.caller(connection), self.account(connection))
         if frame.level != codec.ReadLevel.LOCAL:
             self._reads.linearizable(read)
         elif type(request) is not model.RunCommands or not self._turns.delays_read(
@@ -620,6 +637,14 @@ class ServerNode:
         raft = self._raft
         return {"commit": self._batcher.commit_times, "fsync": raft.sync_times, "apply": raft.apply_times}
 
+    def time_by_key(self) -> dict[str, tuple[float, float]]:
+        """Return by the name of each access key how many seconds it has used, and how many it has waited."""
+        accounts, found = self.time.accounts, {}
+        for name, key in self._access.by_name.items():
+            if own := [accounts[one] for one in (key.number, keep_alives_of(key.number)) if one in accounts]:
+                found[name] = sum(one.used_s for one in own), sum(one.waited_s for one in own)
+        return found
+
     def proposed(self) -> tuple[int, int]:
         """The number of proposed entries, and of the requests in them."""
         return self._batcher.proposed_entries, self._batcher.proposed_requests
@@ -658,6 +683,16 @@ class ServerNode:
         else:
             self._turns.end_all(not_leading(self._raft))
         self._batcher.leadership_changed(leading)
+
+    def _charge_entry(self, seconds: float, now: float) -> None:
+        """Divide the time of an entry among its keys, by their counted work. Followers do this too. So they know who is
+        active, and a new leader knows the debts."""
+        worked = self.machine.worked
+        if len(worked) == 1:
+            self.time.charge(worked[0][0], seconds, now)
+            return
+        for (account, from_us), (_, to_us) in pairwise(worked):
+            self.time.charge(account, seconds * (to_us - from_us) / worked[-1][1], now)
 
     def _applied(self) -> None:
         machine, raft = self.machine, self._raft
@@ -740,7 +775,9 @@ class ServerNode:
         self._log_clock = LogClock(env.clock, self.machine.log_time_ms, self.machine.stamped_index)
         self._redis_clock = RedisClock(env.clock, raft)
         self._redis_clock.observe(self.machine.redis_time)
-        self._batcher = Batcher(env, raft, self._log_clock, self._redis_clock, self._failure, self._pressed, self._slow)
+        self._batcher = Batcher(
+            env, raft, self._log_clock, self._redis_clock, self._failure, self._pressed, self._slow, self.time
+        )
         self._screening = Screening(env, raft, lambda: self.machine, self._batcher, self._failure)
         self._reads = Reads(
             env,
@@ -751,11 +788,15 @@ class ServerNode:
             self._redis_time_ms,
             self._report,
             self._slow,
+            self.time,
             self.options.cluster_id,
         )
+        self._read_only = ReadOnlyWrites(lambda: self.machine, self._reads, self._batcher)
         self._turns = Turns(env, lambda: self.machine, self._batcher, self._failure)
-        self._watches = WatchHub(env, raft, lambda: self.machine, self._failure)
-        self._relay = Relay(env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure)
+        self._watches = WatchHub(env, raft, lambda: self.machine, self._failure, self.time)
+        self._relay = Relay(
+            env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure, self.time
+        )
         first_key = self.options.admin_key
         self._admission = Admission(env, raft, lambda: self.machine, needs_key=first_key is not None)
         admin_keys = AdminKeys(env.files, env.clock, self._log, self.options.data_dir, first_key)
@@ -774,6 +815,7 @@ class ServerNode:
         self._batcher.entry_version = max(self.machine.version, versions.OLDEST)
         raft.on_leadership = self._leadership_changed
         raft.on_applied = self._applied
+        raft.on_entry = self._charge_entry
         raft.on_fatal = self._failed
 
     def _redis_time_ms(self) -> int | None:

@@ -14,7 +14,8 @@ Reads that are ready together are served together, so that their records can be 
 `SLICE_READS` reads, `SLICE_BYTES` of results or `SLICE_S`, the loop does other work. So many reads cannot delay a
 heartbeat. If a client reads its answers slowly, its next read waits until the connection has room. The number of
 waiting reads is bounded, and each access key has a share of it; further ones are refused (`overloaded`). The keys take
-turns, so that the many reads of one do not hold up the others.
+turns, so that the many reads of one do not hold up the others. The reads of a key that has used too much time wait
+(`TimeShares`).
 
 A single read that takes longer than a slice goes on in `long_reads.py`.
 """
@@ -37,7 +38,7 @@ from kvstore.server.exports import Exports
 from kvstore.server.long_reads import Job, LongReads
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
 from kvstore.server.slow_requests import SLOW_S, SlowRequests
-from kvstore.shares import ADMINS, FairQueue, Usage
+from kvstore.shares import ADMINS, FairQueue, TimeShares, Usage
 from kvstore.state.access import NOBODY
 from kvstore.state.machine import Machine
 from kvstore.state.txn import is_few_keys
@@ -65,13 +66,16 @@ _ANSWER_BYTES_MAX = codec.FRAME_BYTES_MAX - 32
 
 
 class Waiting(NamedTuple):
-    """A checked read, and the connection on which it came."""
+    """A checked read, and the connection on which it came. `account` is charged for its time. With `at_state_time`,
+    Redis commands run at the time of the last entry, which must have been proposed after the read came."""
 
     id: int
     request: model.Read
     reply: Reply
     connection: ClientConnection | None
     caller: int = ADMINS
+    account: int = ADMINS
+    at_state_time: bool = False
 
 
 class _Behind(NamedTuple):
@@ -93,6 +97,7 @@ class Reads:
         redis_time_ms: Callable[[], int | None],
         report: Callable[[int], model.NodeReport],
         slow: SlowRequests,
+        time: TimeShares,
         cluster_id: str = "",
     ) -> None:
         """`log_time_ms` returns what log time would be now, and `redis_time_ms` the time for `Machine.run_commands`.
@@ -107,7 +112,9 @@ class Reads:
         self._machine = machine
         self._failure = failure
         self._exports = Exports(env, machine)
-        self.long = LongReads(env, machine)
+        self.long = LongReads(env, machine, time)
+        self._time = time
+        self._held: list[Waiting] = []  # these were ready, but their keys wait for time
         self.followers = BackupFollowers(env.clock, machine)
         self._collecting: list[Waiting] = []
         self._rounds = 0
@@ -123,7 +130,8 @@ class Reads:
 
     @property
     def waiting(self) -> int:
-        return len(self._collecting) + self._under_way + len(self._ready) + len(self._behind) + self.long.waiting
+        ready = len(self._ready) + len(self._held)
+        return len(self._collecting) + self._under_way + ready + len(self._behind) + self.long.waiting
 
     def linearizable(self, read: Waiting) -> None:
         if self._full(read):
@@ -164,8 +172,8 @@ class Reads:
         self._is_stopped = True
         self._exports.stop()
         self.long.stop(shutting_down())
-        waiting = [*self._collecting, *self._ready, *(entry.read for entry in self._behind)]
-        self._collecting, self._behind = [], []
+        waiting = [*self._collecting, *self._ready, *self._held, *(entry.read for entry in self._behind)]
+        self._collecting, self._held, self._behind = [], [], []
         self._ready.clear()
         self._behind_countdown.stop()
         self._refuse(waiting, shutting_down())
@@ -207,23 +215,33 @@ class Reads:
     def _serve(self) -> None:
         """Answer one slice of the reads that are ready, in order."""
         self._serve_due = False
-        ready, monotonic = self._ready, self._env.clock.monotonic
-        until = monotonic() + SLICE_S
+        ready, time = self._ready, self._time
+        now = time.now()
+        until = now + SLICE_S
         served_bytes = 0
         count = min(len(ready), SLICE_READS)
         if count > 1:
             self._prefetch(count)
         for _ in range(count):
             read = ready.popleft()
+            if time.waiting and time.waits(read.account, self._release):
+                self._held.append(read)
+                continue
             self._usage.add(read.caller, -1)
             if read.connection is not None and read.connection.congested:
                 read.connection.postpone(partial(self._answer_late, read))
                 continue
             served_bytes += self._begin(read)
-            if served_bytes >= SLICE_BYTES or monotonic() >= until:
+            now = time.charge_step(read.account, now)
+            if served_bytes >= SLICE_BYTES or now >= until:
                 break
         if ready:
             self._serve_soon()
+
+    def _release(self) -> None:
+        self._ready.extend(self._held)
+        self._held.clear()
+        self._serve_soon()
 
     def _serve_soon(self) -> None:
         if not self._serve_due:
@@ -250,7 +268,7 @@ class Reads:
             return self._answer(read)
         self._usage.add(read.caller)
         began = self._env.clock.monotonic()
-        job = Job(partial(self._run_long, read, began), partial(self._fail_long, read, began), caller=read.caller)
+        job = Job(partial(self._run_long, read, began), partial(self._fail_long, read, began), caller=read.account)
         self.long.run(read.connection, job)
         return 0
 
@@ -286,7 +304,7 @@ class Reads:
             if type(request) is model.Range:
                 result = self._machine().read(request)
             elif type(request) is model.RunCommands:
-                now_ms, bounds = self._redis_time_ms(), self._raft.real_time()
+                now_ms, bounds = 0 if read.at_state_time else self._redis_time_ms(), self._raft.real_time()
                 latest_ms = bounds and bounds.high_ms
                 result = self._machine().run_commands(request, actor, now_ms, latest_ms, self._cluster_id)
             elif type(request) is model.DescribeLease:

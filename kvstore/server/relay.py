@@ -15,6 +15,8 @@ Rules
 - The other node judges a request by the rights of the client who sent it. It believes this node about who that is if
   this node is a member, and if its certificate proves that. Without TLS, the request must have the hash of the client's
   secret instead. So nobody gets around the access keys at the port for nodes.
+- The other node charges the client's key for the time. It cannot stop reading the stream for one key, so it refuses
+  requests instead (`overloaded`).
 - A request also names the certificate of its client. This node may lag, and not know yet that it was revoked.
 """
 
@@ -35,7 +37,7 @@ from kvstore.protocol.turns import is_turn
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
 from kvstore.server.replies import ClientConnection, Reply, holding, not_leading, share_used, shutting_down
-from kvstore.shares import ADMINS, Usage
+from kvstore.shares import ADMINS, TimeShares, Usage
 from kvstore.state.access import NOBODY, NODE, Access
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
@@ -91,10 +93,12 @@ class Relay:
         access: Callable[[], Access],
         handle: _Handle,
         failure: Callable[[int, KvError], codec.Failure],
+        time: TimeShares,
     ) -> None:
         """`handle` answers a request at this node. `failure(id, error)` makes the answer for an error."""
         self.scheduler = env.scheduler
         self.failure = failure
+        self._time = time
         self._now = env.clock.monotonic
         self._raft = raft
         self._name = name
@@ -181,11 +185,15 @@ class Relay:
             # Not a refusal: an earlier attempt may have taken effect. The client's own node will soon refuse it.
             why = f"the certificate of {request.certified_name!r} was revoked"
             reply(self.failure(request.frame.id, Unavailable(why)))
-        elif self._believes(request, stream):
-            self._handle(request.frame, reply, _Client(self, request.actor))
-        else:
+        elif not self._believes(request, stream):
             why = f"{self._name} cannot verify yet for whom {stream.peer} passes this request on; try again"
             reply(self.failure(request.frame.id, Unavailable(why)))
+        elif self._time.may_receive(account := self._access().account(request.actor)):
+            began = self._now()
+            self._handle(request.frame, reply, _Client(self, request.actor))
+            self._time.charge_receiving(account, began)
+        else:
+            reply(self.failure(request.frame.id, share_used("this node's time")))
 
     def _believes(self, request: _Request, stream: Connection) -> bool:
         """Return whether the request comes from the client that it names. See the module's docstring."""

@@ -6,8 +6,7 @@
   waits until it has everything that was acknowledged before (`read_index`), and then looks again.
 - If an earlier attempt of that write was answered, the client gets this answer. If the earlier attempt is still on its
   way, only the client knows of it, and tells its program that the outcome is unknown (`client/session.py`).
-- A key that may write nothing still needs the log: for sessions, and to read Redis keys that have just expired. It gets
-  `_READER_BYTES_PER_S`.
+- A key that may write nothing still needs the log: for its sessions. It gets `_READER_BYTES_PER_S`.
 
 Nothing here allows a write. The state judges each one at its place in the log.
 """
@@ -23,7 +22,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
 from kvstore.raft.node import RaftNode
-from kvstore.server.batcher import Batcher, operations_in
+from kvstore.server.batcher import Batcher, line_of, operations_in
 from kvstore.server.replies import Reply, holding, share_used
 from kvstore.shares import Usage
 from kvstore.state.machine import Machine
@@ -90,7 +89,7 @@ class Screening:
                 reply(self._failure(write.id, share_used("the log, as a key that may write nothing")))
                 return
             self._paid_until[rights.number] = until
-        self._batcher.submit(write, reply, actor, access.caller(actor), operations_in(mutation))
+        self._batcher.submit(write, reply, actor, line_of(mutation, access.account(actor)), operations_in(mutation))
 
     def _barrier(self) -> None:
         if self._barrier_under_way or not self._doubted:

@@ -16,6 +16,9 @@ longer than a slice.
 One change may match tens of thousands of watches. So the hub's work pauses, and its methods wait for each other
 (`in_order.py`). Meanwhile the node applies further entries.
 
+The time for events is charged to the keys that get them. While a key has used too much time, its watches stay behind
+(`TimeShares`).
+
 A slow watch costs almost nothing. It ends when the history that it needs next is compacted (`revision_compacted`). The
 listener closes its connection if the client reads nothing at all.
 
@@ -35,6 +38,7 @@ from __future__ import annotations
 
 import itertools
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from enum import IntEnum
 from functools import partial
@@ -51,7 +55,7 @@ from kvstore.raft.node import RaftNode
 from kvstore.server.admission import ended
 from kvstore.server.in_order import InOrder, in_order
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
-from kvstore.shares import ADMINS, Usage
+from kvstore.shares import ADMINS, STEP_S_MAX, TimeShares, Usage
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import Machine
 from kvstore.system.countdown import Countdown
@@ -99,6 +103,7 @@ class _Watcher:
     """A connection that has watches."""
 
     __slots__ = (
+        "account",
         "admits",
         "caller",
         "connection",
@@ -112,6 +117,7 @@ class _Watcher:
 
     def __init__(self, connection: ClientConnection, machine: Callable[[], Machine]) -> None:
         self.caller = machine().access.caller(connection.actor)
+        self.account = machine().access.account(connection.actor)
         self.machine = machine
         self.connection = connection
         self.watches: dict[int, _Watch] = {}
@@ -277,8 +283,10 @@ class WatchHub:
         raft: RaftNode,
         machine: Callable[[], Machine],
         failure: Callable[[int, KvError], codec.Failure],
+        time: TimeShares,
     ) -> None:
         self._env = env
+        self._time = time
         self._raft = raft
         self._machine = machine
         self._failure = failure
@@ -587,7 +595,8 @@ class WatchHub:
         encode = machine.event
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
-        place = first
+        place, time = first, self._time
+        began, waiting = time.now(), time.waiting
         for changed in changes:
             if isinstance(changed, LargeRevision):
                 self._pass_over(changed)
@@ -600,6 +609,9 @@ class WatchHub:
                 if watch.state is not state or not first <= watch.place <= here:
                     continue
                 if not (watch.wants_deletes if changed.deleted else watch.wants_puts):
+                    continue
+                if waiting and state is _State.LIVE and watch.watcher.account in waiting:
+                    self._fall_behind(watch, changed.revision)
                     continue
                 if not watch.has_room or (state is _State.BEHIND and changed.revision <= machine.compacted_revision):
                     self._park(watch, here)
@@ -615,6 +627,10 @@ class WatchHub:
         for watch in paced(touched, 5):
             if watch.state is state:
                 watch.flush(place)
+        if touched and state is _State.LIVE:
+            now = time.now()
+            for account, count in Counter([watch.watcher.account for watch in touched]).items():
+                time.charge(account, min(now - began, STEP_S_MAX) * count / len(touched), now)
         return place
 
     def _pass_over(self, large: LargeRevision) -> None:
@@ -689,10 +705,11 @@ class WatchHub:
     def _catch_up(self) -> None:
         """Read one slice of history, for the watch that has waited longest and all others within the slice."""
         self._catch_up_due = False
-        if not self._behind:
+        time, began = self._time, self._time.now()
+        watch = next((one for one in self._behind if not time.waits(one.watcher.account, self._schedule)), None)
+        if watch is None:
             return
         machine = self._machine()
-        watch = next(iter(self._behind))
         first = watch.place
         if revision_of(first) <= machine.compacted_revision:
             self._end_compacted()
@@ -705,6 +722,7 @@ class WatchHub:
             self._advance(first, place)
         else:
             self._advance(first, first)
+        time.charge_step(watch.watcher.account, began)
         self._schedule()
 
     def _slice(self, watch: _Watch, changes: Iterator[Changed]) -> Iterator[Changed]:

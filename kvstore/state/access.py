@@ -64,6 +64,11 @@ _CHANGES_KEPT = 10 * model.ACCESS_KEYS_MAX
 AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret | model.RevokeCertificates
 
 
+def keep_alives_of(account: int) -> int:
+    """Return the account for the keep-alives of a key. They do not wait for the debts of its other requests."""
+    return 2 * ADMINS - account
+
+
 class Access:
     """All access keys after some request. `last_number` is the highest number that was ever given. `revoked` has
     for some names the time before which their certificates are revoked, in seconds since 1970.
@@ -117,6 +122,12 @@ class Access:
         """Return whose share of a pool an actor uses (`kvstore/shares.py`). All secrets of a key use the same."""
         rights = self._rights.get(actor, self._without)
         return NOBODY if rights is None else ADMINS if rights.is_admin else rights.number
+
+    def account(self, actor: int) -> int:
+        """Return who is charged for the time of an actor (`TimeShares`): its key, even an admin key. The node itself
+        and the clients of an open cluster are `ADMINS`."""
+        rights = self._rights.get(actor, self._without)
+        return NOBODY if rights is None else ADMINS if rights is EVERYTHING else rights.number
 
     def is_removed(self, number: int) -> bool:
         """Return whether the key with this number is gone. Number 0 never is: the key `anybody` may come again."""

@@ -86,6 +86,7 @@ class Moment(Struct, frozen=True):
     - `committed`: the Redis time of the state.
     - `seed`: makes random numbers. 0: the revision does.
     - `source`: what `_CHANGES` needs. Only reads have it.
+    - `is_time_logged`: true for a read that has had its time written into the log (`server/read_only.py`).
     """
 
     now_ms: int | None
@@ -93,6 +94,7 @@ class Moment(Struct, frozen=True):
     seed: int
     writes: bool
     source: Source | None = None
+    is_time_logged: bool = False
 
 
 def run_writes(view: Overlay, request: RunCommands, time: RedisTime) -> bytes:
@@ -234,7 +236,7 @@ def _size_bytes(records: dict[bytes, bytes | None]) -> int:
 
 def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment) -> Shared:
     """Return the keys for a client that uploads. Raises `RequestRefused` unless it may write some Redis keys."""
-    if not rights.is_admin and not (root == REDIS_ROOT and rights.writes.overlap(root, model.prefix_end(root))):
+    if not rights.is_admin and not (root == REDIS_ROOT and rights.writes_redis):
         raise RequestRefused(NO_PERMISSION)
     time = moment.committed
     shared = records.shared(root, time.now_ms, time.now_ms, 0, writes=True)
@@ -282,6 +284,7 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         commands = commands[1:]
     shared = records.shared(root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
+    shared.is_time_logged = moment.writes or moment.is_time_logged
     shared.lives_from_ms = max(now_ms, present_ms + (time.doubt_ms if shared.is_time_sure else 0))
     if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT and not records.is_past:
         shared.count_keys = records.count_keys

@@ -57,7 +57,7 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import layout, txn
-from kvstore.state.access import Access, AccessRequest, is_change_lost, last_change, note_change
+from kvstore.state.access import Access, AccessRequest, is_change_lost, keep_alives_of, last_change, note_change
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
@@ -104,6 +104,8 @@ RENEWALS_PER_PAGE = 20_000
 
 # The work of a simple request, with its session and its answer.
 _REQUEST_US = 5
+# The same with the part that `Work` does not count: to decode the request, and to store its record.
+_WHOLE_REQUEST_US = 20
 
 _OVERLOADED = txn.refused(
     Refused("the answers to the requests sent together with this one are too large; send it again", code="overloaded")
@@ -149,6 +151,7 @@ class Machine:
         "_version",
         "is_applying",
         "paused_read",
+        "worked",
     )
 
     def __init__(self, open_storage: OpenStorage, path: str, retention: Retention = _RETENTION) -> None:
@@ -191,6 +194,9 @@ class Machine:
         self._feed = Feed(storage, self._records)
         self.is_applying = False
         """True while an entry is paused. Its requests have changed the sessions in memory already."""
+        self.worked: list[tuple[int, int]] = []
+        """Whose work the last entry was: accounts (`Access.account`), each with the microseconds that were counted
+        before its requests. If there are several, the last item has the sum. This is not a part of the state."""
         self._stamped_index = position.index
         self._unflushed_requests = 0
         self._unflushed_bytes = 0
@@ -284,7 +290,7 @@ class Machine:
         position = self._position
         if index != position.index + 1:
             raise InternalError(f"entry {index} cannot be applied after entry {position.index}")
-        self.is_applying = True
+        self.is_applying, self.worked = True, []
         try:
             if kind == DATA:
                 return self._apply_batch(index, term, payload)
@@ -331,9 +337,13 @@ class Machine:
             if sent_back >= SENT_BACK_PER_ENTRY_MAX or len(changes) > changes_max:
                 answered(SENT_BACK)
                 continue
-            if item.actor != actor or view.access is not access:
+            if item.actor != actor or view.access is not access or kind is KeepLease:
                 actor, access = item.actor, view.access
                 rights = access.rights(actor) if names_actors else None
+                account = access.account(actor)
+                if kind is KeepLease:
+                    actor, account = -1, keep_alives_of(account)
+                self.worked.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
             if rights is None:
                 answered(UNAUTHENTICATED if names_actors else SENT_BACK)
                 continue
@@ -370,6 +380,8 @@ class Machine:
                 settle(session, item, answer)
             size_bytes += len(answer)
             answered(answer)
+        if len(self.worked) > 1:
+            self.worked.append((0, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
         if entry.version < rules and names_actors:
             check_early_entry(index, entry, results, view, self._leases)
         self._commit(index, term, log_time_ms, redis_time, view, None)
@@ -625,8 +637,8 @@ class Machine:
         self, request: RunCommands, actor: int, now_ms: int | None, latest_ms: int | None = None, cluster_id: str = ""
     ) -> bytes:
         """Return the encoded result of Redis commands that change nothing. It may be a refusal. `now_ms` is what
-        Redis time would be now. If it is None, the commands are sent to the log. `latest_ms` and `cluster_id` are
-        those of `Source`. Raises `StorageFailed`."""
+        Redis time would be now. If it is None, the commands are sent to the log. If it is 0, they run at the time of
+        the last entry. `latest_ms` and `cluster_id` are those of `Source`. Raises `StorageFailed`."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
@@ -634,8 +646,11 @@ class Machine:
             return _FORBIDDEN
         self._reads += 1
         committed = self._position.redis_time or of_log_time(self._position.log_time_ms)
-        now_ms = None if now_ms is None else max(now_ms, committed.now_ms)
-        moment = Moment(now_ms, committed, self._reads, writes=False, source=Source(self._feed, cluster_id, latest_ms))
+        at_ms, source = (
+            None if now_ms is None else max(now_ms, committed.now_ms),
+            Source(self._feed, cluster_id, latest_ms),
+        )
+        moment = Moment(at_ms, committed, self._reads, writes=False, source=source, is_time_logged=now_ms == 0)
         return run_reads(self._read_view(), request, rights, moment)
 
     def begin_export(self) -> Export:

@@ -132,6 +132,7 @@ class Rights:
         "retention_ms",
         "uses_redis",
         "writes",
+        "writes_redis",
     )
 
     def __init__(self, key: AccessKey) -> None:
@@ -147,6 +148,7 @@ class Rights:
         self.puts = self.writes.prefixes + key.append
         """The prefixes below which the key may put at least new records."""
         has_all = self.writes.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
+        self.writes_redis = self.writes.overlap(REDIS_ROOT, prefix_end(REDIS_ROOT))
         self.has_some_redis_keys = not has_all and any(map(_is_redis_key, key.write))
         self.uses_redis = any(
             prefix.startswith(REDIS_ROOT) or REDIS_ROOT.startswith(prefix)

@@ -20,7 +20,7 @@ from kvstore.state import leases, sessions
 from kvstore.state.access import NODE
 from kvstore.work import SLICE_US, pace
 from tests.kvstore.server import test_native
-from tests.kvstore.server.fakes import World, virtual_environment
+from tests.kvstore.server.fakes import World, time_shares, virtual_environment
 from tests.kvstore.server.test_access import ALL, served
 from tests.kvstore.server.watch_hub_setup import Asker
 from tests.kvstore.state.model import Call, code_of
@@ -193,7 +193,9 @@ def test_the_buffers_of_connections_have_shares(monkeypatch: pytest.MonkeyPatch)
 
 def test_a_key_with_many_connections_gets_no_more_long_reads_than_others() -> None:
     world, done = World(), list[int]()
-    long_reads = LongReads(virtual_environment(world), lambda: cast(Any, SimpleNamespace(compacted_revision=0)))
+    long_reads = LongReads(
+        virtual_environment(world), lambda: cast(Any, SimpleNamespace(compacted_revision=0)), time_shares(world)
+    )
 
     def read(caller: int) -> None:
         pace(2 * SLICE_US)

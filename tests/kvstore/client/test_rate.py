@@ -20,7 +20,7 @@ from kvstore.server.native import NativeListener
 from kvstore.server.replies import ClientConnection, Reply
 from kvstore.shares import ADMINS
 from tests.fakes.network import FakeNetwork, run
-from tests.kvstore.server.fakes import RecordingLog, World, virtual_environment
+from tests.kvstore.server.fakes import RecordingLog, World, time_shares, virtual_environment
 from tests.simulation.cluster.clients import SimulatedConnector
 from tests.simulation.cluster.loop import VirtualLoop
 
@@ -32,7 +32,7 @@ class Leader:
     """Answers every request at once, and records the times."""
 
     def __init__(self, world: World) -> None:
-        self.world = world
+        self.world, self.time = world, time_shares(world)
         self.writes_s: list[float] = []
         self.reads_s: list[float] = []
         self.signs_s: list[float] = []
@@ -45,6 +45,8 @@ class Leader:
 
     def caller(self, connection: ClientConnection) -> int:
         return ADMINS
+
+    account = caller
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None:
         now_s = self.world.now_s

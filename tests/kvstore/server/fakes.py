@@ -12,6 +12,7 @@ from typing import Any, cast
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.log.wal import Wal
+from kvstore.shares import TimeShares
 from kvstore.state.access import NODE, Access
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.system.env import Environment, Files, Network, SystemFiles
@@ -37,6 +38,10 @@ class World(VirtualTime):
 def virtual_environment(world: World, network: Network | None = None, files: Files | None = None) -> Environment:
     missing = cast(Any, None)  # using a missing part fails at once
     return Environment(world, random.Random(7), world, network or missing, files or missing)
+
+
+def time_shares(world: World) -> TimeShares:
+    return TimeShares(world.monotonic, world.call_later)
 
 
 class FakeMachine:

@@ -24,6 +24,7 @@ from tests.kvstore.server.fakes import (
     FakeStatus,
     RecordingLog,
     World,
+    time_shares,
     virtual_environment,
 )
 
@@ -47,7 +48,16 @@ class Setup:
         self.pressure: list[bool] = []
         slow = SlowRequests(self.env.clock, lambda: Access({}, 0))
         redis_clock = RedisClock(self.world, self.raft)
-        self.batcher = Batcher(self.env, self.raft, self.log_clock, redis_clock, failure, self.pressure.append, slow)
+        self.batcher = Batcher(
+            self.env,
+            self.raft,
+            self.log_clock,
+            redis_clock,
+            failure,
+            self.pressure.append,
+            slow,
+            time_shares(self.world),
+        )
         self.raft.on_leadership = self.batcher.leadership_changed
         self.raft.on_applied = lambda: self.log_clock.observe(
             self.raft.machine.log_time_ms, self.raft.machine.stamped_index

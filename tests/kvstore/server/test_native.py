@@ -17,7 +17,7 @@ from kvstore.server.throttle import HELD_BYTES_MAX, HOLD_S
 from kvstore.shares import ADMINS
 from kvstore.system.rate_limited_log import LOG_EVERY_S
 from tests.fakes.network import FakeNetwork, run
-from tests.kvstore.server.fakes import RecordingLog, World, virtual_environment
+from tests.kvstore.server.fakes import RecordingLog, World, time_shares, virtual_environment
 
 ADDRESS = "127.0.0.1:7421"
 PUT = Raw(codec.encode_request(model.Put(b"k", b"v")))
@@ -27,7 +27,8 @@ DONE = Raw(codec.encode_result(model.DoneResult(1)))
 class Node:
     """Answers the greeting like a node, and keeps all other requests until the test answers them."""
 
-    def __init__(self) -> None:
+    def __init__(self, world: World) -> None:
+        self.time = time_shares(world)
         self.asked: list[tuple[codec.ClientFrame, Reply, ClientConnection | None]] = []
         self.left: list[ClientConnection] = []
         self.is_starting = False
@@ -35,6 +36,8 @@ class Node:
 
     def caller(self, connection: ClientConnection) -> int:
         return self.next_caller
+
+    account = caller
 
     def gone(self, connection: ClientConnection) -> None:
         self.left.append(connection)
@@ -88,7 +91,7 @@ class Setup:
         self.world = World()
         self.network = FakeNetwork(self.world)
         self.log = RecordingLog()
-        self.node = Node()
+        self.node = Node(self.world)
         self.listener = NativeListener(virtual_environment(self.world, self.network.host("n1")), self.node, self.log)
         run(self.listener.start(ADDRESS))
 

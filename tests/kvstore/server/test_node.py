@@ -27,7 +27,7 @@ from kvstore.server.native import NativeListener
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.server.reads import Reads, Waiting
 from kvstore.system.env import Environment, Log, SystemFiles, system_environment
-from tests.kvstore.server.fakes import Answers, FakeRaft, RecordingLog, World, virtual_environment
+from tests.kvstore.server.fakes import Answers, FakeRaft, RecordingLog, World, time_shares, virtual_environment
 from tests.patience import PATIENCE_S, until
 
 OURS = founding_id(["n1", "n2"], "token")
@@ -500,7 +500,10 @@ class ReadSetup:
         self.raft = FakeRaft()
         self.answers = Answers()
         self.env: Environment = virtual_environment(self.world)
-        self.reads = Reads(self.env, self.raft, lambda: self.raft.machine, self._failure, int, int, Mock(), Mock())  # type: ignore[arg-type]
+        time = time_shares(self.world)
+        self.reads = Reads(
+            self.env, self.raft, lambda: self.raft.machine, self._failure, int, int, Mock(), Mock(), time
+        )  # type: ignore[arg-type]
         self.raft.on_applied = self.reads.applied
 
     @staticmethod

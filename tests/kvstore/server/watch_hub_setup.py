@@ -14,7 +14,7 @@ from kvstore.server.watch import WatchHub
 from kvstore.state.access import NOBODY
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.storage import MemoryDisk
-from tests.kvstore.server.fakes import FakeRaft, World, virtual_environment
+from tests.kvstore.server.fakes import FakeRaft, World, time_shares, virtual_environment
 from tests.kvstore.state.model import entry
 
 WINDOW = model.WATCH_WINDOW_BYTES_MIN
@@ -103,6 +103,7 @@ class Setup:
             self.raft,
             lambda: self.machine,
             lambda request_id, error: codec.Failure(request_id, error.code, error.message),
+            time_shares(self.world),
         )
         self.hub.start()
 
