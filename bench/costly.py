@@ -121,7 +121,9 @@ async def _be_costly(case: str, endpoints: str, port: int, ends: contextlib.Exit
         elif case == "reader":
             await asyncio.gather(kv.run_commands(reads, writes=True), return_exceptions=True)
         elif case == "scans":
-            await asyncio.gather(*[kv.range(b"record/", b"record0", count_only=True) for _ in range(12)], return_exceptions=True)
+            await asyncio.gather(
+                *[kv.range(b"record/", b"record0", count_only=True) for _ in range(12)], return_exceptions=True
+            )
         else:
             await asyncio.gather(*[kv.put(b"flood/%d" % n, b"") for n in range(2000)], return_exceptions=True)
 

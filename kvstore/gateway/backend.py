@@ -21,7 +21,7 @@ from kvstore.gateway.store import GatewayBusy, Store
 from kvstore.gateway.texts import Texts
 from kvstore.gateway.watches import Watches
 from kvstore.redis.database import REDIS_ROOT
-from kvstore.shares import ADMINS, Usage
+from kvstore.shares import ADMINS, TimeShares, Usage
 
 # Clients of the cluster that are kept for the access keys of clients. Each has a few connections.
 _STORES_MAX = 1_000
@@ -44,6 +44,7 @@ class Backend:
         self._in_use = in_use
         self.sandboxes = sandboxes
         self.chance = random.Random()  # noqa: S311  # for pauses, cursors and the commands that choose a member
+        self.time = TimeShares(self.now, lambda *timer: asyncio.get_running_loop().call_later(*timer))
         client = connect(own)
         self.own = Store(client, REDIS_ROOT, self.chance)
         self.has_key = own is not None
@@ -54,7 +55,7 @@ class Backend:
         self._logging_in: dict[Credentials, asyncio.Task[Store]] = {}
         self._log_ins = Usage()  # by address
         self._tasks: set[asyncio.Task[None]] = set()
-        self.channels = Channels()
+        self.channels = Channels(self.time)
         self.libraries = Libraries(client, REDIS_ROOT)
         self.texts = Texts(client, REDIS_ROOT)
         self.address = ""
@@ -116,7 +117,7 @@ class Backend:
             if len(self._stores) >= _STORES_MAX:
                 self._forget_store()
             caller = ADMINS if status.node_id else credentials.name  # only an admin key is told the id of a node
-            self._stores[credentials] = Store(client, REDIS_ROOT, self.chance, caller)
+            self._stores[credentials] = Store(client, REDIS_ROOT, self.chance, caller, credentials.name)
             return self._stores[credentials]
         finally:
             del self._logging_in[credentials]
@@ -135,7 +136,7 @@ class Backend:
 
     def runner_of(self, store: Store) -> Runner:
         if store not in self._runners:
-            self._runners[store] = Runner(store, self.sandboxes, self.cursors, self.libraries)
+            self._runners[store] = Runner(store, self.sandboxes, self.cursors, self.libraries, self.time)
         return self._runners[store]
 
     def waits_of(self, store: Store) -> Watches:

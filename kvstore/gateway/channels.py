@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-import time
 from collections import Counter
 from collections.abc import Iterable
 from typing import Protocol
@@ -22,11 +21,12 @@ import msgspec
 
 from kvstore.gateway.matching import CHANNEL_BYTES_MAX, check_patterns, weight_of
 from kvstore.gateway.store import Store
+from kvstore.gateway.timing import charged, wait_for_time
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.redis.database import MESSAGES
 from kvstore.redis.errors import CommandError
 from kvstore.redis.patterns import pattern
-from kvstore.shares import Caller, Usage
+from kvstore.shares import Caller, TimeShares, Usage
 
 _log = logging.getLogger("kvstore")
 _decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
@@ -69,7 +69,8 @@ class _Feed:
 class Channels:
     """The subscribers of this gateway. The subscriptions of a client stay with the access key of its first one."""
 
-    def __init__(self) -> None:
+    def __init__(self, time: TimeShares) -> None:
+        self._time = time
         self.feeds: dict[Store, _Feed] = {}
         self._feed_of: dict[Subscriber, _Feed] = {}
         self.channels: dict[bytes, dict[Subscriber, None]] = {}
@@ -77,7 +78,6 @@ class Channels:
         self._compiled: dict[bytes, re.Pattern[bytes] | None] = {}  # None: no message has needed it yet
         self._weights = Usage()
         self._payers: dict[bytes, Caller] = {}  # by pattern: who has subscribed to it first
-        self._matching = asyncio.Lock()
         self._matched_s = 0.0  # since the last pause
         self.subscribing: set[asyncio.Future[None]] = set()
         """One future for each SUBSCRIBE that waits for the store. Its client may have sent further ones."""
@@ -139,24 +139,26 @@ class Channels:
             if feed.task is not None:
                 feed.task.cancel()
 
-    async def patterns_for(self, channel: bytes, among: Iterable[bytes]) -> list[bytes]:
-        """Return those patterns that a channel fits. If that takes long, the gateway does other work in between."""
+    async def patterns_for(self, channel: bytes, among: Iterable[bytes], store: Store) -> list[bytes]:
+        """Return those patterns that a channel fits. If that takes long, the gateway does other work in between.
+        `store` is that of the clients who need the answer."""
         names = tuple(among)
         if not names or len(channel) > CHANNEL_BYTES_MAX:
             return []
         found = []
-        async with self._matching:  # so the loop has one slice in each turn, however many clients publish
+        async with store.matching:
             for name in names:
-                began, compiled = time.monotonic(), self._compiled.get(name)
+                began, compiled = self._time.now(), self._compiled.get(name)
                 regex = compiled or pattern(name)
                 if compiled is None and name in self._compiled:
                     self._compiled[name] = regex
                 if regex.fullmatch(channel):
                     found.append(name)
-                self._matched_s += time.monotonic() - began
+                self._matched_s += self._time.now() - began
                 if self._matched_s > _SLICE_S:
                     self._matched_s = 0.0
                     await asyncio.sleep(0)
+                    await wait_for_time(self._time, store.account)
         return found
 
     async def _receive(self, feed: _Feed, from_revision: int) -> None:
@@ -171,7 +173,8 @@ class Channels:
                     from_revision = event.revision + 1
                     assert event.record is not None, "the watch asks for no deletions"
                     for channel, payload in _decode(event.record.value):
-                        await self._deliver(feed, channel, payload)
+                        await wait_for_time(self._time, feed.store.account)
+                        await charged(self._time, feed.store.account, self._deliver(feed, channel, payload))
             except (KvError, msgspec.DecodeError) as failure:  # anybody may write the record
                 is_forgotten = isinstance(failure, KvError) and failure.code == "revision_compacted"
                 if isinstance(failure, Refused) and not is_forgotten:
@@ -188,7 +191,7 @@ class Channels:
     async def _deliver(self, feed: _Feed, channel: bytes, payload: bytes) -> None:
         for connection in _of(feed, self.channels.get(channel, {})):
             connection.push(message_for(connection, [b"message", channel, payload]))
-        for name in await self.patterns_for(channel, feed.patterns):
+        for name in await self.patterns_for(channel, feed.patterns, feed.store):
             for connection in _of(feed, self.patterns.get(name, {})):
                 if not connection.is_closing:  # with many patterns, it may have got too much by now
                     connection.push(message_for(connection, [b"pmessage", name, channel, payload]))

@@ -12,6 +12,9 @@ All that a connection holds counts in the share of its access key. If it grows b
 client that has not logged in is a *stranger*. It is not read while one of its commands waits, and it may send only
 small ones.
 
+The gateway's time for a connection is charged to its access key, or to the address of a stranger. While these have used
+too much time, their connections are not read, and begin no command (`TimeShares`).
+
 If a client closes or resets its connection, the commands that have arrived still run, up to the first blocking one.
 Until then the connection keeps its place and its memory in the pools, so closed connections cannot pile up. If the
 gateway ends a connection, as for QUIT or CLIENT KILL, the commands that wait are dropped.
@@ -52,6 +55,7 @@ from kvstore.gateway.store import (
     refusal,
 )
 from kvstore.gateway.texts import RUN_LUA
+from kvstore.gateway.timing import charged, wait_for_time
 from kvstore.protocol.addresses import is_loopback
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, BLOCK_COMMANDS_MAX, Block, WatchedKey
@@ -81,8 +85,8 @@ STRANGERS_BYTES_MAX = 32 * 1024 * 1024
 _STRANGER_COMMAND_BYTES_MAX = 16 * 1024  # as in Redis
 # Each connection may hold this much, even if a pool is used up. It is enough to log in, and for most commands.
 _GRANTED_BYTES = 4 * 1024
-# After this many commands that need no store, or as many KiB of their replies, other clients get their turn.
-_AT_ONCE_MAX = 256
+# After this many commands that need no store, as many KiB of their replies, or this time, other clients get their turn.
+_AT_ONCE_MAX, _AT_ONCE_S = 256, 0.005
 # Commands and bytes of one block. So a long pipeline does not hold up the commands of others.
 _TOGETHER_MAX = 256
 _TOGETHER_BYTES_MAX = 256 * 1024
@@ -195,6 +199,7 @@ class Connection(asyncio.Protocol):
     def __init__(self, connections: Connections) -> None:
         self.connections = connections
         self.backend = connections.backend
+        self._time = connections.backend.time
         self.id: int = connections.next_id()
         self._store: Store | None = None
         self.user = ""
@@ -275,10 +280,12 @@ class Connection(asyncio.Protocol):
         self.eof_received()
 
     def data_received(self, data: bytes) -> None:
-        is_idle = not self.is_busy and not self._queue
+        is_idle, began = not self.is_busy and not self._queue, self._time.now()
         self._receive(data)
         if is_idle and not self.is_closing:
-            self._advance()
+            self._advance(began)
+        else:
+            self._time.charge_step(self._account, began)
         self._update_reading()
 
     def _receive(self, data: bytes) -> None:
@@ -330,7 +337,7 @@ class Connection(asyncio.Protocol):
             self._has_place = True
             self.connections.places.add(store.caller)
         self.user = user
-        self.statistics = self.connections.statistics_of(_LOCAL if store is self.backend.own else user)
+        self.statistics = self.connections.statistics_of(store.account)
         self.statistics.log_ins += 1
         self.may_subscribe_until = 0.0
         self._plain = self.connections.plain
@@ -412,7 +419,7 @@ class Connection(asyncio.Protocol):
 
         async def run() -> None:
             try:
-                reply = await coroutine
+                reply = await charged(self._time, self._account, coroutine)
             except CommandError as wrong:
                 reply = self.told(error(wrong.text))
             except KvError as failure:
@@ -433,6 +440,7 @@ class Connection(asyncio.Protocol):
         async def checked() -> bytes | None:
             for right in rights:
                 await check(right, self.store, self.until)
+            await wait_for_time(self._time, self._account)  # the checks of many connections may end together
             return b"" if self.is_closing else run()
 
         self.work(checked())
@@ -549,14 +557,21 @@ class Connection(asyncio.Protocol):
         self.connections.lost(self)
         self._leave_pools()
 
-    def _advance(self) -> None:
-        """Run the commands that wait, until one of them has to wait for its reply."""
-        queue, work = self._queue, 0
+    @property
+    def _account(self) -> Caller:
+        return (self.host,) if self._store is None else self._store.account
+
+    def _advance(self, began: float = 0.0) -> None:
+        """Run the commands that wait, until one of them has to wait for its reply. Charge the time since `began`."""
+        queue, work, time, account = self._queue, 0, self._time, self._account
+        began = began or time.now()
         while queue and not self.is_busy and not (self._is_paused and self._unread_bytes > UNREAD_BYTES_MAX):
             if self._is_refused:
                 self._out.append(_AFTER_LOADING * len(queue))
                 queue.clear()
-            elif work >= _AT_ONCE_MAX:
+            elif time.waiting and time.waits(account, self._go_on):
+                self.is_busy = True
+            elif work and (work >= _AT_ONCE_MAX or time.now() - began > _AT_ONCE_S):
                 self.is_busy = True
                 asyncio.get_running_loop().call_soon(self._go_on)
             elif queue[0][0] in self._plain and self.transaction is None and not self.channels and not self.patterns:
@@ -574,6 +589,7 @@ class Connection(asyncio.Protocol):
         has_run_all = self.has_sent_all and not self._requests.has_more
         is_over = is_idle and (self._is_refused or bool(self._requests.error) or has_run_all)
         self._send_replies()
+        time.charge_step(account, began)
         # A client that has closed its half may be gone. So it must not wait for a key, and take a job with it.
         if is_over or (self.has_sent_all and self.cancel_wait is not None):
             self.close()
@@ -776,6 +792,8 @@ class Connection(asyncio.Protocol):
         # A blocked client is read further, because only then does the gateway see that it has closed.
         wanted = (len(self._queue) < QUEUE_MAX or self.cancel_wait is not None) and self._queued_bytes < QUEUE_BYTES_MAX
         wanted = wanted and (self._store is not None or not (self._is_paused or self.is_busy))
+        if self._time.waiting and self.cancel_wait is None and self._time.waits(self._account, self._update_reading):
+            wanted = False
         if wanted and self._requests.has_more:
             wanted = False
             if not self._feed_due:
@@ -910,8 +928,6 @@ class _OneByOne:
 
 _AFTER_LOADING = loading("not run, like the command before it")
 _NAME_BYTES_MAX = 64
-# Clients without a password are the user `default`, but an access key may have that name too. None has this one.
-_LOCAL = "*"
 _MAY_WRITE = frozenset({b"EXEC", b"EVAL", b"EVALSHA", b"FCALL", b"FUNCTION"})
 _IN_TRANSACTION = frozenset({b"EXEC", b"DISCARD", b"MULTI", b"WATCH", b"QUIT", b"RESET"})
 _WHILE_SUBSCRIBED = frozenset({b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE", b"QUIT", b"RESET"})

@@ -5,8 +5,8 @@ another one is its standby. Several active ones are correct too, but their scrip
 
 If the cluster refuses an access key, because the key or its secret has ended, the connections that use it end too.
 
-Each access key has a share of the connections, of their memory, and of the sandboxes (`kvstore/shares.py`). Clients
-that have not logged in have small pools of their own, with a share for each address.
+Each access key has a share of the connections, of their memory, of the sandboxes, and of the time
+(`kvstore/shares.py`). Clients that have not logged in have small pools of their own, with a share for each address.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class Gateway:
         self._server: asyncio.Server | None = None
         self._probe_server: asyncio.Server | None = None
         self._answered_at = -math.inf
-        self._probes = Probes(lambda: self.backend.now() - self._answered_at < _READY_S)
+        self._probes = Probes(lambda: self.backend.now() - self._answered_at < _READY_S, self.backend.time)
 
     @property
     def address(self) -> str:
@@ -98,7 +98,7 @@ class Gateway:
         self.backend.begin(self._check_keys())
 
     async def serve_probes(self, address: str) -> int:
-        """Answer `/livez` and `/readyz` at `address`, and return the port. Raises `OSError` and `ValueError`."""
+        """Answer probes and `/metrics` at `address`, and return the port. Raises `OSError` and `ValueError`."""
         host, port = split_address(address, port_min=0)
         self._probe_server = await asyncio.get_running_loop().create_server(self._probes.accept, host, port)
         return int(self._probe_server.sockets[0].getsockname()[1])

@@ -1,27 +1,36 @@
-"""The http listener of a gateway, for the probes of an orchestrator.
+"""The http listener of a gateway, for the probes of an orchestrator, and for Prometheus.
 
 - `/livez`: 200 while this process answers. If there is no answer, restart it.
 - `/readyz`: 200 while the gateway can use its cluster. Otherwise 503, and clients should use another gateway.
+- `/metrics`: how much time each access key has used, and how long it has waited for that (`TimeShares`).
 
-The answers tell nothing else, so the port needs neither TLS nor an access key. Each connection gets one answer. If
-there are too many, the oldest one makes room. So idle connections cannot keep out a probe.
+The answers tell no record and no secret, so the port needs neither TLS nor an access key. Each connection gets one
+answer. If there are too many, the oldest one makes room. So idle connections cannot keep out a probe.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
+from collections import defaultdict
 from collections.abc import Callable
 from typing import cast
+
+from kvstore.shares import TimeShares
 
 # A few probes at a time. Each holds one descriptor.
 _CONNECTIONS_MAX = 16
 # A probe sends about 150 bytes.
 _REQUEST_BYTES_MAX = 4096
+# A cluster without access keys accepts any name.
+_UNUSUAL = re.compile(r'[^ -~]|["\\]')
+_HEADERS = b"Content-Type: text/plain; version=0.0.4\r\nConnection: close"
 _NOT_READY = b"not ready: the gateway cannot use its cluster; its log says why"
 
 
 class Probes:
-    def __init__(self, is_ready: Callable[[], bool]) -> None:
+    def __init__(self, is_ready: Callable[[], bool], time: TimeShares) -> None:
+        self._time = time
         self._is_ready = is_ready
         self.open: list[asyncio.Transport] = []
         """The connections, oldest first."""
@@ -35,9 +44,25 @@ class Probes:
             status, text = b"503 Service Unavailable", _NOT_READY
         elif request.startswith((b"GET /livez ", b"GET /readyz ")):
             status, text = b"200 OK", b"ok"
+        elif request.startswith(b"GET /metrics "):
+            status, text = b"200 OK", self._metrics()
         else:
-            status, text = b"404 Not Found", b"this address serves GET /livez and GET /readyz"
-        return b"HTTP/1.1 %b\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%b\n" % (status, len(text) + 1, text)
+            status, text = b"404 Not Found", b"this address serves GET /livez, GET /readyz and GET /metrics"
+        return b"HTTP/1.1 %b\r\n%b\r\nContent-Length: %d\r\n\r\n%b\n" % (status, _HEADERS, len(text) + 1, text)
+
+    def _metrics(self) -> bytes:
+        """Return the metrics in Prometheus's format. All clients that have not logged in count as one key."""
+        lines = []
+        for metric, field in (
+            ("kvstore_key_busy_seconds_total", "used_s"),
+            ("kvstore_key_held_seconds_total", "waited_s"),
+        ):
+            by_key = defaultdict[str, float](float)
+            for name, account in self._time.accounts.items():
+                by_key[name if isinstance(name, str) else "(not logged in)"] += getattr(account, field)
+            lines.append(f"# TYPE {metric} counter")
+            lines += [f'{metric}{{key="{_UNUSUAL.sub("?", key)}"}} {seconds}' for key, seconds in by_key.items()]
+        return "\n".join(lines).encode()
 
 
 class _Probe(asyncio.Protocol):

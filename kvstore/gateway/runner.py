@@ -32,7 +32,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from math import inf
 from typing import Any, cast
 
@@ -47,12 +46,14 @@ from kvstore.gateway.pages import Snapshot
 from kvstore.gateway.runs import Check, Checked, Done, Failed, More, Outcome, Question, Run, Task
 from kvstore.gateway.sandbox import TOGETHER_S, Sandboxes
 from kvstore.gateway.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
+from kvstore.gateway.timing import wait_for_time
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import EFFECTS, Block, WatchedKey
 from kvstore.redis import answers, effects
 from kvstore.redis.errors import CommandError
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.reply import error
+from kvstore.shares import TimeShares
 
 # After this time, a batch tries without a turn. The turns of a hundred gateways take less.
 _TURN_WAIT_S = 1.0
@@ -79,7 +80,10 @@ _Source = Snapshot | Turn | None
 class Runner:
     """Carries out the script runs of the clients that use one access key."""
 
-    def __init__(self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries) -> None:
+    def __init__(
+        self, store: Store, sandboxes: Sandboxes, cursors: Cursors, libraries: Libraries, time: TimeShares
+    ) -> None:
+        self._time = time
         self._libraries = libraries
         self._store = store
         self._sandboxes = sandboxes
@@ -165,6 +169,9 @@ class Runner:
         turn = Turn(self._store.client, self._store.chance, self._lines.note_need)
         try:
             while line.waiting and line.worker is worker:
+                if self._store.account in self._time.waiting:  # here it holds neither a turn nor a sandbox
+                    await wait_for_time(self._time, self._store.account)
+                    continue
                 if line.contested:
                     await self._wait_for_turn(line, turn)
                 runs = []
@@ -320,18 +327,32 @@ class Runner:
         self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None
     ) -> Outcome:
         """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its answer."""
-        loop = asyncio.get_running_loop()
+        loop, time, account = asyncio.get_running_loop(), self._time, self._store.account
+
+        def charge() -> None:  # a sandbox needs the same processors as the gateway
+            time.charge(account, (now := time.now()) - began, now)
+
+        async def answer(question: Question) -> bytes | More:
+            nonlocal began
+            charge()
+            try:
+                return await self._answer(question, until, source, batch)
+            finally:
+                began = time.now()
+
         try:
+            if batch is None:
+                await wait_for_time(time, account)
             async with self._sandboxes.lent(self._store.caller, until) as sandbox:
                 left_s = until - loop.time()
                 if left_s < LEFT_MIN_S:
                     return Failed(_LATE)
                 slow = loop.call_later(_SLOW_S, self._step_aside, cast("asyncio.Task[Any]", asyncio.current_task()))
+                began = time.now()
                 try:
-                    outcome = await sandbox.run(
-                        task, partial(self._answer, until=until, source=source, batch=batch), min(limit_s, left_s)
-                    )
+                    outcome = await sandbox.run(task, answer, min(limit_s, left_s))
                 finally:
+                    charge()
                     slow.cancel()
         except KvError as failure:
             return Failed(error_reply(failure))

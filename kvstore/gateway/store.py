@@ -70,6 +70,8 @@ Late = Callable[[bytes | None], object]
 """May be called after `ERR outcome unknown`, if the store answers again soon: with the replies, or with None if the
 block has not run."""
 NO_REVISION = -1
+# Clients without a password are the user `default`, but an access key may have that name too. None has this one.
+LOCAL = "*"
 LOADING, NOAUTH = b"-LOADING ", b"-NOAUTH "
 NOT_RUN = b"-ERR not run; send only this command again: "
 _USED_UP = (
@@ -111,10 +113,15 @@ class Waiting:
 
 
 class Store:
-    """The cluster, for the clients that use one access key. They use the shares of `caller`."""
+    """The cluster, for the clients that use one access key. They use the shares of `caller`. `account` is charged for
+    their time: the name of the key, also of an admin key."""
 
-    def __init__(self, client: Client, root: bytes, chance: Random, caller: Caller = ADMINS) -> None:
-        self.caller = caller
+    def __init__(
+        self, client: Client, root: bytes, chance: Random, caller: Caller = ADMINS, account: str = LOCAL
+    ) -> None:
+        self.caller, self.account = caller, account
+        self.matching = asyncio.Lock()
+        """Held while a channel is matched against patterns. So a key has one slice in each turn of the loop."""
         self.client = client
         self.root = root
         self.chance = chance

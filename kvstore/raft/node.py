@@ -125,7 +125,7 @@ class RaftNode:
         self._proposals = Proposals()
         self._clocks = Clocks(config.name)
         self._applying = Slices()  # a long entry takes several turns
-        self._entry_s = 0.0  # its time so far
+        self._entry_s = self._paused_at = 0.0  # its time so far, and when its last slice has ended
         self._collects_until = -math.inf  # a busy follower applies nothing before this time
         self._raised_at = 0  # the log's synced position when the acknowledgements were last raised
         self.apply_times, self.sync_times = Meter(), Meter()
@@ -663,6 +663,8 @@ class RaftNode:
             return
         self._collects_until = -math.inf
         began = now = self._env.clock.monotonic()
+        if slices.is_paused:  # later entries also wait while this one pauses
+            self._entry_s += min(now - self._paused_at, STEP_S_MAX)
         while applied < limit:
             payload, index, term = wal.entries[applied + 1 - wal.first_index]
             assert index == applied + 1
@@ -687,6 +689,7 @@ class RaftNode:
             before, now = now, self._env.clock.monotonic()
             self._entry_s += now - before if now - before < STEP_S_MAX else STEP_S_MAX
             if slices.is_paused:
+                self._paused_at = now
                 self._wake()
                 break
             if limit - applied < _FRESH_ENTRIES:

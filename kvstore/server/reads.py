@@ -216,8 +216,8 @@ class Reads:
         """Answer one slice of the reads that are ready, in order."""
         self._serve_due = False
         ready, time = self._ready, self._time
-        now = time.now()
-        until = now + SLICE_S
+        account, began = next(iter(ready)).account if ready else ADMINS, time.now()
+        until = began + SLICE_S
         served_bytes = 0
         count = min(len(ready), SLICE_READS)
         if count > 1:
@@ -231,10 +231,12 @@ class Reads:
             if read.connection is not None and read.connection.congested:
                 read.connection.postpone(partial(self._answer_late, read))
                 continue
+            if read.account != account:
+                account, began = read.account, time.charge_step(account, began)
             served_bytes += self._begin(read)
-            now = time.charge_step(read.account, now)
-            if served_bytes >= SLICE_BYTES or now >= until:
+            if served_bytes >= SLICE_BYTES or time.now() >= until:
                 break
+        time.charge_step(account, began)
         if ready:
             self._serve_soon()
 

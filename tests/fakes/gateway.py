@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from functools import cache
 from random import Random
 from typing import Any
 
@@ -63,6 +64,8 @@ class OwnGateway(Gateway):
     def __init__(self, client: Client, chance: Random, sandbox: Callable[[], OwnSandbox] = OwnSandbox) -> None:
         """`client` stays open when the gateway is no longer used."""
         super().__init__(lambda _: client, None, sandboxes=Sandboxes(sandbox, 1))
+        loop = cache(asyncio.get_running_loop)
+        self.backend.time.now = lambda: loop().time()  # a simulation must not depend on the real clock
         self.backend.chance.seed(chance.getrandbits(64))
 
     @contextmanager

@@ -39,6 +39,48 @@ def test_each_caller_leaves_as_much_as_it_takes() -> None:
     assert [Usage().allows(1600, "first", at_once) for at_once in (700, 701)] == [True, False]
 
 
+# --- time (`test_time_shares.py` has whole clusters) ------------------------------------------------------------------
+
+
+def worked(busy: tuple[str, ...], light_every_s: float) -> float:
+    """Return the part of 30 s that is used by callers who always have work, beside one that needs almost nothing."""
+    world, steps = World(), 0
+    time = time_shares(world)
+
+    def ask() -> None:
+        time.charge("light", 0.0001, world.now_s)
+        world.call_later(light_every_s, ask)
+
+    ask()
+    while world.now_s < 30:
+        caller = busy[steps % len(busy)]
+        may_work = not time.waits(caller, lambda: None)
+        world.advance(0.002)
+        if may_work:
+            time.charge(caller, 0.002, world.now_s)
+            steps += 1
+    return steps * 0.002 / 30
+
+
+def test_a_busy_caller_waits_only_as_far_as_others_use_the_time() -> None:
+    assert worked(("orders",), 60.0) > 0.98
+    assert worked(("orders",), 0.1) > 0.95
+    assert worked(("orders", "worker"), 0.1) > 0.95
+    assert worked(("orders", "worker", "users"), 60.0) > 0.99
+    assert 0.3 < worked(("orders",), 0.002) < 0.36
+
+
+def test_a_stopped_process_is_not_the_fault_of_a_caller_and_accounts_are_bounded() -> None:
+    world = World()
+    time = time_shares(world)
+    for host in range(10_000):
+        time.charge(host, 0.0, world.now_s)
+    world.advance(5.0)
+    time.charge_step("unlucky", 0.0)
+    assert not time.waiting
+    assert len(time.accounts) <= 4096
+
+
 # --- the pools of the state -------------------------------------------------------------------------------------------
 
 

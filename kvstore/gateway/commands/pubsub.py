@@ -89,9 +89,8 @@ def publish(connection: Connection, args: Command) -> None:
     channels = connection.backend.channels
 
     async def count() -> bytes:
-        subscribers = [
-            channels.patterns.get(name, ()) for name in await channels.patterns_for(args[1], channels.patterns)
-        ]
+        names = await channels.patterns_for(args[1], channels.patterns, connection.store)
+        subscribers = [channels.patterns.get(name, ()) for name in names]
         return b":%d\r\n" % sum(map(len, [channels.channels.get(args[1], ()), *subscribers]))
 
     def sent(reply: bytes, _revision: int) -> bytes | None:

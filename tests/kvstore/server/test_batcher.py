@@ -45,6 +45,7 @@ class Setup:
         self.raft = FakeRaft(prompt)
         self.log_clock = LogClock(self.world, 0)
         self.log_clock.begin()
+        self.time = time_shares(self.world)
         self.pressure: list[bool] = []
         slow = SlowRequests(self.env.clock, lambda: Access({}, 0))
         redis_clock = RedisClock(self.world, self.raft)
@@ -56,7 +57,7 @@ class Setup:
             failure,
             self.pressure.append,
             slow,
-            time_shares(self.world),
+            self.time,
         )
         self.raft.on_leadership = self.batcher.leadership_changed
         self.raft.on_applied = lambda: self.log_clock.observe(
@@ -134,6 +135,7 @@ def test_after_a_slow_entry_a_key_has_only_one_under_way() -> None:
         setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
     setup.world.turn()
     setup.world.advance(1.5)
+    setup.time.charge(7, 1.5, setup.world.now_s)
     setup.raft.commit(4)
     setup.world.turn()
     setup.submit(20)

@@ -13,6 +13,7 @@ import kvstore
 from kvstore import OutcomeUnknown
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Add, Block, Put, Range, RunCommands, Txn
+from kvstore.server import screening
 from kvstore.server.quota import Quota
 from tests.fakes.server import FakeCluster, FakeNode
 from tests.kvstore.server.test_access import ALL, Served, code_of, served
@@ -49,13 +50,14 @@ async def test_refused_writes_do_not_reach_the_log(tmp_path: Path) -> None:
         assert cluster.node.status().last_index == before
 
 
-async def test_a_key_that_may_write_nothing_gets_little_of_the_log(tmp_path: Path) -> None:
+async def test_a_key_that_may_write_nothing_gets_little_of_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(screening, "_READER_BYTES_PER_S", 1.5)  # its burst is one small request
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("reader", read=[b""])
-        only_reads = Txn((), (Range(bytes(4000)),) * 350, ())
-        answers = [await send(cluster, "reader", only_reads) for _ in range(3)]
-        assert [isinstance(answer, codec.Failure) for answer in answers] == [False, True, True]
-        assert isinstance(await send(cluster, "reader", model.OpenSession()), model.SessionResult)
+        answers = [await send(cluster, "reader", model.OpenSession()) for _ in range(3)]
+        assert list(map(type, answers)) == [model.SessionResult, codec.Failure, codec.Failure]
 
 
 async def test_a_leader_that_lags_refuses_nothing_that_was_allowed_meanwhile(

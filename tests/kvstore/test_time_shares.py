@@ -1,0 +1,255 @@
+"""Time is a pool: beside any one costly access key, another key keeps a third of its sequential puts.
+
+Three real nodes, a gateway and real clients run in virtual time, as if they had one slow processor together. The clock
+moves with the work that is counted, so the speed of this machine does not matter.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from typing import Any, cast
+from unittest.mock import MagicMock
+
+import pytest
+
+from kvstore import Client, KvError, absent
+from kvstore.gateway import matching
+from kvstore.gateway.backend import Backend
+from kvstore.gateway.commands import pubsub
+from kvstore.gateway.gateway import Gateway
+from kvstore.gateway.sandbox import Sandboxes
+from kvstore.protocol import codec
+from kvstore.protocol.model import Block, Range, RunCommands, SetAccess, Txn
+from kvstore.protocol.secret import hash_of
+from kvstore.server.metrics import registry_of
+from kvstore.system.meters import Meter
+from kvstore.work import _Stack
+from tests.fakes.gateway import OwnSandbox, RedisClient
+from tests.kvstore.server.test_relay import NAMES, SECRET, Cluster, running
+
+# Work takes this many times as long as it is counted. So small requests are costly, and the tests are short.
+SLOWER = 10
+WINDOW_S = 3.0
+MEMBERS = 600
+Call = Callable[[], Awaitable[object]]
+
+
+def commands(*each: bytes) -> RunCommands:
+    return RunCommands(b"redis/", tuple(Block(0, 2, (tuple(one.split()),)) for one in each))
+
+
+class Slow(Cluster):
+    """Has the keys `ops` (an admin key), `costly`, `other` and `reader`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.network.latency_s = 0.0015  # so there are few puts to run
+        self.tasks: list[asyncio.Task[None]] = []
+
+    async def fill(self) -> None:
+        async with self.client(*NAMES) as kv:
+            for key in (b"a", b"b"):
+                members = b" ".join(b"%b%d" % (key, number) for number in range(MEMBERS))
+                await kv.run_commands(commands(b"SADD %b %b" % (key, members)), writes=True)
+            await kv._write(SetAccess("ops", True, admin=True, secret=hash_of(SECRET)), None)
+        self.ops = self.key("ops")
+        for name, write in (("costly", (b"",)), ("other", (b"",)), ("reader", ())):
+            await self.ops._write(SetAccess(name, True, (b"",), write, secret=hash_of(SECRET)), None)
+
+    def key(self, name: str, *reachable: str) -> Client:
+        return self.client(*reachable or NAMES, name=name)
+
+    def work(self, seconds: float) -> None:
+        self.time.now_s += seconds
+
+    def repeat(self, call: Call, times: int = 1) -> list[int]:
+        """Repeat a call in the background, `times` at once. Returns a list whose only item counts the successes."""
+        done = [0]
+
+        async def go_on() -> None:
+            while True:
+                with suppress(KvError):
+                    await call()
+                    done[0] += 1
+                await asyncio.sleep(0)
+
+        self.tasks += [self.loop.create_task(go_on()) for _ in range(times)]
+        return done
+
+    def per_second(self, done: list[int], window_s: float = WINDOW_S) -> float:
+        before, began = done[0], self.time.now_s
+        self.do(asyncio.sleep(window_s))
+        return (done[0] - before) / (self.time.now_s - began)
+
+    def kept(self, put: Call, costly: Call, times: int = 1) -> float:
+        """Return the part of its sequential puts that a client keeps beside a costly one."""
+        self.do(cast(Any, put()))
+        puts = self.repeat(put)
+        alone = self.per_second(puts, 0.2)
+        served = self.repeat(costly, times)
+        self.do(asyncio.sleep(0.5))
+        kept = self.per_second(puts) / alone
+        self.until(lambda: served[0], 30.0)  # the costly key is slowed, but not stopped
+        return kept
+
+    def gateway(self) -> Gateway:
+        return Gateway(lambda shown: self.key(shown.name if shown else "ops"), None, sandboxes=Sandboxes(OwnSandbox))
+
+    def redis(self, gateway: Gateway, name: str) -> RedisClient:
+        client = RedisClient(cast(Any, gateway))
+        assert self.do(client.run((b"AUTH", name.encode(), SECRET.encode()))) == [b"OK"]
+        return client
+
+
+@pytest.fixture
+def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Slow]:
+    with running(Slow()) as running_cluster:
+        slow = cast(Slow, running_cluster)
+        slow.do(asyncio.sleep(1.5))  # the leader raises the version
+        slow.do(slow.fill())
+        decode = codec.decode_client_frame
+
+        def count(stack: Any, used_us: int) -> None:
+            slow.work(SLOWER * max(0, used_us - stack.used_us) / 1e6)
+            vars(stack)["used_us"] = used_us
+
+        def timed_decoding(body: bytes) -> Any:
+            slow.work(SLOWER * (20 + len(body) / 64) / 1e6)
+            return decode(body)
+
+        monkeypatch.setattr(_Stack, "used_us", property(lambda stack: vars(stack).get("used_us", 0), count))
+        monkeypatch.setattr(codec, "decode_client_frame", timed_decoding)
+        monkeypatch.setattr(Backend, "now", staticmethod(slow.time.monotonic))
+        yield slow
+        for task in asyncio.all_tasks(slow.loop):
+            task.cancel()
+        slow.until(lambda: all(task.done() for task in slow.tasks))
+
+
+UNION = commands(b"SUNIONSTORE c a b")
+READS = commands(*[b"SINTERCARD 2 a b"] * 10)
+
+
+async def replay(kv: Client) -> None:
+    async with kv.watch(prefix=b"redis/", from_revision=1) as watch:
+        for _ in range(MEMBERS):
+            await anext(watch)
+
+
+@pytest.mark.parametrize(
+    ("name", "reachable", "times", "costly"),
+    [
+        ("costly", NAMES, 1, lambda kv: kv.run_commands(UNION, writes=True)),
+        ("ops", ("n2",), 3, lambda kv: kv.run_commands(UNION, writes=True)),
+        ("reader", NAMES, 1, lambda kv: kv.run_commands(READS, writes=True)),
+        ("reader", ("n2",), 8, lambda kv: kv.range(prefix=b"redis/", count_only=True)),
+        ("reader", NAMES, 4, replay),
+        ("costly", NAMES, 200, lambda kv: kv.put(b"flood", b"")),
+        ("reader", NAMES, 200, lambda kv: kv.status()),
+    ],
+    ids=["union", "admin by a relay", "reads as a write", "scans at a follower", "replays", "puts", "statuses"],
+)
+def test_a_key_keeps_a_third_of_its_puts_beside_a_costly_one(
+    cluster: Slow, name: str, reachable: tuple[str, ...], times: int, costly: Any
+) -> None:
+    other, kv = cluster.key("other"), cluster.key(name, *reachable)
+    assert cluster.kept(lambda: other.put(b"k", b"v"), lambda: costly(kv), times) > 1 / 3
+
+
+def test_a_new_connection_or_leader_does_not_end_a_debt_and_keep_alives_do_not_wait(cluster: Slow) -> None:
+    other, costly = cluster.key("other"), cluster.key("costly")
+    lease = cluster.do(costly.grant_lease(60.0)).lease
+    cluster.repeat(lambda: other.put(b"k", b"v"))
+    cluster.do(_awaited(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
+    cluster.nodes["n1"].raft.transfer("n2", lambda _error: None)
+    cluster.until(lambda: cluster.leader == "n2")
+    held = cluster.loop.create_task(cluster.key("costly").put(b"held", b""))
+    for _ in range(10):
+        cluster.do(costly.keep_lease(lease))
+    assert not held.done()
+    cluster.until(held.done)
+    metrics = registry_of(cluster.nodes["n2"], MagicMock(lengths=Meter()))
+    busy, waited = (
+        [metrics.get_sample_value(f"kvstore_key_{what}_seconds_total", {"key": key}) for key in ("costly", "other")]
+        for what in ("busy", "held")
+    )
+    assert busy[0] > busy[1] > 0  # type: ignore[operator]
+    assert waited[0] > waited[1] == 0  # type: ignore[operator]
+
+
+# --- requests that only read ------------------------------------------------------------------------------------------
+
+
+def test_requests_that_only_read_do_not_enter_the_log(cluster: Slow) -> None:
+    reader, writer, leader = cluster.key("reader"), cluster.key("costly"), cluster.nodes["n1"]
+
+    async def read(kv: Client) -> None:
+        assert (await kv.run_commands(commands(b"SCARD a"), writes=True)).answers == (b":%d\r\n" % MEMBERS,)
+        await kv._write(Range(b"k"), None)
+        await kv._write(Txn((absent(b"k"),), (Range(b"k"),), ()), None)
+
+    for kv in (reader, writer):
+        cluster.do(read(kv))  # this opens a session
+        before = leader.proposed()
+        cluster.do(read(kv))
+        assert leader.proposed() == before
+    answers = cluster.do(_awaited(reader, commands(b"SCARD a", b"SET k v"))).answers
+    assert answers[0] == b":%d\r\n" % MEMBERS
+    assert b"NOPERM" in answers[1]
+    assert leader.proposed() == before
+    assert cluster.do(writer.add(b"n", 1)).value == 1, "its session goes on"
+
+
+async def _awaited(kv: Client, request: RunCommands) -> Any:
+    return await kv.run_commands(request, writes=True)
+
+
+def test_for_a_read_that_needs_the_time_only_the_time_enters_the_log(cluster: Slow) -> None:
+    reader, wal = cluster.key("reader"), cast(Any, cluster.nodes["n1"].raft)._wal
+    cluster.do(_awaited(cluster.ops, commands(b"SET short v PX 500")))
+    assert cluster.do(_awaited(reader, commands(b"EXISTS short"))).answers == (b":1\r\n",)
+    cluster.do(asyncio.sleep(1.0))
+    gone, time = cluster.do(_awaited(reader, commands(b"EXISTS short", b"TIME"))).answers
+    assert (gone, time[:2]) == (b":0\r\n", b"*2")
+    assert not any(b"EXISTS" in bytes(entry[0]) for entry in wal.entries[:])
+
+
+# --- the gateway ------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("connections", "pipelined"), [(1, 80), (80, 1)])
+def test_a_key_keeps_a_third_beside_a_key_that_lists_channels(
+    cluster: Slow, monkeypatch: pytest.MonkeyPatch, connections: int, pipelined: int
+) -> None:
+    def fitting(*arguments: Any) -> Any:
+        cluster.work(0.012)  # as with 50,000 channels
+        return matching.fitting(*arguments)
+
+    monkeypatch.setattr(pubsub, "fitting", fitting)
+    gateway = cluster.gateway()
+    other, costly = cluster.redis(gateway, "other"), [cluster.redis(gateway, "reader") for _ in range(connections)]
+
+    def list_channels() -> Awaitable[object]:
+        return asyncio.gather(*[one.run(*[(b"PUBSUB", b"CHANNELS", b"*x")] * pipelined) for one in costly])
+
+    assert cluster.kept(lambda: other.run((b"SET", b"k", b"v")), list_channels) > 1 / 3
+    metrics = gateway._probes.answer(b"GET /metrics HTTP/1.1").decode()
+    assert 'kvstore_key_held_seconds_total{key="other"} 0.0\n' in metrics
+    assert 'kvstore_key_held_seconds_total{key="reader"} 0.0\n' not in metrics
+
+
+def test_a_key_waits_for_the_time_of_its_scripts(cluster: Slow, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = OwnSandbox.run
+
+    async def slowly(*arguments: Any) -> Any:
+        cluster.work(0.3)
+        return await run(*arguments)
+
+    monkeypatch.setattr(OwnSandbox, "run", slowly)
+    gateway = cluster.gateway()
+    other, costly = cluster.redis(gateway, "other"), cluster.redis(gateway, "costly")
+    assert (
+        cluster.kept(lambda: other.run((b"SET", b"k", b"v")), lambda: costly.run((b"EVAL", b"return 1", b"0"))) > 1 / 3
+    )
