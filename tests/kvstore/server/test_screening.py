@@ -12,7 +12,7 @@ from msgspec import Raw
 import kvstore
 from kvstore import OutcomeUnknown
 from kvstore.protocol import codec, model
-from kvstore.protocol.model import Add, Block, Put, Range, RunCommands, Txn
+from kvstore.protocol.model import Add, Block, Put, RunCommands, Txn
 from kvstore.server import screening
 from kvstore.server.quota import Quota
 from tests.fakes.server import FakeCluster, FakeNode
