@@ -36,6 +36,9 @@ DEBT_S_MAX = 3.0
 STEP_S_MAX = 0.1
 # A client that sends one request after the other is heard of within this time.
 LOOK_S = 0.01
+# The larger a debt, the more the others lose if it is cancelled by mistake. So their silence has to last longer, by this
+# part of the debt above `BURST_S`: up to a quarter of a second.
+_SILENCE_PART = 0.1
 # How long a caller may receive in each `LOOK_S` while it waits. This is enough for some thousand keep-alives a second.
 _RECEIVE_S = LOOK_S / 20
 # For this time, a caller is expected to do again what it has done.
@@ -152,9 +155,9 @@ class TimeShares:
     - If its debt is over `BURST_S`, a caller waits until the debt is paid. If no caller with less than half of this
       debt was active lately, the debt is cancelled instead. So a caller is not slowed when it is alone, or beside
       others that are as busy.
-    - For each `LOOK_S` of the wait that nobody uses, `BURST_S` of the debt are cancelled. So a caller that sends a
-      request now and then costs the busy one little. Disks are shared in this way ("anticipatory scheduling", Iyer and
-      Druschel, 2001).
+    - If the others fall silent during the wait, the debt is cancelled too. That takes `LOOK_S`, and longer for a large
+      debt. So a caller that sends a request now and then costs the busy one little. Disks are shared in this way
+      ("anticipatory scheduling", Iyer and Druschel, 2001).
 
     Each access key is a caller of its own here, also an admin key. `ADMINS` is never charged, and never waits.
     """
@@ -192,7 +195,7 @@ class TimeShares:
             return
         if self._is_needed(account, now - _RECENT_S, now):
             self.waiting[caller], account.receive_s = account, _RECEIVE_S
-            self._call_later(LOOK_S, self._look, caller, now, account.used_s)
+            self._call_later(LOOK_S, self._look, caller, now, account.used_s, 0.0, account.paid_at - now)
         else:
             account.paid_at = now
 
@@ -237,16 +240,19 @@ class TimeShares:
             for caller, other in self.accounts.items()
         )
 
-    def _look(self, caller: Caller, since: float, used_s: float) -> None:
-        """Decide whether a caller goes on waiting. `since` and `used_s` are from the last look."""
+    def _look(self, caller: Caller, since: float, used_s: float, silent_s: float, debt_s: float) -> None:
+        """Decide whether a caller goes on waiting. `since` and `used_s` are from the last look. `silent_s` is how long
+        the others had been silent by then, and `debt_s` is the largest debt of this wait."""
         account, now = self.waiting[caller], self.now()
         account.waited_s += now - since
         # While its earlier work still runs, the others may be silent because they are stuck behind it.
-        if (account.used_s - used_s) * _TIME_PARTS < LOOK_S and not self._is_needed(account, since, now):
-            account.paid_at -= BURST_S
+        is_silent = (account.used_s - used_s) * _TIME_PARTS < LOOK_S and not self._is_needed(account, since, now)
+        silent_s, debt_s = silent_s + LOOK_S if is_silent else 0.0, max(debt_s, account.paid_at - now)
+        if is_silent and silent_s > (debt_s - BURST_S) * _SILENCE_PART:
+            account.paid_at = now
         receivers = account.receivers
         if account.paid_at > now:
-            self._call_later(LOOK_S, self._look, caller, now, account.used_s)
+            self._call_later(LOOK_S, self._look, caller, now, account.used_s, silent_s, debt_s)
             account.receive_s = min(account.receive_s + _RECEIVE_S, _RECEIVE_S)
             while receivers and account.receive_s > 0:
                 go_on = next(iter(receivers))

@@ -62,6 +62,13 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} watches on {{ $labels.instance }} are slower than the changes"
+      # A key that is costly all the time waits for about two thirds of it. Gateways have the same metric.
+      - alert: KvstoreCostlyKey
+        expr: rate(kvstore_key_held_seconds_total[2m]) > 0.2
+        for: 1m
+        labels: {severity: ticket}
+        annotations:
+          summary: "The access key {{ $labels.key }} takes too much time of {{ $labels.instance }}, and is slowed down"
       - alert: KvstoreStrangers
         expr: sum by (instance, reason) (increase(kvstore_refused_input_total[10m])) > 10
         labels: {severity: ticket}

@@ -138,6 +138,19 @@ tests:
           - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore}
             exp_annotations:
               summary: "2 watches on 10.0.0.1:7441 are slower than the changes"
+  - name: KvstoreCostlyKey
+    interval: 15s
+    input_series:
+      - series: 'kvstore_key_held_seconds_total{instance="10.0.0.1:7441", job="kvstore", key="reports"}'
+        values: 0+1x12 22+10x20
+    alert_rule_test:
+      - {alertname: KvstoreCostlyKey, eval_time: 3m}
+      - alertname: KvstoreCostlyKey
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: "10.0.0.1:7441", job: kvstore, key: reports}
+            exp_annotations:
+              summary: "The access key reports takes too much time of 10.0.0.1:7441, and is slowed down"
   - name: KvstoreStrangers
     interval: 15s
     input_series:

@@ -43,6 +43,7 @@ from kvstore.gateway.statistics import Statistics
 from kvstore.gateway.store import (
     INTERNAL_ERROR,
     LOADING,
+    LOCAL,
     NO_REVISION,
     NOAUTH,
     NOT_RUN,
@@ -337,7 +338,7 @@ class Connection(asyncio.Protocol):
             self._has_place = True
             self.connections.places.add(store.caller)
         self.user = user
-        self.statistics = self.connections.statistics_of(store.account)
+        self.statistics = self.connections.statistics_of(LOCAL if store is self.backend.own else user)
         self.statistics.log_ins += 1
         self.may_subscribe_until = 0.0
         self._plain = self.connections.plain

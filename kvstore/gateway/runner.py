@@ -328,6 +328,7 @@ class Runner:
     ) -> Outcome:
         """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its answer."""
         loop, time, account = asyncio.get_running_loop(), self._time, self._store.account
+        began = time.now()
 
         def charge() -> None:  # a sandbox needs the same processors as the gateway
             time.charge(account, (now := time.now()) - began, now)

@@ -3,7 +3,7 @@
 The leader serves such a request as a linearizable read. Its session never learns of its number, and keeps no answer.
 That does no harm: a session takes its numbers in any order, and a read may run twice.
 
-- If a key may write no Redis key, all its Redis commands are served in this way. Those that write are refused.
+- If a key may write no Redis key, all its Redis commands are served in this way. A command that writes is refused.
 - For other keys, `TIME` counts as a write, because no two of their calls may get the same time.
 - A request without blocks goes into the log, because it has to use up a number of its session (`FollowedCall`).
 - Some Redis commands need a time that the log has (`answers.NEEDS_LOG`), for example to see a key as expired. Then the

@@ -21,7 +21,7 @@ from kvstore.gateway.commands import pubsub
 from kvstore.gateway.gateway import Gateway
 from kvstore.gateway.sandbox import Sandboxes
 from kvstore.protocol import codec
-from kvstore.protocol.model import Block, Range, RunCommands, SetAccess, Txn
+from kvstore.protocol.model import Block, Put, Range, RunCommands, SetAccess, Txn
 from kvstore.protocol.secret import hash_of
 from kvstore.server.metrics import registry_of
 from kvstore.system.meters import Meter
@@ -130,6 +130,7 @@ def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[Slow]:
 
 UNION = commands(b"SUNIONSTORE c a b")
 READS = commands(*[b"SINTERCARD 2 a b"] * 10)
+COUNT = Range(b"redis/", b"redis0", count_only=True)
 
 
 async def replay(kv: Client) -> None:
@@ -146,10 +147,11 @@ async def replay(kv: Client) -> None:
         ("reader", NAMES, 1, lambda kv: kv.run_commands(READS, writes=True)),
         ("reader", ("n2",), 8, lambda kv: kv.range(prefix=b"redis/", count_only=True)),
         ("reader", NAMES, 4, replay),
+        ("costly", NAMES, 1, lambda kv: kv.txn([], [COUNT] * 8, [Put(b"never", b"")])),
         ("costly", NAMES, 200, lambda kv: kv.put(b"flood", b"")),
         ("reader", NAMES, 200, lambda kv: kv.status()),
     ],
-    ids=["union", "admin by a relay", "reads as a write", "scans at a follower", "replays", "puts", "statuses"],
+    ids=["union", "relayed admin", "reads as a write", "scans", "replays", "unused write", "puts", "statuses"],
 )
 def test_a_key_keeps_a_third_of_its_puts_beside_a_costly_one(
     cluster: Slow, name: str, reachable: tuple[str, ...], times: int, costly: Any

@@ -408,6 +408,9 @@ class Node:
     def times(self) -> dict[str, Meter]:
         return {"commit": Meter(), "fsync": Meter(), "apply": Meter()}
 
+    def time_by_key(self) -> dict[str, tuple[float, float]]:
+        return {"shop": (3.0, 1.0)}
+
     def proposed(self) -> tuple[int, int]:
         return 1, 1
 

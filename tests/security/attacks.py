@@ -47,6 +47,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/test_shares.py",
         "kvstore/server/test_relay.py::test_an_access_key_has_a_share_of_the_stream",
     ),
+    "costly-key": ("kvstore/test_time_shares.py",),
     "endless-script": ("kvstore/gateway/test_sandbox.py",),
     "greedy-redis-client": (
         "kvstore/gateway/test_shares.py::test_a_stranger_gets_next_to_no_memory",
