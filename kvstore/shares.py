@@ -36,7 +36,7 @@ DEBT_S_MAX = 3.0
 STEP_S_MAX = 0.1
 # A client that sends one request after the other is heard of within this time.
 LOOK_S = 0.01
-# The larger a debt, the more the others lose if it is cancelled by mistake. So their silence has to last longer, by this
+# The larger a debt, the more the others lose if it is cancelled by mistake. So their silence must last longer, by this
 # part of the debt above `BURST_S`: up to a quarter of a second.
 _SILENCE_PART = 0.1
 # How long a caller may receive in each `LOOK_S` while it waits. This is enough for some thousand keep-alives a second.
@@ -225,6 +225,12 @@ class TimeShares:
         now = self.charge_step(caller, began)
         if account is not None:
             account.receive_s -= now - began
+
+    def is_at_limit(self, caller: Caller) -> bool:
+        """Return whether the caller's debt can grow no further. Even work that has begun should pause then, because it
+        would be free."""
+        account = self.waiting.get(caller)
+        return account is not None and account.paid_at > self.now() + DEBT_S_MAX - BURST_S
 
     def is_costly(self, caller: Caller) -> bool:
         """Return whether a single piece of the caller's work was more than a burst lately. Begin only one at a time

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from kvstore import work
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.shares import ADMINS, TimeShares
+from kvstore.shares import ADMINS, LOOK_S, TimeShares
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 from kvstore.work import Slices, TooMuchWork
@@ -80,12 +80,16 @@ class LongReads:
 
     def _may_go_on(self) -> bool:
         """Return whether the first line may have a slice. If no read has begun, put a line first that may."""
-        lines, waits = self._lines, self._time.waits
-        if self._has_begun and not next(iter(lines.values()))[0].is_scan:
-            return True  # it is short enough, and would fail if it lasted until a compaction
+        lines, time = self._lines, self._time
+        if self._has_begun:  # if it paused for each debt, it would outlast the timeout of its client
+            if not all(time.is_at_limit(line[0].caller) for line in lines.values()):
+                return True
+            self._is_due = True
+            self._env.scheduler.call_later(LOOK_S, self._turn)
+            return False
         for connection, line in lines.items():
-            if not waits(line[0].caller, self._schedule):
-                if not self._has_begun and connection is not next(iter(lines)):
+            if not time.waits(line[0].caller, self._schedule):
+                if connection is not next(iter(lines)):
                     self._lines = {connection: line} | lines
                 return True
         return False

@@ -146,12 +146,13 @@ async def replay(kv: Client) -> None:
         ("ops", ("n2",), 3, lambda kv: kv.run_commands(UNION, writes=True)),
         ("reader", NAMES, 1, lambda kv: kv.run_commands(READS, writes=True)),
         ("reader", ("n2",), 8, lambda kv: kv.range(prefix=b"redis/", count_only=True)),
+        ("reader", NAMES, 1, lambda kv: kv.txn([], [COUNT] * 80, [], timeout=30.0)),
         ("reader", NAMES, 4, replay),
         ("costly", NAMES, 1, lambda kv: kv.txn([], [COUNT] * 8, [Put(b"never", b"")])),
         ("costly", NAMES, 200, lambda kv: kv.put(b"flood", b"")),
         ("reader", NAMES, 200, lambda kv: kv.status()),
     ],
-    ids=["union", "relayed admin", "reads as a write", "scans", "replays", "unused write", "puts", "statuses"],
+    ids=["union", "relayed admin", "reader", "scans", "long read", "replays", "unused write", "puts", "statuses"],
 )
 def test_a_key_keeps_a_third_of_its_puts_beside_a_costly_one(
     cluster: Slow, name: str, reachable: tuple[str, ...], times: int, costly: Any
