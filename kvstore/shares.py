@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Generic, Protocol, TypeVar
 
@@ -41,6 +42,8 @@ LOOK_S = 0.01
 _SILENCE_PART = 0.1
 # How long a caller may receive in each `LOOK_S` while it waits. This is enough for some thousand keep-alives a second.
 _RECEIVE_S = LOOK_S / 20
+# To read a change takes up to this many times as long as to apply it.
+_READING_FACTOR = 2
 # For this time, a caller is expected to do again what it has done.
 _RECENT_S = 10.0
 # A cluster has 1,000 access keys, and each has two accounts at a node. Only addresses of strangers can be more.
@@ -129,15 +132,19 @@ class FairQueue(Generic[_Item]):
         self._count = 0
 
 
+@dataclass(slots=True)
 class Account:
     """The time of one caller, in seconds. `used_s` and `waited_s` only grow. The debt is `paid_at` minus now."""
 
-    __slots__ = ("costly_until", "paid_at", "receive_s", "receivers", "seen_at", "used_s", "waited_s", "waiters")
-
-    def __init__(self) -> None:
-        self.used_s = self.waited_s = self.paid_at = self.seen_at = self.costly_until = self.receive_s = 0.0
-        self.waiters: dict[Callable[[], object], None] = {}
-        self.receivers: dict[Callable[[], object], None] = {}
+    used_s: float = 0.0
+    waited_s: float = 0.0
+    paid_at: float = 0.0
+    seen_at: float = 0.0
+    costly_until: float = 0.0
+    receive_s: float = 0.0  # how long it may still receive, while it waits
+    settled_s: float = 0.0  # the part of all entries' time that earns no refund: it was its own, or was refunded
+    waiters: dict[Callable[[], object], None] = field(default_factory=dict)
+    receivers: dict[Callable[[], object], None] = field(default_factory=dict)
 
 
 class TimeShares:
@@ -166,6 +173,7 @@ class TimeShares:
         """`now` is a monotonic clock, and `call_later` is that of the loop."""
         self.now = now
         self._call_later = call_later
+        self._entries_s = 0.0
         self.accounts: dict[Caller, Account] = {}
         self.waiting: dict[Caller, Account] = {}
         """The callers that wait now."""
@@ -198,6 +206,20 @@ class TimeShares:
             self._call_later(LOOK_S, self._look, caller, now, account.used_s, 0.0, account.paid_at - now)
         else:
             account.paid_at = now
+
+    def charge_entry(self, caller: Caller, seconds: float, now: float) -> None:
+        """Do the same as `charge` for the caller's part of a log entry."""
+        self.charge(caller, seconds, now)
+        self._entries_s += seconds
+        if (account := self.accounts.get(caller)) is not None:
+            account.settled_s += seconds
+
+    def refund_changes(self, caller: Caller) -> None:
+        """Cancel as much debt as it takes to read what the others have written since the last call. A follower of
+        backups has to keep up with all writers together."""
+        if (account := self.accounts.get(caller)) is not None:
+            account.paid_at -= (self._entries_s - account.settled_s) * _READING_FACTOR * _TIME_PARTS
+            account.settled_s = self._entries_s
 
     def waits(self, caller: Caller, go_on: Callable[[], object]) -> bool:
         """Return True if the caller must begin no work now. Then `go_on` is called later, and has to ask again."""
@@ -275,5 +297,5 @@ class TimeShares:
             for old in sorted(self.accounts, key=lambda one: self.accounts[one].seen_at)[: _ACCOUNTS_MAX // 2]:
                 if old not in self.waiting:
                     del self.accounts[old]
-        account = self.accounts[caller] = Account()
+        account = self.accounts[caller] = Account(settled_s=self._entries_s)
         return account

@@ -489,9 +489,11 @@ class ServerNode:
             else:
                 reply(self._failure(frame.id, not_leading(self._raft)))
             return
-        if type(request) is model.ReadChanges and not self._raft.is_leader:
-            reply(self._failure(frame.id, not_leading(self._raft)))
-            return
+        if type(request) is model.ReadChanges:
+            if not self._raft.is_leader:
+                reply(self._failure(frame.id, not_leading(self._raft)))
+                return
+            self.time.refund_changes(self.account(connection))
         read = Waiting(frame.id, request, reply, connection, self.caller(connection), self.account(connection))
         if frame.level != codec.ReadLevel.LOCAL:
             self._reads.linearizable(read)
@@ -689,10 +691,10 @@ class ServerNode:
         active, and a new leader knows the debts."""
         worked = self.machine.worked
         if len(worked) == 1:
-            self.time.charge(worked[0][0], seconds, now)
+            self.time.charge_entry(worked[0][0], seconds, now)
             return
         for (account, from_us), (_, to_us) in pairwise(worked):
-            self.time.charge(account, seconds * (to_us - from_us) / worked[-1][1], now)
+            self.time.charge_entry(account, seconds * (to_us - from_us) / worked[-1][1], now)
 
     def _applied(self) -> None:
         machine, raft = self.machine, self._raft
