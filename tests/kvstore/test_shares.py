@@ -74,13 +74,13 @@ def test_a_busy_caller_waits_only_as_far_as_others_use_the_time() -> None:
 def test_to_read_the_changes_of_others_makes_no_debt(writer: str, is_held: bool) -> None:
     world = World()
     time = time_shares(world)
-    for _ in range(100):
-        world.advance(0.01)
+    for _ in range(1000):
+        world.advance(0.001)
         time.charge("light", 0.0, world.now_s)
-        time.charge_entry(writer, 0.003, world.now_s)
+        time.charge_entry(writer, 0.0003, world.now_s)
         time.refund_changes("backup")
-        time.charge("backup", 0.006, world.now_s)
-    assert ("backup" in time.waiting) is is_held
+        time.charge("backup", 0.0006, world.now_s)
+    assert (time.accounts["backup"].waited_s > 0) is is_held
 
 
 def test_a_stopped_process_is_not_the_fault_of_a_caller_and_accounts_are_bounded() -> None:
