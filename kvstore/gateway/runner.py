@@ -18,7 +18,7 @@ If other writers are faster, the runs go to a line that takes turns at the leade
    between, the batch runs again in the same turn. So a script also wins if its keys depend on what it reads.
 4. A turn does not help against keys that expire, that are added to a listed range, or that the access key may not
    write. So if a batch loses again and has written nothing, it runs on a snapshot. That also happens if the store
-   refuses to check its reads.
+   refuses to check its reads. If it has listed keys and writes, its runs go to the end of their lines, each alone.
 
 Turns only decide who is next. Whether a batch takes effect is always decided by its commit.
 
@@ -156,11 +156,11 @@ class Runner:
             line.worker = None
             self._go_on(line)
 
-    def _again(self, runs: list[ScriptRun]) -> None:
-        """Put runs at the front of their lines."""
-        for run in reversed(runs):
+    def _again(self, runs: list[ScriptRun], *, at_end: bool = False) -> None:
+        """Put runs at the front of their lines, or at the end."""
+        for run in runs if at_end else reversed(runs):
             line = self._lines.of(run)
-            line.waiting.appendleft(run)
+            line.waiting.insert(len(line.waiting) if at_end else 0, run)
             self._go_on(line)
 
     async def _work(self, line: Line) -> None:
@@ -247,7 +247,11 @@ class Runner:
             watched = self._read_by(done.effects) if isinstance(done, Done) and done.effects else done.watched
             keys = await self._changed(watched, until) if is_changed else [answer.removeprefix(answers.DEFERRED)]
             self._lines.note_loss(line, runs, keys)
-            self._again(await self._without_aborted(runs))
+            # A listed range may change during each attempt. The scripts beside and behind its script must not lose too.
+            is_listing = is_stuck and isinstance(done, Done) and bool(done.listed)
+            if is_listing:
+                _separate(runs)
+            self._again(await self._without_aborted(runs), at_end=is_listing)
         elif answer[:1].isalpha():  # refused: nothing has changed
             self._fail(runs, refusal(answer), revision)
         elif revision == NO_REVISION:
@@ -277,10 +281,7 @@ class Runner:
         if len(runs) == len(runs[0].parts) == 1:
             runs[0].answered(self._store.with_cause(reply), revision)
             return
-        for run in runs:
-            run.runs_alone = True
-            if run.pipeline is not None:
-                run.pipeline.put_back()
+        _separate(runs)
         self._again(runs)
 
     def _records(self, watched: Iterable[WatchedKey]) -> list[bytes]:
@@ -380,6 +381,14 @@ class Runner:
             return error_reply(failure)
         except CommandError as damaged:
             return error(damaged.text)
+
+
+def _separate(runs: list[ScriptRun]) -> None:
+    """Let each run, and each script of its pipeline, run alone from now on."""
+    for run in runs:
+        run.runs_alone = True
+        if run.pipeline is not None:
+            run.pipeline.put_back()
 
 
 def _only_reads(name: bytes) -> bool:

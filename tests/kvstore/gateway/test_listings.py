@@ -124,6 +124,23 @@ async def test_a_range_that_is_too_large_to_check_may_be_listed_only_by_a_script
     assert "ask for less" in str(refused)
 
 
+@pytest.mark.parametrize("lister_writes", [False, True])
+async def test_a_script_whose_listing_always_changes_holds_up_no_other_script(
+    clients: list[RedisClient], monkeypatch: pytest.MonkeyPatch, lister_writes: bool
+) -> None:
+    is_listed = Mock(return_value=False)
+    monkeypatch.setattr("kvstore.state.commands._is_listed", is_listed)
+    monkeypatch.setattr("kvstore.gateway.contention._LINES_MAX", 1)  # as if the scripts had a contested key in common
+    count = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
+    if lister_writes:
+        lister = asyncio.create_task(clients[0].run((b"EVAL", b"redis.call('MSET', 'a', redis.call('DBSIZE'))", b"0")))
+        assert [await clients[2].run(count) for _ in range(3)] == [[1], [2], [3]]
+        is_listed.return_value = True
+        assert await lister == [None]
+    else:
+        assert await clients[0].run((b"EVAL", b"return redis.call('DBSIZE')", b"0"), count) == [0, 1]
+
+
 @pytest.mark.parametrize("scan", ["SCAN", "HSCAN h", "SSCAN s", "ZSCAN z"])
 async def test_a_cursor_of_another_gateway_gets_an_error(clients: list[RedisClient], scan: str) -> None:
     one, other, beside = clients[:3]
