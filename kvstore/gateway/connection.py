@@ -497,6 +497,11 @@ class Connection(asyncio.Protocol):
         return bool(self.channels or self.patterns)
 
     @property
+    def may_have_closed(self) -> bool:
+        """True if the client has closed, or if its close may be hidden behind commands that wait."""
+        return self.has_sent_all or (self.cancel_wait is None and (bool(self._queue) or self._requests.has_more))
+
+    @property
     def flags(self) -> str:
         """The letters with which CLIENT LIST describes the state of a connection."""
         flags = "P" * self.is_subscribed + "x" * (self.transaction is not None) + "b" * (self.cancel_wait is not None)

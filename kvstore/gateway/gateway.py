@@ -111,16 +111,16 @@ class Gateway:
         for transport in tuple(self._probes.open):
             transport.abort()
         connections = tuple(self.connections.by_id.values())
-        for connection in connections:
-            if not connection.has_sent_all:
-                connection.close()
         # A client that has closed cannot notice that its commands are dropped, and will not send them again.
         for _ in range(round(_DRAIN_S / _POLL_S)):
+            for connection in connections:
+                if not (connection.is_closing or connection.may_have_closed):
+                    connection.close()
             if all(connection.is_closing for connection in connections):
                 break
             await asyncio.sleep(_POLL_S)
         for connection in [one for one in connections if not one.is_closing]:
-            self.connections.warn(f"the gateway stops, and drops commands of the closed connection {connection.peer}")
+            self.connections.warn(f"the gateway stops, and drops commands of the connection {connection.peer}")
             connection.close()
         await self.backend.close()
 
