@@ -87,7 +87,10 @@ def _line(found: Found, scale: float) -> str:
     if found.name in inputs.SYNTAX:
         assert isinstance(request, model.RunCommands)
         commands = [command for block in request.blocks for command in block.commands]
-        words = [word[:12].decode() + (f"…({len(word)})" if len(word) > 12 else "") for word in commands[-1][:9]]
+        words = [
+            word[:12].decode(errors="replace") + (f"…({len(word)})" if len(word) > 12 else "")
+            for word in commands[-1][:9]
+        ]
         what = f"{len(commands)} x {' '.join(words)} ({len(commands[-1])} words, {len(request.blocks)} blocks)"
     how = ", narrow key" * given.is_narrow + ", events" * given.events
     figures = f"{cost.hold_ms:6.0f} ms at once {cost.total_ms:6.0f} ms in all {cost.memory_mib:5.0f} MiB"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator, Sequence
+from hashlib import sha256
 from random import Random
 from typing import Any, NamedTuple, TypeVar
 
@@ -80,7 +81,7 @@ XREADGROUP GROUP group member STREAMS ( stream ) ( 0|> ); XTRIM stream MAXLEN nu
 _EXPIRE; _FLUSHALL; _FLUSHDB; _GET_EVENTS; _KEYS 0 number; _MEMBERS set 1 0 9 0 number; _NEXT_CHORE; _RECORDS ( any )
 _REVISIONS ( any ); _SET_EVENTS value; _SWEEP; _READ_AGAIN XREAD STREAMS ( stream ) ( 0 )
 _WRITE_AGAIN BLPOP ( any ) 0; _ENDS number ( any ); _MEMBERS_AT set 1 ( member )
-_CHANGES number ( any )
+_CHANGES number ( any ); _LISTED 0 member|any member|any|z pattern|x%d digest
 """
 SYNTAX: dict[str, list[list[str]]] = {}
 for _line in re.split(r"[;\n]", _SYNTAX.strip()):
@@ -99,6 +100,7 @@ _WORDS: dict[str, list[bytes]] = {
     "score": [b"1", b"%d.5", b"0." + b"1" * 100_000],
     "pattern": [b"*", b"*%d*", b"*m" * 30 + b"x", b"*" + b"?" * 700 + b"x*", b"[a-b]*" * 1000, b"*a" * 40_000],
     "getter": [b"#", b"k*", b"*", b"hashsmall*->0", b"*" + b"g" * 500_000],
+    "digest": [sha256().digest()],  # of no names, so that the next check runs too
     "id": [b"1-1", b"%d-1"],
 }
 _WORDS["any"] = [key for kind in (*_TABLES, "string") for key in _WORDS[kind]] + [b"k%d"] * 8

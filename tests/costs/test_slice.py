@@ -7,13 +7,14 @@ import sys
 from typing import get_args
 
 from kvstore.protocol import model
+from kvstore.redis.listings import LISTED
 from kvstore.redis.run import COMMANDS
 from tests.costs import inputs
 from tests.imports import ROOT
 
 
 def test_every_command_and_every_kind_of_request_has_inputs() -> None:
-    assert set(inputs.SYNTAX) == {name.decode() for name in COMMANDS}
+    assert set(inputs.SYNTAX) == {name.decode() for name in (*COMMANDS, LISTED)}
     assert set(inputs.NATIVE) == {kind.__name__ for kind in (*get_args(model.Mutation), *get_args(model.Read))}
 
 
