@@ -138,7 +138,7 @@ class Dispatcher:
         def cost(number: int) -> tuple[bool, bool, bool]:
             partition = self.partitions[number]
             runs = [name.run for name in partition.names.values() if name.run in gate.running]
-            return not is_leaving and any(map(gate.is_long, runs)), bool(runs), partition.is_open
+            return not is_leaving and any(gate.is_long(gate.age_s(run)) for run in runs), bool(runs), partition.is_open
 
         costs = sorted((cost(number), number) for number in self.partitions)[:surplus] if surplus > 0 else []
         is_busy = {number: has_runs for (has_long_run, has_runs, _), number in costs if not has_long_run}
@@ -318,7 +318,7 @@ class Dispatcher:
         """Make an attempt when the gate lets it. Return False if the job may still be in the store as it was."""
         marks = partition.marks
         mark = marks.prepare(run, sum(len(one.marks.found) for one in self.partitions.values()) if marks.found else 0)
-        if not mark and self.gate.open.is_set():
+        if not mark and self.gate.is_open:
             return await self._pass(partition, run)
         async with self.gate.admitted(mark):
             return await self._pass(partition, run)

@@ -11,6 +11,8 @@ steps, with *marks* in the store. The transaction that ends an attempt deletes i
 | the mark `FEW`, or a job whose last attempt was `interrupted` | alone, with the mark `ALONE` |
 | the mark `ALONE` | not now: the attempt has failed, with the code `interrupted` |
 
+A crash ends all workers of a process. So *alone* means alone in the process, whatever queues it has.
+
 A worker that releases a partition takes back the marks of the jobs that it has cut off. So a stop is never a crash.
 """
 
@@ -18,11 +20,12 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import os
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
+from kvstore.client.forks import tell_of_forks
 from kvstore.client.queue.attempts import INTERRUPTED, JobRun
 from kvstore.client.queue.jobs import Queue, position_after
 from kvstore.client.queue.store import Store
@@ -33,9 +36,6 @@ POLL_S: Final = 0.02  # while a suspect or a hand-over waits for running jobs. I
 # A busy worker leaves a thousand suspects. One after the other, they would keep it from other work for many minutes.
 _FEW_MAX: Final = 32
 _PATIENCE_MIN_S: Final = 1.0  # longer than a usual call to another system
-
-# By process id: the gate that runs a suspect. A crash ends all workers of a process, so they take turns.
-_running_alone: dict[int, Gate] = {}
 
 
 class Marks:
@@ -98,68 +98,92 @@ class Marks:
             await store.txn([self.fence], writes[at : at + TXN_OPERATIONS_MAX - 1])
 
 
+class _Process:
+    """The state that all gates of a process share, also across threads."""
+
+    def __init__(self) -> None:
+        self._forked()
+        tell_of_forks(self)
+
+    def _forked(self) -> None:
+        self.running: dict[JobRun, float] = {}  # when each attempt began
+        self.turn = threading.Lock()  # held by the suspect that runs alone, or is the next to do so
+        self.is_open = True  # attempts may begin
+        self.alone_since: float | None = None
+
+
+_process: Final = _Process()
+
+
 class Gate:
-    """Knows which attempts of a worker are running, and keeps all others back while a suspect runs alone."""
+    """Knows which attempts of a worker are running, and keeps them back while a suspect of the process runs alone."""
 
     def __init__(self) -> None:
         self._time = asyncio.get_running_loop().time
         self._one = asyncio.Lock()
         self._few = asyncio.Semaphore(_FEW_MAX)
+        self._polling = asyncio.Lock()  # of a thousand attempts that wait, only the first one polls
         self._took_s = 0.0
-        self._alone_since: float | None = None
-        self.open = asyncio.Event()
-        self.open.set()
         self.running: dict[JobRun, float] = {}  # when each began, the oldest first
 
     def enter(self, run: JobRun) -> None:
-        self.running[run] = self._time()
+        self.running[run] = _process.running[run] = self._time()
 
     def leave(self, run: JobRun) -> None:
+        _process.running.pop(run, None)
         self._took_s = self._time() - self.running.pop(run)
 
     def age_s(self, run: JobRun) -> float:
         """Return for how many seconds an attempt has been running."""
         return self._time() - self.running[run]
 
-    def is_long(self, run: JobRun) -> bool:
+    def is_long(self, age_s: float) -> bool:
         """Return True if an attempt takes much longer than the last one. No other job should wait for its end."""
-        return self.age_s(run) > _PATIENCE_MIN_S + 2 * self._took_s
+        return age_s > _PATIENCE_MIN_S + 2 * self._took_s
+
+    @property
+    def is_open(self) -> bool:
+        """True if an attempt without a mark may begin now."""
+        return _process.is_open
 
     @property
     def alone_for_s(self) -> float:
         """For how many seconds a suspect has been running alone, or 0."""
-        since = self._alone_since  # the gate of another thread may ask
+        since = _process.alone_since
         return 0.0 if since is None else self._time() - since
 
     @asynccontextmanager
     async def admitted(self, mark: bytes) -> AsyncIterator[None]:
         """Wait until an attempt with this mark may begin. Call `enter` at once."""
         if mark == ALONE:
-            async with self._one, self._alone():
-                yield
+            async with self._one:
+                async with self._alone():
+                    yield
+                await asyncio.sleep(POLL_S)  # the jobs that have waited begin before the next suspect
         elif mark == FEW:
             async with self._few, self.admitted(MANY):
                 yield
         else:
-            while not self.open.is_set():
-                await self.open.wait()
+            async with self._polling:
+                while not self.is_open:  # noqa: ASYNC110  # another thread may open it
+                    await asyncio.sleep(POLL_S)
             yield
 
     @asynccontextmanager
     async def _alone(self) -> AsyncIterator[None]:
-        process = os.getpid()
+        turn = _process.turn
+        while not turn.acquire(blocking=False):  # noqa: ASYNC110  # another thread may hold it
+            await asyncio.sleep(POLL_S)
         try:
-            while self.running or (other := _running_alone.setdefault(process, self)) is not self:
-                if self.is_long(next(iter(self.running))) if self.running else other.alone_for_s > _PATIENCE_MIN_S:
-                    self.open.set()
-                else:
-                    self.open.clear()
+            since, _process.is_open = self._time(), False
+            while running := _process.running.copy():
+                # Other jobs go on beside a long one. If long jobs keep overlapping, the suspect would wait for ever.
+                # So a job must also be long compared with the suspect's wait.
+                age_s = self._time() - min(running.values())
+                _process.is_open = self.is_long(age_s) and age_s > (self._time() - since) / 2
                 await asyncio.sleep(POLL_S)
-            self.open.clear()
-            self._alone_since = self._time()
+            _process.is_open, _process.alone_since = False, self._time()
             yield
         finally:
-            if self._alone_since is not None:
-                del _running_alone[process]
-            self._alone_since = None
-            self.open.set()
+            _process.is_open, _process.alone_since = True, None
+            turn.release()

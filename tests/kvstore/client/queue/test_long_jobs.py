@@ -281,6 +281,54 @@ async def test_a_suspect_runs_alone_and_a_stop_does_not_make_it_guilty(store: kv
     assert await count_of(store, b"_queue/") == 0
 
 
+async def put_suspect(store: kvstore.Client, queue: kvstore.Queue) -> None:
+    await store.txn(success=[queue.write(kvstore.Job("suspect", "a", 0, 0, attempt=1, code="interrupted"))])
+
+
+async def test_a_suspect_runs_beside_no_job_of_another_queue_of_its_process(store: kvstore.Client) -> None:
+    other, held, events = kvstore.Queue(b"other/", partitions=1), Held(), list[str]()
+
+    async def suspect(run: JobRun) -> None:
+        events.append(f"begins after {await count_of(store, DONE)}")
+        await put(store, "short", "b")
+        await becomes(lambda: worker.oldest_due_ms or "short" in events, "the other worker has seen its job")
+        events.append("ends")
+        await run.finish()
+
+    async def short(run: JobRun) -> None:
+        events.append("short")
+        await run.finish()
+
+    worker, second = Worker(store, QUEUE, {"long": held, "short": short}), Worker(store, other, {"suspect": suspect})
+    async with running(worker, second):
+        await put(store, "long", "a")
+        await becomes(lambda: held.begun and second.is_working, "the long job has begun")
+        await put_suspect(store, other)
+        await becomes(lambda: second.oldest_due_ms is not None, "the suspect is due")
+        held.release.set()
+        await becomes(lambda: len(events) == 3, "all jobs have run")
+    assert events == ["begins after 1", "ends", "short"]
+
+
+async def test_long_jobs_that_keep_overlapping_do_not_keep_a_suspect_waiting(
+    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.client.queue.suspects.Gate.is_long", lambda *_: True)
+    begun: list[JobRun] = []
+
+    async def long(run: JobRun) -> None:
+        begun.append(run)
+        await put(store, "long", [len(begun)])
+        await asyncio.sleep(0.1)  # the next one begins meanwhile
+        await run.finish()
+
+    async with working(store, long=long, suspect=counted):
+        await put(store, "long", [0])
+        await becomes(lambda: begun, "a long job has begun")
+        await put_suspect(store, QUEUE)
+        await count_becomes(store, DONE, 1)
+
+
 async def test_a_backlog_costs_one_transaction_for_each_job_also_after_a_stop(store: kvstore.Client) -> None:
     await put(store, "kind", range(100))
     held = Held()
