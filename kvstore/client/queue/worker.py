@@ -274,7 +274,9 @@ class Worker:
                 raise RuntimeError(f"the handler of {job.kind} returned without ending its job")
         except Again as again:
             if run._has_crashed:
-                self._log_job(logging.ERROR, "a worker has died while it ran only this job", job, code=again.code)
+                self._log_job(
+                    logging.ERROR, "a worker died or lost its lease while this job ran alone", job, code=again.code
+                )
             else:
                 self._log_job(logging.INFO, "job postponed", job, code=again.code)
             return await self._again(run, again.code, again.after_s), again.code
