@@ -188,6 +188,25 @@ class ProxiedCluster(ClusterProcesses):
 
     # --- disks --------------------------------------------------------------------------------------------------------
 
+    async def copy_disks(self) -> None:
+        """Copy the directories of all nodes at one moment, as snapshots of virtual machines do."""
+        for name in self.nodes:
+            self.pause(name)
+        for name, node in self.nodes.items():
+            assert node.process is not None, f"{name} does not run"
+            await asyncio.to_thread(os.waitid, os.P_PID, node.process.pid, os.WSTOPPED | os.WNOWAIT)
+            await asyncio.to_thread(shutil.copytree, node.data_dir, self.path / f"{name}.copy")
+        for name in self.nodes:
+            self.resume(name)
+
+    def put_disks_back(self) -> None:
+        """Kill all nodes, and start them on the last copies of their directories."""
+        self.kill_all()
+        for name, node in self.nodes.items():
+            self.wipe(name)
+            (self.path / f"{name}.copy").rename(node.data_dir)
+            self.start(name)
+
     def disk_bytes(self) -> int:
         """Return the present size of the nodes' directories."""
         size_bytes = 0

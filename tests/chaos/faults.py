@@ -11,14 +11,19 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from random import Random
 from typing import ClassVar
 
 from tests.chaos.cluster import ProxiedCluster
+from tests.chaos.features.observer import newest_revision
+from tests.chaos.features.restores import Restores
+from tests.chaos.load import Load
 from tests.chaos.proxy import CLIENTS, DROP, HOLD, Rule
-from tests.cluster.harness import run_command
+from tests.cluster.harness import run_command, until
+from tests.patience import PATIENCE_S
 
 # A learner of a store of a few megabytes catches up within a second or two, or later on a busy machine.
 JOIN_S = 30.0
@@ -27,9 +32,14 @@ COMMAND_TIMEOUT_S = 20
 
 class Fault(ABC):
     kind: ClassVar[str]
+    within_s: ClassVar[float] = 120.0
+    """If the fault takes longer, something hangs. Joining and rolling restarts need a small part of this."""
 
-    def __init__(self, cluster: ProxiedCluster, leader: str, chance: Random, now: Callable[[], float]) -> None:
+    def __init__(
+        self, cluster: ProxiedCluster, load: Load, leader: str, chance: Random, now: Callable[[], float]
+    ) -> None:
         self.cluster = cluster
+        self.load = load
         self.network = cluster.network
         self.leader = leader
         self.chance = chance
@@ -431,3 +441,96 @@ class Replace(_Membership):
             self.cluster.forget(dies)
         await self.cluster.join_through(joins)
         await self.cluster.whole(JOIN_S)
+
+
+# --- disasters --------------------------------------------------------------------------------------------------------
+
+
+class Disaster(Fault):
+    """A fault that the backup is for. It ends with a restore of the newest state."""
+
+    within_s = 600.0  # it may wait for the checks of a whole era, and for several restores
+
+    @property
+    def restores(self) -> Restores:
+        return next(feature for feature in self.load.features if isinstance(feature, Restores))
+
+
+class KillAllAndBackup(Disaster):
+    """Measures how many seconds of acknowledged writes the backup lacks."""
+
+    kind = "kill all at once, also the backup"
+
+    async def begin(self) -> None:
+        await self.restores.steering.acquire()
+        await self.restores.caught_up()
+        await asyncio.sleep(self.chance.uniform(2.5, 4.0))  # longer than the loss that is allowed
+        self.strike("all")
+        self._lost_at = time.time()
+        self.restores.follower.kill()
+        self.cluster.kill_all()
+
+    async def end(self) -> None:
+        for name in self.nodes:
+            self.cluster.start(name)
+        await self.restores.restore_after_a_loss(self._lost_at)
+        self.restores.follow()
+        self.restores.steering.release()
+
+
+class _PutBack(Disaster):
+    """All nodes return to an earlier copy of their directories. Then writes go on past the old revision.
+
+    A paused `kvstore watch` sleeps through all that. When it wakes up, it must end with an error.
+    """
+
+    def stop_the_backup(self) -> None:
+        raise NotImplementedError
+
+    async def begin(self) -> None:
+        await self.restores.caught_up()
+        self.strike("all")
+        await self.cluster.copy_disks()
+
+    async def end(self) -> None:
+        restores = self.restores
+        watcher = await restores.paused_watcher()
+        await self.load.stop()
+        await self.load.finish()
+        async with restores.steering:
+            self.stop_the_backup()
+            async with self.cluster.client() as kv:
+                old = await newest_revision(kv) + _LAST_REVISIONS
+            self.cluster.put_disks_back()
+            await self.cluster.whole()
+            await self.load.start()
+
+            async def is_past() -> bool:
+                return await newest_revision(restores.kv) > old
+
+            await until(is_past, PATIENCE_S, f"the cluster is past revision {old}")
+            restores.follow()
+        await restores.restore_the_newest_state()
+        await restores.check_who_is_told(watcher)
+
+
+# Without a load, a few leases may still expire before the nodes are killed.
+_LAST_REVISIONS = 100
+
+
+class PutBackUnseen(_PutBack):
+    kind = "disks put back while the backup is stopped"
+
+    def stop_the_backup(self) -> None:
+        follower = self.restores.follower
+        if self.chance.random() < 0.5:
+            follower.kill()
+        else:
+            follower.signal(signal.SIGSTOP)
+
+
+class PutBackFollowed(_PutBack):
+    kind = "disks put back while the backup runs"
+
+    def stop_the_backup(self) -> None:
+        """Nothing to do: it sees the lower revision."""

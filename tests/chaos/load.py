@@ -7,6 +7,9 @@ epoch is over when the last worker has left it.
 
 Workers pause a little between two steps, so that the machine is busy, but not overloaded. On an overloaded machine, all
 figures would measure its scheduler.
+
+The features (`features/`) run beside them. Before the disks are put back, the load stops and checks everything. After
+that it starts again with a new ledger and a new epoch, because history was lost on purpose.
 """
 
 from __future__ import annotations
@@ -14,19 +17,23 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
+import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from pathlib import Path
 from random import Random
 from typing import Any, cast
 
 import kvstore
-from kvstore import Client, OutcomeUnknown, Refused, Unavailable
+from kvstore import Client, Delete, OutcomeUnknown, Refused, Unavailable
+from tests.campaign import checking, rounds, together
 from tests.chaos.backups import EVERY_S as BACKUP_EVERY_S
 from tests.chaos.backups import Backups
+from tests.chaos.features.base import Feature
 from tests.chaos.meter import Meter
 from tests.checkers.history import History
 from tests.cluster.histories import Ledger, everything, write
+from tests.patience import PATIENCE_S
 from tests.workloads import all_workloads
 
 # Longer than any outage here, so that nearly every request is repeated until it is answered. A session lives 60 s.
@@ -42,6 +49,7 @@ WORKERS = 2
 LEDGER_WORKERS = 4
 CLIENTS = 4
 LAG_LOOK_S = 0.01
+FEATURE_STEP_S = 0.1
 
 
 class LedgerWorkload:
@@ -49,11 +57,18 @@ class LedgerWorkload:
     write may be lost, none may take effect twice, and no transaction in part."""
 
     name = "ledger"
+    _PREFIXES = (b"put/", b"sums/", b"receipt/", b"receipts/")
 
     def __init__(self) -> None:
         self._ledger = Ledger()
         self._numbers: Counter[int] = Counter()
         self._wrong = ["the store was not read at the end"]
+
+    async def set_up(self, kv: Client) -> None:
+        """Delete the records of an earlier ledger, in parts that fit into a request."""
+        for prefix in self._PREFIXES:
+            while records := (await kv.range(prefix=prefix, limit=1000, keys_only=True)).records:
+                await kv.txn(success=[Delete(record.key) for record in records])
 
     async def step(self, kv: Client, worker: int, chance: Random) -> None:
         self._numbers[worker] += 1
@@ -62,8 +77,7 @@ class LedgerWorkload:
     async def finish(self, kv: Client) -> None:
         floor = self._ledger.floor()
         found = await everything(kv)
-        mine = (b"put/", b"sums/", b"receipt/", b"receipts/")
-        self._wrong = self._ledger.judge({k: v for k, v in found.items() if k.startswith(mine)}, floor)
+        self._wrong = self._ledger.judge({k: v for k, v in found.items() if k.startswith(self._PREFIXES)}, floor)
 
     def check(self) -> None:
         assert not self._wrong, f"{len(self._wrong)} contradictions:\n" + "\n".join(self._wrong[:20])
@@ -128,8 +142,8 @@ class _Epoch:
 
 
 class Load:
-    """Call `start`, let it run, then `stop` and `finish`. `failure` is set as soon as a worker gets an unexpected
-    error, or a history is contradictory."""
+    """Call `start`, let it run, then `stop` and `finish`. After that, `start` may begin another era. `failure` is
+    set as soon as a worker gets an unexpected error, or a history is contradictory."""
 
     def __init__(
         self,
@@ -139,26 +153,31 @@ class Load:
         *,
         seed: int,
         pause_s: float,
+        pace: float,
         workers: int = WORKERS,
         epoch_s: float = EPOCH_S,
         backups: Path | None = None,
+        features: Mapping[Feature, Sequence[str]],
     ) -> None:
         """`endpoints`: returns the present ones, because members come and go. `backups`: a directory for backups,
-        or None for no backups."""
+        or None for no backups. `features`: each with those of its events that shall happen. `pace` multiplies
+        the pauses between events."""
         self._endpoints = endpoints
         self._meter = meter
         self._now = now
         self._seed = seed
         self._pause_s = pause_s
+        self._pace = pace
         self._workers = workers
         self._epoch_s = epoch_s
-        self._ledger = LedgerWorkload()
+        self.features = features
+        self._events = {one: rounds(one.chance, dict.fromkeys(events, 1)) for one, events in features.items() if events}
+        self._epochs = itertools.count(1)
         self._backups = Backups(backups, endpoints) if backups is not None else None
         self._clients: list[Client] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._judging: set[asyncio.Task[None]] = set()
         self._over = asyncio.Event()
-        self._epoch = self._new_epoch(1)
         self.failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.judged: Counter[str] = Counter()
         """Workload -> the number of its histories that were checked and are valid."""
@@ -168,9 +187,17 @@ class Load:
 
     async def start(self) -> None:
         """Start `workers` workers for each workload, those of the ledger, and the prober with its own client."""
+        self._over.clear()
+        self._ledger, self._epoch = LedgerWorkload(), self._new_epoch()
+        for feature in self.features:
+            feature.kv = self._connect(PATIENCE_S)
+            await feature.start()
+            self._run(self._step(feature))
+        for feature in self._events:
+            self._run(self._cause_events(feature))
         clients = [self._connect(TIMEOUT_S) for _ in range(CLIENTS)]
         metered = [cast(Client, Metered(kv, self._meter, self._now)) for kv in clients]
-        for workload in self._epoch.workloads:
+        for workload in (self._ledger, *self._epoch.workloads):
             await workload.set_up(clients[0])
         for worker in range(LEDGER_WORKERS):
             self._run(self._keep_ledger(metered[worker % CLIENTS], worker))
@@ -194,13 +221,15 @@ class Load:
         `Inconsistent` or AssertionError."""
         async with kvstore.connect(self._endpoints(), timeout_s=TIMEOUT_S) as kv:
             await asyncio.gather(*self._judging)
-            await self._judge(self._epoch, kv)
+            await together(self._judge(self._epoch, kv), *(feature.finish() for feature in self.features))
             await self._ledger.finish(kv)
             self._ledger.check()
             self.judged[self._ledger.name] += 1
             if self._backups is not None:
                 await self._backups.take_last(kv)
-                self.judged["backups"] += self._backups.taken
+                self.judged["backups"] = self._backups.taken
+        while self._clients:
+            await self._clients.pop().close()
 
     async def close(self) -> None:
         self._over.set()
@@ -208,6 +237,8 @@ class Load:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        for feature in self.features:
+            await feature.close()
         for kv in self._clients:
             await kv.close()
         if self.failure.done() and not self.failure.cancelled():
@@ -230,17 +261,16 @@ class Load:
             if error is not None:
                 self.failure.set_exception(error)
 
-    def _new_epoch(self, number: int) -> _Epoch:
+    def _new_epoch(self) -> _Epoch:
+        number = next(self._epochs)
         kinds = len(all_workloads(History(self._now), Random(0), 1, backups=False))
         # A step takes about 5 ms here. This only decides how many products the sale has.
         steps = int(kinds * self._workers * self._epoch_s / (self._pause_s + 0.005))
         return _Epoch(number, self._now, Random(f"{self._seed}/epoch/{number}"), steps)
 
     async def _turn_epochs(self, kv: Client) -> None:
-        number = 1
         while not await self._over_within(self._epoch_s):
-            number += 1
-            fresh = self._new_epoch(number)
+            fresh = self._new_epoch()
             for workload in fresh.workloads:
                 await workload.set_up(kv)
             gone, self._epoch = self._epoch, fresh
@@ -282,6 +312,19 @@ class Load:
         while not self._over.is_set():
             await self._ledger.step(kv, worker, chance)
             await asyncio.sleep(chance.uniform(0.5, 1.5) * self._pause_s)
+
+    async def _step(self, feature: Feature) -> None:
+        while not await self._over_within(FEATURE_STEP_S):
+            for program in feature.programs:
+                program.check()
+            await feature.step()
+
+    async def _cause_events(self, feature: Feature) -> None:
+        while not await self._over_within(feature.chance.uniform(0, 2) * feature.pause_s * self._pace):
+            event = next(self._events[feature])
+            with checking(event):
+                if await getattr(feature, event.replace(" ", "_"))() is not False:
+                    feature.site.happened[event] += 1
 
     async def _back_up(self, backups: Backups, kv: Client) -> None:
         while not await self._over_within(BACKUP_EVERY_S):

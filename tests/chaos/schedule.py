@@ -7,7 +7,7 @@ whole again before the next fault.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from random import Random
 from typing import NamedTuple
 
@@ -53,6 +53,9 @@ ROUND = (
     Entry(faults.FollowerDiskFull, 1, (1.0, 3.0)),
     Entry(faults.JoinAndLeave, 1, (0.0, 0.0)),
     Entry(faults.Replace, 1, (0.0, 0.0)),
+    Entry(faults.KillAllAndBackup, 1, (0.0, 1.0)),
+    Entry(faults.PutBackUnseen, 1, (1.0, 4.0)),
+    Entry(faults.PutBackFollowed, 1, (1.0, 4.0)),
 )
 # Pause after each fault, once the cluster is whole: long enough to see that it works.
 CALM_S = (0.4, 1.2)
@@ -79,12 +82,15 @@ def plan(*faults: tuple[type[Fault], float]) -> list[Planned]:
     ]
 
 
+def chosen(names: Iterable[str], only: str) -> list[str]:
+    """Return the names that contain one of the texts in `only`, which commas separate. An empty text chooses all."""
+    return [name for name in names if any(text in name for text in only.split(","))]
+
+
 def schedule(seed: int, only: str = "") -> Iterator[Planned]:
-    """Yield faults without end. `only`: only kinds whose names contain this. Raises ValueError if there are none."""
-    times = {entry: entry.times for entry in ROUND if only in entry.fault.kind}
-    if not times:
-        raise ValueError(f"no kind of fault has {only!r} in its name")
-    return _planned(Random(seed), times, 0)
+    """Yield the faults that `only` chooses without end, or nothing if it chooses none."""
+    times = {entry: entry.times for entry in ROUND if chosen([entry.fault.kind], only)}
+    return _planned(Random(seed), times, 0) if times else iter(())
 
 
 def only_leader_kills(seed: int, after: int) -> Iterator[Planned]:

@@ -93,6 +93,9 @@ async def insist(attempt: Callable[[], Awaitable[_T]]) -> _T:
             return await attempt()
         except (Unavailable, OutcomeUnknown):
             continue
+        except Refused as refusal:
+            if refusal.code != "revision_compacted":  # between two pages of a scan
+                raise
     return await attempt()
 
 

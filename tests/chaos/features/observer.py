@@ -1,0 +1,46 @@
+"""Evidence of the states that the cluster really had. It comes from a watch, and uses no code of backups."""
+
+from __future__ import annotations
+
+from kvstore import Client, Record, Refused
+
+
+async def newest_revision(kv: Client) -> int:
+    return (await kv.range(b"any key")).revision
+
+
+def fingerprint(record: Record) -> int:
+    """Return a hash of all fields. That of a state is the sum over its records, so a change costs O(1)."""
+    return hash(repr(record))
+
+
+class Observer:
+    """`states` has the fingerprint of each revision, up to `revision`. If a compaction overtakes the watch, the
+    observer reads everything again, and the revisions in between are missing."""
+
+    def __init__(self) -> None:
+        self.states: dict[int, int] = {}
+        self.revision = 0
+
+    async def run(self, kv: Client) -> None:
+        while True:
+            try:
+                await self._follow(kv)
+            except Refused as refusal:
+                if refusal.code != "revision_compacted":
+                    raise
+
+    async def _follow(self, kv: Client) -> None:
+        first = await newest_revision(kv)
+        records = {record.key: fingerprint(record) async for record in kv.scan(prefix=b"", revision=first)}
+        self.revision = first
+        state = self.states[first] = sum(records.values())
+        async with kv.watch(prefix=b"", from_revision=first + 1) as watch:
+            async for events in watch.revisions():
+                for event in events:
+                    state -= records.pop(event.key, 0)
+                    if event.record is not None:
+                        records[event.key] = fingerprint(event.record)
+                        state += records[event.key]
+                self.revision = events[0].revision
+                self.states[self.revision] = state
