@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run shop check test collect test-long test-slow lint docs pictures browser-deps sim quotes invoices stripe mutants mutation chaos chaos-shop chaos-queue chaos-backup hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
+.PHONY: help run shop check test collect test-long test-slow lint docs pictures browser-deps sim quotes invoices stripe mutants mutation chaos chaos-shop hardships deploy-drill redis-libraries redis-suite fuzz costs options security audit upgrade watches scale join bench bench-micro bench-deps clean
 
 help:
 	@echo "Every day"
@@ -41,8 +41,6 @@ help:
 	@echo "  make mutation         small faults in the code that decides on money, stock and rights: which one does no test notice?"
 	@echo "  make chaos            faults on real nodes under load, and a report with a plot (MINUTES=20 SEED=1 choose how long and which)"
 	@echo "  make chaos-shop       shoppers, kills, outages of each service and cluster, a provider that fails; then the auditor (MINUTES=10 SEED=1)"
-	@echo "  make chaos-queue      100,000 jobs while workers and leaders are killed: each effect once (JOBS=100000 SEED=1)"
-	@echo "  make chaos-backup     a follower of backups under load and kills: are restores exact, and how much is lost? (KILLS=10 SEED=1)"
 	@echo "  make hardships        few descriptors, a full disk, new addresses, a restore: how long until a program takes orders again"
 	@echo "  make deploy-drill     three machines with TLS and access keys: customers buy while a team renews, replaces and loses things"
 	@echo "  make upgrade          a rolling upgrade under load from an earlier commit (FROM=HEAD~1 chooses which)"
@@ -196,17 +194,6 @@ CHAOS_ALL := --minutes $(MINUTES) --seed $(or $(SEED),1) --out build/chaos $(CHA
 chaos: $(VENV)/installed-to-test
 	@echo "python -m tests.chaos $(CHAOS_ALL)"
 	@$(BIN)/python -m tests.chaos $(CHAOS_ALL)
-
-# CHAOS_QUEUE='--workers 4' adds options, which `python -m tests.chaos_queue --help` lists.
-CHAOS_QUEUE_ALL = $(if $(JOBS),--jobs $(JOBS)) --seed $(or $(SEED),1) $(CHAOS_QUEUE)
-chaos-queue: $(VENV)/installed-to-test
-	@echo "python -m tests.chaos_queue $(CHAOS_QUEUE_ALL)"
-	@$(BIN)/python -m tests.chaos_queue $(CHAOS_QUEUE_ALL)
-
-CHAOS_BACKUP_ALL = $(if $(KILLS),--kills $(KILLS)) --seed $(or $(SEED),1) $(CHAOS_BACKUP)
-chaos-backup: $(VENV)/installed-to-test
-	@echo "python -m tests.chaos_backup $(CHAOS_BACKUP_ALL)"
-	@$(BIN)/python -m tests.chaos_backup $(CHAOS_BACKUP_ALL)
 
 # HARDSHIPS='--hold 10' is shorter.
 hardships: $(VENV)/installed-to-test

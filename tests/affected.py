@@ -32,7 +32,6 @@ SLOW: Final = (
     "tests/cluster/",
     "tests/simulation/test_slice.py",
     "tests/hardships/",
-    "tests/chaos_backup/",
     "tests/fuzz/",
 )
 # It reads all sources, so it is near to every change of one.

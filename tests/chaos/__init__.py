@@ -4,6 +4,7 @@
 Three nodes run as processes on loopback. All connections between them, and those of clients, go through a proxy that
 can hold, lose, delay or slow the data. Clients run workloads whose answers can be checked. One client, the prober,
 writes all the time: the unavailability is its longest wait. Faults follow one after the other. The seed chooses them.
+Meanwhile backups, restores, compactions, changes of rights, a queue and a gateway go on, with events of their own.
 
 | file | content |
 |---|---|
@@ -13,6 +14,9 @@ writes all the time: the unavailability is its longest wait. Faults follow one a
 | `faults.py` | the faults, a class for each kind |
 | `schedule.py` | the order of the faults |
 | `load.py` | the workers, their epochs, and the prober |
+| `backups.py` | single backups into files |
+| `features/` | the features that run beside the workers, with their events and checks |
+| `without.py` | the `kvstore` command without one protection, for `--without` |
 | `meter.py` | the measurements, and the calculations with them |
 | `campaign.py` | runs everything, and decides what a violation is |
 | `report.py` `plot.py` | the tables and the plot of the report |

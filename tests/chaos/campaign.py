@@ -18,7 +18,7 @@ import asyncio
 import time
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 from typing import Annotated, Literal
@@ -26,7 +26,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from bench.results import percentile
-from tests.campaign import Campaign, Promise, Violation, checking, clock, option, table, together
+from tests.campaign import Campaign, Promise, Violation, checking, clock, option, rounds, table, together
 from tests.chaos.cluster import ProxiedCluster
 from tests.chaos.faults import Disaster, Fault, KillLeader
 from tests.chaos.features.base import Feature, Site
@@ -81,7 +81,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     pause_s: float = 0.02
     """A worker's pause between two steps."""
     pace: float = 1.0
-    """Multiplies the pauses between the events of features."""
+    """Multiplies the pauses between the events of features, and the time of long jobs."""
     main: str = ""
     """The program of a node, in place of the one that `limits` chooses."""
 
@@ -96,7 +96,7 @@ class Chaos(Campaign[Options]):
 
     def __init__(self, options: Options, out: Path, plan: Sequence[Planned] | None = None) -> None:
         """`plan`: run these faults, however long they take, and promise nothing about them. Each event that
-        `only` chooses then happens at least once; without `only`, none does. None: the seed chooses."""
+        `only` chooses then happens once; without `only`, none does. None: the seed chooses."""
         super().__init__(options, out)
         self._plan = plan
         self._events = chosen(EVENTS, options.only) if plan is None or options.only else []
@@ -123,12 +123,14 @@ class Chaos(Campaign[Options]):
             main = command = "tests.chaos.without"
             environment = {"WITHOUT": options.without}
         cluster = ProxiedCluster(self.path, options.nodes, seed=options.seed, main=main, environment=environment)
-        site = Site(self.path, lambda: cluster.endpoints, command, environment, options.seed, self.happened)
+        site = Site(
+            self.path, lambda: cluster.endpoints, command, environment, options.seed, options.pace, self.happened
+        )
         async with cluster:
             self.began = time.monotonic()
             load = Load(
                 lambda: cluster.endpoints, self.meter, self.now,
-                seed=options.seed, workers=options.workers, pause_s=options.pause_s, pace=options.pace,
+                seed=options.seed, workers=options.workers, pause_s=options.pause_s,
                 backups=self.path / "backups", features=self._features(site),
             )  # fmt: skip
             try:
@@ -145,13 +147,17 @@ class Chaos(Campaign[Options]):
                 self.judged = dict(load.judged)
                 await load.close()
 
-    def _features(self, site: Site) -> dict[Feature, list[str]]:
+    def _features(self, site: Site) -> dict[Feature, Iterator[str]]:
         """Return the features that the chosen faults and events need, each with its chosen events."""
         rights = Rights(site)
         features = [one for one in (Jobs(site), Gateway(site)) if set(one.events) & set(self._events)]
         if set(self._events) & {*Rights.events, *Restores.events} or any(issubclass(f, Disaster) for f in self._kinds):
             features[:0] = rights, Restores(site, rights, self.losses_s)
-        return {one: [event for event in one.events if event in self._events] for one in features}
+        return {feature: self._events_of(feature) for feature in features}
+
+    def _events_of(self, feature: Feature) -> Iterator[str]:
+        times = {event: 1 for event in feature.events if event in self._events}
+        return rounds(Random(f"{self.options.seed}/{times}"), times) if times and self._plan is None else iter(times)
 
     @property
     def _kinds(self) -> list[type[Fault]]:

@@ -19,14 +19,14 @@ import gc
 import inspect
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from pathlib import Path
 from random import Random
 from typing import Any, cast
 
 import kvstore
 from kvstore import Client, Delete, OutcomeUnknown, Refused, Unavailable
-from tests.campaign import checking, rounds, together
+from tests.campaign import checking, together
 from tests.chaos.backups import EVERY_S as BACKUP_EVERY_S
 from tests.chaos.backups import Backups
 from tests.chaos.features.base import Feature
@@ -153,25 +153,21 @@ class Load:
         *,
         seed: int,
         pause_s: float,
-        pace: float,
         workers: int = WORKERS,
         epoch_s: float = EPOCH_S,
         backups: Path | None = None,
-        features: Mapping[Feature, Sequence[str]],
+        features: Mapping[Feature, Iterator[str]],
     ) -> None:
         """`endpoints`: returns the present ones, because members come and go. `backups`: a directory for backups,
-        or None for no backups. `features`: each with those of its events that shall happen. `pace` multiplies
-        the pauses between events."""
+        or None for no backups. `features`: each with its events, in their order."""
         self._endpoints = endpoints
         self._meter = meter
         self._now = now
         self._seed = seed
         self._pause_s = pause_s
-        self._pace = pace
         self._workers = workers
         self._epoch_s = epoch_s
         self.features = features
-        self._events = {one: rounds(one.chance, dict.fromkeys(events, 1)) for one, events in features.items() if events}
         self._epochs = itertools.count(1)
         self._backups = Backups(backups, endpoints) if backups is not None else None
         self._clients: list[Client] = []
@@ -193,7 +189,7 @@ class Load:
             feature.kv = self._connect(PATIENCE_S)
             await feature.start()
             self._run(self._step(feature))
-        for feature in self._events:
+        for feature in self.features:
             self._run(self._cause_events(feature))
         clients = [self._connect(TIMEOUT_S) for _ in range(CLIENTS)]
         metered = [cast(Client, Metered(kv, self._meter, self._now)) for kv in clients]
@@ -320,8 +316,10 @@ class Load:
             await feature.step()
 
     async def _cause_events(self, feature: Feature) -> None:
-        while not await self._over_within(feature.chance.uniform(0, 2) * feature.pause_s * self._pace):
-            event = next(self._events[feature])
+        while not await self._over_within(feature.chance.uniform(0, 2) * feature.pause_s * feature.site.pace):
+            event = next(self.features[feature], None)
+            if event is None:
+                return
             with checking(event):
                 if await getattr(feature, event.replace(" ", "_"))() is not False:
                     feature.site.happened[event] += 1

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos.campaign import Chaos, Options, promises
+from tests.chaos.campaign import KINDS, Chaos, Options, promises
 from tests.chaos.faults import Fault, KillLeader, ResetClients
 from tests.chaos.meter import Span
 from tests.chaos.schedule import ROUND, plan, schedule
@@ -38,6 +38,16 @@ def test_slow_or_few_recoveries_break_the_promises(unavailable_s: list[float], b
     assert broken in text
 
 
+def test_ten_minutes_fail_if_a_kind_has_never_happened_or_too_much_is_lost(tmp_path: Path) -> None:
+    campaign = Chaos(Options(minutes=10), tmp_path)
+    campaign.spans, campaign.digest, campaign.losses_s = kills(*[0.2] * 15), "equal", [0.3]
+    campaign.happened.update(KINDS)
+    assert campaign.is_good
+    campaign.happened["compact"], campaign.losses_s = 0, [0.3, 2.1]
+    assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]
+    assert "| compact | 0 |" in campaign.markdown()
+
+
 def test_the_seed_decides_the_schedule_and_a_round_has_every_kind() -> None:
     length = sum(entry.times for entry in ROUND)
     one, same, other = ([next(faults) for _ in range(length)] for faults in map(schedule, (1, 1, 2)))
@@ -47,10 +57,10 @@ def test_the_seed_decides_the_schedule_and_a_round_has_every_kind() -> None:
 
 
 def test_a_schedule_of_one_kind_only() -> None:
-    faults = schedule(1, "disk")
+    faults = schedule(1, "is full,compact")
     assert {next(faults).fault.kind for _ in range(10)} == {"the leader's disk is full", "a follower's disk is full"}
     with pytest.raises(ValueError, match="no kind of fault"):
-        next(schedule(1, "earthquake"))
+        Options(only="compact,earthquake")
 
 
 def test_every_fault_has_a_place_in_the_round_and_a_name_of_its_own() -> None:

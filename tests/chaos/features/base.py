@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 from collections import Counter
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 from typing import ClassVar
@@ -18,14 +18,16 @@ from tests.patience import PATIENCE_S
 
 @dataclass
 class Site:
-    """What all features share. `main` is the `kvstore` command. `happened` counts the events by name."""
+    """What all features share. `main` is the `kvstore` command. `pace` multiplies the pauses between events
+    and the time of long jobs. `happened` counts the events by name."""
 
     path: Path
     endpoints: Callable[[], str]
     main: Main
     environment: Mapping[str, str]
     seed: int
-    happened: Counter[str] = field(default_factory=Counter)
+    pace: float
+    happened: Counter[str]
 
 
 class Program(NodeProcess):

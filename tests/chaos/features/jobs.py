@@ -23,7 +23,9 @@ from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 
 _PUT = "jobs put"
-_BATCH = 3
+_BATCH = 5
+# One of a hundred jobs is long: more than twice the lease, and more than the 5 s after which 1.0.0 gave a job away.
+_LONG_EVERY, _LONG_S = 100, 7.0
 _POLL_S = 0.1
 
 
@@ -100,7 +102,8 @@ class Jobs(Feature):
 
     async def step(self) -> None:
         queue, end = self.kv.queue(NAME, Payment), self._put + _BATCH
-        jobs = [queue.put_op(one, delay_s=one.delay_s) for one in map(Payment, range(self._put, end))]
+        payments = [Payment(n, 0 if n % _LONG_EVERY else _LONG_S * self.site.pace) for n in range(self._put, end)]
+        jobs = [queue.put_op(payment, delay_s=payment.delay_s) for payment in payments]
         await self.kv.txn(success=[Put(_PUT, str(end)), *jobs])
         self._put = end
 

@@ -158,7 +158,7 @@ class Restores(Feature):
     async def _interrupt(self, stop: Callable[[], None]) -> None:
         async with self.steering:
             stop()
-            await asyncio.sleep(self.chance.uniform(0, _AWAY_MAX_S))
+            await asyncio.sleep(self.chance.uniform(0, _AWAY_MAX_S) * self.site.pace)
             self.follow()
 
     async def compact(self) -> bool:

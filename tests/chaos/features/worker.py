@@ -25,14 +25,15 @@ ACCOUNTS: Final = 251  # few enough that jobs have conflicts
 NAME: Final = "payments"
 SETTINGS: Final[dict[str, Any]] = {"pause_min_s": 0.05, "pause_max_s": 1.0, "attempts_max": 1000}  # no job is guilty
 LEASE_S: Final = 3.0  # it outlasts an election, but not a long fault
-LONG_S: Final = 7.0  # more than twice the lease, and more than the 5 s after which 1.0.0 gave a job away
+STOP_S: Final = 100.0  # enough for a long job that is repeated after conflicts, during faults
 
 
 @dataclass(frozen=True)
 class Payment:
-    """The job with this number. Of each hundred, one is delayed, one fails at first, and one is long."""
+    """The job with this number. Of each hundred, one is delayed, and one fails at its first attempt."""
 
     number: int
+    lasts_s: float = 0.0
 
     @property
     def account(self) -> tuple[str, int]:
@@ -45,10 +46,6 @@ class Payment:
     @property
     def delay_s(self) -> float:
         return 0.5 if self.number % 100 == 1 else 0.0
-
-    @property
-    def is_long(self) -> bool:
-        return self.number % 100 == 99
 
 
 def note(what: str, number: int, at: float = 0.0) -> None:
@@ -77,22 +74,22 @@ def pay(
 
 
 async def pay_with_asyncio(txn: kvstore.Transaction, job: kvstore.TypedJob[Payment]) -> None:
-    if job.value.is_long:
+    if job.value.lasts_s:
         with running(job):
-            await asyncio.sleep(LONG_S)
+            await asyncio.sleep(job.value.lasts_s)
     pay(txn, job, await txn.get(job.value.account))
 
 
 def pay_blocking(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[Payment]) -> None:
-    if job.value.is_long:
+    if job.value.lasts_s:
         with running(job):
-            time.sleep(LONG_S)
+            time.sleep(job.value.lasts_s)
     pay(txn, job, txn.get(job.value.account))
 
 
 async def work_with_asyncio() -> None:
     async with kvstore.connect() as kv:
-        await kv.queue(NAME, Payment, **SETTINGS).work(pay_with_asyncio, lease_s=LEASE_S)
+        await kv.queue(NAME, Payment, **SETTINGS).work(pay_with_asyncio, lease_s=LEASE_S, stop_s=STOP_S)
 
 
 def end_with_the_parent() -> None:
@@ -115,7 +112,7 @@ def main(style: str) -> None:
         asyncio.run(work_with_asyncio())
     else:
         with kvstore.connect_sync() as kv:
-            kv.queue(NAME, Payment, **SETTINGS).work(pay_blocking, lease_s=LEASE_S)
+            kv.queue(NAME, Payment, **SETTINGS).work(pay_blocking, lease_s=LEASE_S, stop_s=STOP_S)
 
 
 if __name__ == "__main__":
