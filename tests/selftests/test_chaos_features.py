@@ -9,8 +9,10 @@ import pytest
 import kvstore
 from tests.campaign import Violation
 from tests.chaos.features.jobs import check_effects, check_runs, runs_of
-from tests.chaos.features.rights import Change, check_grants
+from tests.chaos.features.rights import Change, Known, check_grants
 from tests.chaos.features.worker import NAME, Payment, pay_with_asyncio
+from tests.chaos.without import PROTECTIONS
+from tests.simulation.faults.mutants import Patches
 from tests.stores import embedded_store
 
 
@@ -51,7 +53,14 @@ def test_a_restore_with_too_many_or_too_few_keys(found: str, rule: str) -> None:
     def keys(names: str) -> frozenset[tuple[str, str, bytes]]:
         return frozenset((name, "key", b"") for name in names)
 
-    changes = [Change(0, 1, 1, 2, keys("ab"), keys("")), Change(0, 9, 5, 6, keys("ac"), keys("b"))]
-    check_grants(keys("a"), changes, 0, 4, passed=3, saved=7)
+    changes = [Change("b", 0, 1, 1, 2, keys("ab"), keys("")), Change("c", 0, 9, 5, 6, keys("ac"), keys("b"))]
+    check_grants(keys("a"), changes, 0, 4, Known(3, 4, 7))
     with pytest.raises(Violation, match=rule):
-        check_grants(keys(found), changes, 0, 4, passed=3, saved=7)
+        check_grants(keys(found), changes, 0, 4, Known(3, 4, 7))
+
+
+@pytest.mark.parametrize("name", PROTECTIONS)
+def test_each_protection_can_still_be_taken_out(name: str) -> None:
+    patches = Patches()
+    PROTECTIONS[name](patches)  # raises Outdated
+    patches.undo()

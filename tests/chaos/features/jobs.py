@@ -23,6 +23,7 @@ from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 
 _PUT = "jobs put"
+_BEGUN = f"_queue/{NAME}/begun/".encode()
 _BATCH = 5
 # One of a hundred jobs is long: more than twice the lease, and more than the 5 s after which 1.0.0 gave a job away.
 _LONG_EVERY, _LONG_S = 100, 7.0
@@ -77,6 +78,8 @@ async def check_effects(kv: Client, jobs: int) -> None:
         raise Violation("each account has the sum of its jobs", f"these lack cents: {+owed}, {-owed}")
     if any(counts := await kv.queue(NAME, Payment).counts()):
         raise Violation("no job and no dead letter is left", str(counts))
+    if marks := [record.key async for record in kv.scan(prefix=_BEGUN) if b"/" in record.key.removeprefix(_BEGUN)]:
+        raise Violation("no mark of a begun job is left", str(marks[:10]))
 
 
 class Jobs(Feature):

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import json
+import math
 import shutil
 import signal
 import time
@@ -25,7 +26,7 @@ from kvstore.protocol.model import RESTORED_AHEAD
 from tests.campaign import Violation, checking
 from tests.chaos.features.base import Feature, Program, Site
 from tests.chaos.features.observer import Observer, fingerprint, newest_revision
-from tests.chaos.features.rights import SECRET, Rights, check_grants, check_leases, grants_of
+from tests.chaos.features.rights import SECRET, Known, Rights, check_grants, check_leases, grants_of
 from tests.cluster.harness import free_ports, run_command, until
 from tests.patience import PATIENCE_S
 
@@ -200,19 +201,21 @@ class Restores(Feature):
 
     # --- restores -----------------------------------------------------------------------------------------------------
 
+    async def _some_chain(self) -> tuple[int, Span]:
+        self._check_chains(spans := await self.caught_up())
+        return self.chance.choice(list(enumerate(spans)))
+
     async def restore_to_a_revision(self) -> bool:
-        spans = await self.caught_up()
-        span = self.chance.choice(spans)
+        era, span = await self._some_chain()
         revision = self.chance.randint(span.first_revision, span.last_revision)
-        eras = [era for era, span in enumerate(spans) if span.first_revision <= revision <= span.last_revision]
-        restored = await self._restore(eras, "--revision", str(revision))
+        restored = await self._restore(era, "--revision", str(revision), *(["--chain", str(era + 1)] * bool(self._era)))
         assert restored in (None, revision), f"--revision {revision} has restored revision {restored}"
         return restored is not None
 
     async def restore_to_a_time(self) -> bool:
-        era, span = self.chance.choice(list(enumerate(await self.caught_up())))
+        era, span = await self._some_chain()
         at_ms = self.chance.randint(span.first_ms, span.last_ms)
-        revision = await self._restore([era], "--at", show_time(at_ms))
+        revision = await self._restore(era, "--at", show_time(at_ms))
         if revision is None:
             return False
         at, written = at_ms / 1000, [stamp for stamp in self._written if stamp.era == era]
@@ -224,7 +227,7 @@ class Restores(Feature):
 
     async def restore_the_newest_state(self) -> bool:
         spans = await self.caught_up()
-        revision = await self._restore([self._era])
+        revision = await self._restore(self._era)
         assert revision is None or revision >= spans[-1].last_revision, f"{revision} is not the newest of {spans[-1]}"
         self._check_chains(spans)
         return revision is not None
@@ -232,12 +235,12 @@ class Restores(Feature):
     async def restore_after_a_loss(self, lost_at: float) -> None:
         """Record how many seconds of acknowledged writes the backup lacks. Its follower was killed at `lost_at`."""
         revision = self._spans()[-1].last_revision
-        assert await self._restore([self._era]) in (None, revision), f"the newest state is not revision {revision}"
+        assert await self._restore(self._era) in (None, revision), f"the newest state is not revision {revision}"
         lacks = [stamp.ended for stamp in self._written if stamp.era == self._era and stamp.revision > revision]
         self._losses_s.append(lost_at - min([lost_at, *lacks]))
 
-    async def _restore(self, eras: list[int], *moment: str) -> int | None:
-        """Restore a moment of one of these eras, and check the store. Return its revision, or None if the time is
+    async def _restore(self, era: int, *moment: str) -> int | None:
+        """Restore a moment of this era, and check the store. Return its revision, or None if the time is
         unclear or the observer has missed the revision. Raises `Violation`."""
         saved = max(stamp.began for stamp in self._saved)
         node = Program(f"restored-{next(self._numbers)}", self.site)
@@ -259,14 +262,17 @@ class Restores(Feature):
         finally:
             node.kill()
         await self._observed(await newest_revision(self.kv))
-        states = {self._observers[era].states.get(revision): era for era in eras}
-        if state in states:
-            era = states[state]
-            passed = min((s.ended for s in self._saved if s.era == era and s.revision > revision), default=time.time())
-            async with self._rights.changing:
-                check_grants(grants, self._rights.changes, era, revision, passed, saved)
-            self.site.happened["restored leases renewed and revoked"] += leases
-        elif None not in states:
-            raise Violation("a restore is a state that the cluster had", f"{node.name} {moment}: {out}")
+        seen = self._observers[era].states.get(revision)
+        if seen not in (None, state):
+            raise Violation("a restore is a state that the cluster had", f"{node.name} {moment}: {json.loads(out)}")
+
+        def after(stamps: list[Stamp]) -> float:
+            return min((one.ended for one in stamps if one.era == era and one.revision > revision), default=math.inf)
+
+        # The newest state has the rights of the follower's last poll, which may be later than its last revision.
+        known = Known(passed=after(self._written if moment else self._saved), polled=after(self._saved), saved=saved)
+        async with self._rights.changing:
+            check_grants(grants, self._rights.changes, era, revision, known)
+        self.site.happened["restored leases renewed and revoked"] += leases
         shutil.rmtree(node.data_dir)
-        return revision if state in states else None
+        return None if seen is None else revision

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import time
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -30,15 +30,25 @@ Grants = frozenset[tuple[str, str, bytes]]
 
 
 class Change(NamedTuple):
-    """The `grants` after a change, and those that it has `taken`. The times are seconds since 1970. The store had
+    """The `grants` after a change of the key or certificate `name`, and those that it has `taken`. The times are seconds since 1970. The store had
     `revision` at some moment after the change."""
 
+    name: str
     era: int
     revision: int
     began: float
     ended: float
     grants: Grants
     taken: Grants
+
+
+class Known(NamedTuple):
+    """Times for one restore. Its moment had `passed`, and the follower had `polled` after it. Before the restore, it
+    had `saved` all earlier changes."""
+
+    passed: float
+    polled: float
+    saved: float
 
 
 async def grants_of(kv: Client) -> Grants:
@@ -51,20 +61,21 @@ async def grants_of(kv: Client) -> Grants:
     return frozenset(grants)
 
 
-def check_grants(found: Grants, changes: list[Change], era: int, revision: int, passed: float, saved: float) -> None:
-    """Raise `Violation` unless a restore of this era and revision may have the grants `found`.
-
-    The cluster keeps no history of rights, so the backup has them as the follower saw them. It had saved the revision
-    at the time `passed`, and all changes before the time `saved`.
-    """
+def check_grants(found: Grants, changes: list[Change], era: int, revision: int, known: Known) -> None:
+    """Raise `Violation` unless a restore of this era and revision may have the grants `found`."""
     changes = [change for change in changes if change.era >= era]
-    if back := found & frozenset().union(*(change.taken for change in changes if change.ended < saved)):
+    if back := found & frozenset().union(*(change.taken for change in changes if change.ended < known.saved)):
         raise Violation("a restore has no right that was taken away later", str(sorted(back)))
-    seen = frozenset().union(*(change.grants for change in changes if change.era == era and change.began < passed))
+    seen = frozenset().union(
+        *(change.grants for change in changes if change.era == era and change.began < known.passed)
+    )
     if later := [grant for grant in found - seen if grant[1] != "secret"]:
         raise Violation("a restore has no right that was given later", str(sorted(later)))
     last = max((at for at, change in enumerate(changes) if change.era == era and change.revision < revision), default=0)
-    if lost := frozenset.intersection(*(change.grants for change in changes[last:])) - found:
+    # If a key has changed between the moment and the next poll, the follower may never have seen it as it was.
+    unseen = {change.name for change in changes[last:] if change.began < known.polled}
+    lasting = frozenset.intersection(*(change.grants for change in changes[last:]))
+    if lost := [grant for grant in lasting - found if grant[0] not in unseen]:
         raise Violation("a restore has each right that was never taken away", str(sorted(lost)))
 
 
@@ -91,12 +102,12 @@ class Rights(Feature):
         for _ in range(3):
             await self.add_a_key()
 
-    async def _change(self, call: Awaitable[object]) -> None:
+    async def _change(self, call: Callable[..., Awaitable[object]], name: str, *more: object, **named: object) -> None:
         async with self.changing:
             before, began = await grants_of(self.kv), time.time()
-            await call
+            await call(name, *more, **named)
             grants, revision = await grants_of(self.kv), await newest_revision(self.kv)
-            self.changes.append(Change(self._era, revision, began, time.time(), grants, before - grants))
+            self.changes.append(Change(name, self._era, revision, began, time.time(), grants, before - grants))
 
     async def _some_key(self) -> AccessKey:
         while not (keys := [key for key in await self.kv.access_list() if key.name.startswith("key-")]):
@@ -105,28 +116,28 @@ class Rights(Feature):
 
     async def add_a_key(self) -> None:
         prefixes = [b"%d/" % next(self._numbers) for _ in range(4)]
-        await self._change(self.kv.access_add(f"key-{next(self._numbers)}", read=prefixes, write=prefixes))
+        await self._change(self.kv.access_add, f"key-{next(self._numbers)}", read=prefixes, write=prefixes)
 
     async def narrow_a_key(self) -> bool:
         key = await self._some_key()
-        await self._change(self.kv.access_change(key.name, read=key.read[1:], write=key.write[2:]))
+        await self._change(self.kv.access_change, key.name, read=key.read[1:], write=key.write[2:])
         return bool(key.read)
 
     async def widen_a_key(self) -> None:
         key = await self._some_key()
-        await self._change(self.kv.access_change(key.name, read=[*key.read, b"%d/" % next(self._numbers)]))
+        await self._change(self.kv.access_change, key.name, read=[*key.read, b"%d/" % next(self._numbers)])
 
     async def change_a_secret(self) -> None:
         key = await self._some_key()
         if len(key.secrets) == 1:  # disks that were put back may have a key between these two changes
-            await self._change(self.kv.access_rotate(key.name, overlap_s=_DAY_S))
-        await self._change(self.kv.access_end_secret(key.name, key.secrets[0].number))
+            await self._change(self.kv.access_rotate, key.name, overlap_s=_DAY_S)
+        await self._change(self.kv.access_end_secret, key.name, key.secrets[0].number)
 
     async def remove_a_key(self) -> None:
-        await self._change(self.kv.access_remove((await self._some_key()).name))
+        await self._change(self.kv.access_remove, (await self._some_key()).name)
 
     async def revoke_a_certificate(self) -> None:
-        await self._change(self.kv.certificates_revoke(self.chance.choice(_CERTIFICATES), int(time.time())))
+        await self._change(self.kv.certificates_revoke, self.chance.choice(_CERTIFICATES), int(time.time()))
 
     async def grant_a_lease(self) -> None:
         async with _connect("holder", self.site.endpoints()) as holder:

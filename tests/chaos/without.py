@@ -1,0 +1,35 @@
+"""The `kvstore` command with small limits, and without the protection that the variable `WITHOUT` names.
+
+`python -m tests.chaos --without NAME` runs all nodes and commands in this way, and must then find a violation.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from kvstore.protocol.backup_access import RestoredAccess
+from kvstore.server.backup_followers import BackupFollowers
+from kvstore.state.machine import Machine
+from kvstore.state.restore import Restoring
+from tests.cluster import small_limits
+from tests.simulation.faults.mutants import Patches
+
+_SEE = "before, self._newest ="
+
+PROTECTIONS: dict[str, Callable[[Patches], None]] = {
+    # The follower of backups, and a watch, continue from a revision alone.
+    "proof": lambda patches: patches.replace(Machine, "has_lost", lambda machine, fingerprint: False),
+    # A compaction does not wait for the follower.
+    "waiting": lambda patches: patches.replace(BackupFollowers, "hold_back", lambda followers, revision: False),
+    # A restore ignores what was taken away after its moment.
+    "removals": lambda patches: patches.rewrite(
+        RestoredAccess, "see", (_SEE, f"if self._newest and not is_early(None):\n        return\n    {_SEE}")
+    ),
+    # Restored leases belong to no access key.
+    "owners": lambda patches: patches.rewrite(Restoring, "leases", ("remaining_ms, lease.owner)", "remaining_ms)")),
+}
+
+if __name__ == "__main__":
+    PROTECTIONS[os.environ["WITHOUT"]](Patches())
+    small_limits.main()
