@@ -30,8 +30,8 @@ Grants = frozenset[tuple[str, str, bytes]]
 
 
 class Change(NamedTuple):
-    """The `grants` after a change of the key or certificate `name`, and those that it has `taken`. The times are seconds since 1970. The store had
-    `revision` at some moment after the change."""
+    """The `grants` after a change of the key or certificate `name`, and those that it has `taken`. The times are
+    seconds since 1970. The store had `revision` at some moment after the change."""
 
     name: str
     era: int
