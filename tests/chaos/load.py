@@ -321,8 +321,8 @@ class Load:
             if event is None:
                 return
             with checking(event):
-                if await getattr(feature, event.replace(" ", "_"))() is not False:
-                    feature.site.happened[event] += 1
+                is_done = await getattr(feature, event.replace(" ", "_"))() is not False
+            feature.site.happened[event if is_done else f"{event}: tried in vain"] += 1
 
     async def _back_up(self, backups: Backups, kv: Client) -> None:
         while not await self._over_within(BACKUP_EVERY_S):

@@ -12,8 +12,7 @@ from typing import ClassVar
 
 from kvstore import Client
 from tests.campaign import Violation
-from tests.cluster.harness import Main, NodeProcess, until
-from tests.patience import PATIENCE_S
+from tests.cluster.harness import Main, NodeProcess
 
 
 @dataclass
@@ -75,16 +74,6 @@ class Feature:
         """Return a program that must not end by itself, and that is killed at the end of the campaign."""
         self.programs.append(Program(name, self.site))
         return self.programs[-1]
-
-    async def ended(self, program: Program) -> int | None:
-        """Let a program end, and wait for that. Return its exit code. Raises AssertionError if it goes on."""
-
-        async def has_ended() -> bool:
-            return not program.running
-
-        program.may_end = True
-        await until(has_ended, PATIENCE_S, f"{program.name} ends")
-        return program.reap()
 
     async def start(self) -> None:
         """Start the processes, and read or write the first state."""

@@ -127,8 +127,13 @@ class Jobs(Feature):
 
     async def stop_a_worker(self) -> None:
         worker = self._replace_one()
+
+        async def has_ended() -> bool:
+            return not worker.running
+
+        worker.may_end = True
         worker.signal(signal.SIGTERM)
-        await self.ended(worker)
+        await until(has_ended, PATIENCE_S, f"{worker.name} ends after SIGTERM")
         self._kill(worker)
 
     async def finish(self) -> None:

@@ -11,6 +11,7 @@ import asyncio
 import itertools
 import json
 import math
+import re
 import shutil
 import signal
 import time
@@ -34,7 +35,7 @@ from tests.patience import PATIENCE_S
 _TIME_SLACK_S = 1.2
 # Longer than an election, and longer than the interval of the follower's polls by far.
 _AWAY_MAX_S = 3.0
-_REFUSED, _UNAVAILABLE = 1, 3  # exit codes
+_UNAVAILABLE = 3  # an exit code
 _POLL_S = 0.05
 
 
@@ -50,7 +51,7 @@ class Stamp(NamedTuple):
 class Restores(Feature):
     events = ("kill the backup", "pause the backup", "compact", "write a large transaction", "restore to a time",
               "restore to a revision", "restore the newest state")  # fmt: skip
-    pause_s = 3.0
+    pause_s = 1.5
 
     def __init__(self, site: Site, rights: Rights, losses_s: list[float]) -> None:
         """`restore_after_a_loss` appends to `losses_s`."""
@@ -183,7 +184,7 @@ class Restores(Feature):
         watcher.start("watch", "stamp/", "--prefix", "--timeout", f"{PATIENCE_S:g}")
 
         async def has_seen() -> bool:
-            return "stamp/" in watcher.log()
+            return "  put" in watcher.log()
 
         await until(has_seen, PATIENCE_S, "the watcher shows a change")
         watcher.signal(signal.SIGSTOP)
@@ -195,9 +196,18 @@ class Restores(Feature):
 
         with checking("a new chain raises the alarm"):
             await until(has_alarm, PATIENCE_S, "backup_failed")
+        woken = await newest_revision(self.kv)
+
+        async def has_ended() -> bool:
+            shown = max(map(int, re.findall(r"(\d+)  put", watcher.log())))
+            assert shown <= woken, f"{watcher.name} shows revision {shown}"
+            return not watcher.running
+
+        watcher.may_end = True
         watcher.signal(signal.SIGCONT)
         with checking("no watch continues in another history"):
-            assert await self.ended(watcher) == _REFUSED, watcher.log()[-2000:]
+            await until(has_ended, PATIENCE_S, f"{watcher.name} ends", _POLL_S)
+            assert "revision_compacted" in watcher.log(), watcher.log()[-2000:]
 
     # --- restores -----------------------------------------------------------------------------------------------------
 
