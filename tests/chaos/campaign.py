@@ -77,7 +77,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     ] = ""
     plan: Annotated[int, option("print this many faults of the schedule, and run nothing")] = 0
     workers: int = 2
-    """The number of workers in each workload that comes in epochs."""
+    """The number of workers in each workload that comes in epochs. 0: none of these, and no single backups."""
     pause_s: float = 0.02
     """A worker's pause between two steps."""
     pace: float = 1.0
@@ -131,7 +131,7 @@ class Chaos(Campaign[Options]):
             load = Load(
                 lambda: cluster.endpoints, self.meter, self.now,
                 seed=options.seed, workers=options.workers, pause_s=options.pause_s,
-                backups=self.path / "backups", features=self._features(site),
+                backups=self.path / "backups" if options.workers else None, features=self._features(site),
             )  # fmt: skip
             try:
                 await load.start()

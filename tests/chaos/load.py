@@ -122,6 +122,8 @@ class _Epoch:
         self._history = History(now)
         prefix = b"epoch/%d/" % number
         self.workloads = all_workloads(self._history, chance, steps, timeout_s=TIMEOUT_S, prefix=prefix, backups=False)
+        if not steps:
+            self.workloads = []
         self.inside = 0
         self.is_over = False
         self.idle = asyncio.Event()

@@ -10,16 +10,22 @@ from collections.abc import Callable
 
 from kvstore.protocol.backup_access import RestoredAccess
 from kvstore.server.backup_followers import BackupFollowers
-from kvstore.state.machine import Machine
+from kvstore.state import machine
 from kvstore.state.restore import Restoring
 from tests.cluster import small_limits
 from tests.simulation.faults.mutants import Patches
 
 _SEE = "before, self._newest ="
 
+
+def _no_proof(patches: Patches) -> None:
+    patches.replace(machine.Machine, "has_lost", lambda *_: False)
+    patches.replace(machine, "is_change_lost", lambda *_: False)
+
+
 PROTECTIONS: dict[str, Callable[[Patches], None]] = {
     # The follower of backups, and a watch, continue from a revision alone.
-    "proof": lambda patches: patches.replace(Machine, "has_lost", lambda machine, fingerprint: False),
+    "proof": _no_proof,
     # A compaction does not wait for the follower.
     "waiting": lambda patches: patches.replace(BackupFollowers, "hold_back", lambda followers, revision: False),
     # A restore ignores what was taken away after its moment.

@@ -36,7 +36,9 @@ async def test_processes_and_members_change_under_load_and_nothing_is_lost(
 async def test_jobs_and_a_restore_are_exact_after_kills_of_worker_backup_and_leader(tmp_path: Path) -> None:
     pytest.importorskip("pyrage")  # a client alone works without it
     only = "kill a worker,kill the backup,remove a key,restore to a revision"
-    campaign = Chaos(Options(only=only, pace=0.02, pause_s=0.2), tmp_path, plan=plan((faults.KillLeader, 0.0)))
+    campaign = Chaos(
+        Options(only=only, pace=0.02, workers=0, pause_s=0.2), tmp_path, plan=plan((faults.KillLeader, 0.0))
+    )
     await campaign.run()
     assert not campaign.violations
     assert all(campaign.happened[what] for what in (*only.split(","), "jobs done once"))
