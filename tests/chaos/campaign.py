@@ -305,7 +305,7 @@ class Chaos(Campaign[Options]):
 
     def details(self) -> list[str]:
         counts = {**dict.fromkeys(self._missing, 0), **self.happened}
-        return [*table("What happened", "what | times", sorted(counts.items())), *details_of(self.statistics())]
+        return [*table("Faults and events", "what | times", sorted(counts.items())), *details_of(self.statistics())]
 
     def write_report(self) -> None:
         from tests.chaos.plot import draw  # matplotlib is slow to import, and the short tests draw nothing

@@ -17,7 +17,7 @@ from tests.cluster.harness import Main, NodeProcess
 
 @dataclass
 class Site:
-    """What all features share. `main` is the `kvstore` command. `pace` multiplies the pauses between events
+    """All features share this. `main` is the `kvstore` command. `pace` multiplies the pauses between events
     and the time of long jobs. `happened` counts the events by name."""
 
     path: Path
