@@ -132,6 +132,11 @@ class FairQueue(Generic[_Item]):
         self._count = 0
 
 
+def keep_alives_of(account: int) -> int:
+    """Return the account for the keep-alives of a key. They do not wait for the debts of its other requests."""
+    return 2 * ADMINS - account
+
+
 @dataclass(slots=True)
 class Account:
     """The time of one caller, in seconds. `used_s` and `waited_s` only grow. The debt is `paid_at` minus now."""
@@ -261,11 +266,14 @@ class TimeShares:
         return account is not None and account.costly_until > account.seen_at and account.costly_until > self.now()
 
     def _is_needed(self, account: Account, since: float, now: float) -> bool:
-        """Return whether a caller with less than half of this debt was active after `since`."""
+        """Return whether a caller with less than half of this debt was active after `since`. The accounts of
+        keep-alives do not count: a key would wait for its own, and to receive those of others is charged to their keys.
+        """
         paid_at_most = (now + account.paid_at) / 2
         return any(
             other.paid_at < paid_at_most and (other.seen_at > since or caller in self.under_way)
             for caller, other in self.accounts.items()
+            if type(caller) is not int or caller > keep_alives_of(0)
         )
 
     def _look(self, caller: Caller, since: float, used_s: float, silent_s: float, debt_s: float) -> None:

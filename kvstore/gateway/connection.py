@@ -13,7 +13,7 @@ client that has not logged in is a *stranger*. It is not read while one of its c
 small ones.
 
 The gateway's time for a connection is charged to its access key, or to the address of a stranger. While these have used
-too much time, their connections are not read, and begin no command (`TimeShares`).
+too much time, their connections begin no command, and are hardly read (`TimeShares`).
 
 If a client closes or resets its connection, the commands that have arrived still run, up to the first blocking one.
 Until then the connection keeps its place and its memory in the pools, so closed connections cannot pile up. If the
@@ -287,7 +287,9 @@ class Connection(asyncio.Protocol):
             self._advance(began)
         else:
             self._time.charge_step(self._account, began)
-        self._update_reading()
+        # A client that has only sent its first commands is read further. It may close before its BLPOP has begun.
+        may_wait = self._time.waiting and self.cancel_wait is None and not (is_idle and self._queue)
+        self._update_reading(is_held=bool(may_wait) and self._time.waits(self._account, self._update_reading))
 
     def _receive(self, data: bytes) -> None:
         if self.is_closing or self._is_ending:
@@ -789,7 +791,7 @@ class Connection(asyncio.Protocol):
         self.connections.places.add(caller, -self._has_place)
         self._counted_bytes, self._has_place = 0, False
 
-    def _update_reading(self) -> None:
+    def _update_reading(self, *, is_held: bool = False) -> None:
         self._count_memory()
         transport = self._transport
         if self.is_closing:
@@ -798,8 +800,7 @@ class Connection(asyncio.Protocol):
         # A blocked client is read further, because only then does the gateway see that it has closed.
         wanted = (len(self._queue) < QUEUE_MAX or self.cancel_wait is not None) and self._queued_bytes < QUEUE_BYTES_MAX
         wanted = wanted and (self._store is not None or not (self._is_paused or self.is_busy))
-        if self._time.waiting and self.cancel_wait is None and self._time.waits(self._account, self._update_reading):
-            wanted = False
+        wanted = wanted and not is_held
         if wanted and self._requests.has_more:
             wanted = False
             if not self._feed_due:

@@ -34,10 +34,10 @@ from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.server.log_clock import LogClock
 from kvstore.server.redis_clock import RedisClock
-from kvstore.server.replies import Reply, not_leading, shutting_down
+from kvstore.server.replies import Reply, not_leading, share_used, shutting_down
 from kvstore.server.slow_requests import SLOW_S, SlowRequests
-from kvstore.shares import ADMINS, TimeShares
-from kvstore.state.access import NOBODY, keep_alives_of
+from kvstore.shares import ADMINS, TimeShares, keep_alives_of
+from kvstore.state.access import NOBODY
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
 from kvstore.system.meters import Meter
@@ -59,6 +59,9 @@ WAITING_BYTES_HIGH, WAITING_BYTES_LOW = 16 * ENTRY_BYTES_MAX, 8 * ENTRY_BYTES_MA
 # After they were told to stop, the connections may still pass on what they have read: up to 256 KiB each.
 WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
 WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
+# From this part of the high marks on, the longest line of a key gets no further entry, even that of an admin key. While
+# the key waits for time, the node must read from the others. The rest has room for two of the largest requests.
+_CROWDED = 3 / 4
 
 # A leader may be unable to take proposals for a moment: during a hand-over, or until its first entry is committed.
 # Requests wait for this time. It is longer than a hand-over may take, and shorter than the default timeout of a client.
@@ -169,6 +172,9 @@ class Batcher:
         if entry.items and (
             entry.size_bytes + size > ENTRY_BYTES_MAX or entry.operations + operations > ENTRY_OPERATIONS_MAX
         ):
+            if caller != ADMINS and self._is_crowding(line):
+                reply(self._failure(write.id, share_used("unanswered writes")))
+                return
             line.append(entry := _Entry(self._env.clock.monotonic()))
         session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
         if actor:
@@ -187,11 +193,11 @@ class Batcher:
             self._press()
 
     def after_earlier_writes(self, work: Callable[[], None]) -> None:
-        """Call `work` when as many writes have been answered as are unanswered now. That may be at once. The writes
-        of keys that wait for time do not count."""
-        held = sum(len(entry.items) for key, line in self._lines.items() if key in self._time.waiting for entry in line)
-        self._barriers.append((self._answered + self._proposed_open + self._waiting_requests - held, work))
+        """Call `work` when as many writes have been answered as are unanswered now. That may be at once. If only the
+        writes of keys that wait for time are left, call it without them."""
+        self._barriers.append((self._answered + self._proposed_open + self._waiting_requests, work))
         self._note_answered(0)
+        self._schedule()
 
     def _note_answered(self, requests: int) -> None:
         self._answered += requests
@@ -232,6 +238,8 @@ class Batcher:
         self._held_since = None
         while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (callers := self._in_turn()):
             self._propose(*self._take(callers))
+        while self._barriers and not self._in_flight and self._lines.keys() <= self._time.waiting.keys():
+            self._barriers.popleft()[1]()
         self._press()
 
     def _in_turn(self) -> list[int]:
@@ -320,6 +328,11 @@ class Batcher:
             self._holding.start(_HOLD_POLL_S, self._schedule)
 
     # --- the queue ----------------------------------------------------------------------------------------------------
+
+    def _is_crowding(self, line: deque[_Entry]) -> bool:
+        """Return whether this is the longest line, and the node would soon stop reading from all clients."""
+        filled = max(self._waiting_requests / WAITING_REQUESTS_HIGH, self._waiting_bytes / WAITING_BYTES_HIGH)
+        return filled >= _CROWDED and len(line) == max(map(len, self._lines.values()))
 
     def _forget_waiting(self, entry: _Entry) -> None:
         self._waiting_requests -= len(entry.waiters)

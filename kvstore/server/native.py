@@ -421,6 +421,8 @@ class _Connection(asyncio.Protocol):
                 if listener.left_us <= 0:
                     self._wait_for_loop()
                     break
+                if time.waiting and self._waits_for_time():  # the Hello may have named a key that waits
+                    break
         except Refused as error:
             self._refuse(error)
             return

@@ -69,8 +69,8 @@ from kvstore.server.screening import Screening
 from kvstore.server.slow_requests import SlowRequests
 from kvstore.server.turns import Turns
 from kvstore.server.watch import WatchHub
-from kvstore.shares import ADMINS, TimeShares
-from kvstore.state.access import NOBODY, Access, keep_alives_of
+from kvstore.shares import ADMINS, TimeShares, keep_alives_of
+from kvstore.state.access import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention

@@ -7,12 +7,14 @@ That does no harm: a session takes its numbers in any order, and a read may run 
 - For other keys, `TIME` counts as a write, because no two of their calls may get the same time.
 - A request without blocks goes into the log, because it has to use up a number of its session (`FollowedCall`).
 - Some Redis commands need a time that the log has (`answers.NEEDS_LOG`), for example to see a key as expired. Then the
-  leader writes an empty request, which only carries the time, and reads again.
+  leader writes an empty request, which only carries the time, and reads again. One such request is under way at a time,
+  for all reads that came before it. So readers cannot fill the log.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from msgspec import Raw
 
@@ -36,6 +38,8 @@ class ReadOnlyWrites:
         self._machine = machine
         self._reads = reads
         self._batcher = batcher
+        self._need_time: list[Waiting] = []  # these wait for the next empty request
+        self._is_writing_time = False
 
     def only_reads(self, request: model.Mutation | model.Read, actor: int) -> bool:
         """Return whether a checked write surely changes nothing."""
@@ -53,25 +57,37 @@ class ReadOnlyWrites:
 
     def serve(self, write: codec.Write, actor: int, read: Waiting) -> None:
         """Answer a write for which `only_reads` is true. `read` is the same request."""
-        again = codec.Failure(read.id, "overloaded", "the leader could not serve this as a read; send it again")
 
         def answered(answer: codec.ServerFrame) -> None:
             if (kept := self._machine().kept_answer(write, actor)) is not None:
                 read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt came while the key could write
             elif not self.only_reads(read.request, actor):
-                read.reply(again)  # the key has got the right to write meanwhile
+                read.reply(_again(read))  # the key has got the right to write meanwhile
             elif type(answer) is codec.Answer and _needs_log(answer):
-                self._batcher.submit(_NOTHING, time_written, NODE, read.account)
+                self._need_time.append(read)
+                self._write_time()
             else:
                 read.reply(answer)
 
-        def time_written(answer: codec.ServerFrame) -> None:
+        self._reads.linearizable(read._replace(reply=answered) if type(read.request) is model.RunCommands else read)
+
+    def _write_time(self) -> None:
+        if self._need_time and not self._is_writing_time:
+            reads, self._need_time, self._is_writing_time = self._need_time, [], True
+            self._batcher.submit(_NOTHING, partial(self._time_written, reads), NODE)
+
+    def _time_written(self, reads: list[Waiting], answer: codec.ServerFrame) -> None:
+        for read in reads:
             if type(answer) is codec.Answer and not codec.is_refusal(answer.result):
                 self._reads.local(read._replace(at_state_time=True), 0)
             else:
-                read.reply(again)
+                read.reply(_again(read))
+        self._is_writing_time = False
+        self._write_time()
 
-        self._reads.linearizable(read._replace(reply=answered) if type(read.request) is model.RunCommands else read)
+
+def _again(read: Waiting) -> codec.Failure:
+    return codec.Failure(read.id, "overloaded", "the leader could not serve this as a read; send it again")
 
 
 def _needs_log(answer: codec.Answer) -> bool:

@@ -6,8 +6,8 @@ A watch is only a position in the history of the store. No event is kept for it.
 - **behind**: it has room for events, and must read them from history. The hub reads one slice of history at a time,
   for the watch that has waited longest. All watches whose position is within the slice get their events as well. A
   watch that then has everything becomes live.
-- **parked**: it has no room, because its window is used up or its connection is full. It waits for a credit, or in
-  line for the connection. Then it is behind.
+- **parked**: it has no room, because its window is used up, its connection is full, or its access key waits for time
+  (`TimeShares`). No change is matched against it. It waits for a credit, or in line. Then it is behind.
 
 One revision may have tens of thousands of changes. Live watches that match it fall behind, and the others pass over it.
 A slice of history may end within a revision. So no watch reads a change twice, and the node never does this work for
@@ -16,8 +16,7 @@ longer than a slice.
 One change may match tens of thousands of watches. So the hub's work pauses, and its methods wait for each other
 (`in_order.py`). Meanwhile the node applies further entries.
 
-The time for events is charged to the keys that get them. While a key has used too much time, its watches stay behind
-(`TimeShares`).
+The time for a change is charged to the access keys whose watches match it, even if they do not want the event.
 
 A slow watch costs almost nothing. It ends when the history that it needs next is compacted (`revision_compacted`). The
 listener closes its connection if the client reads nothing at all.
@@ -218,7 +217,7 @@ class _Index:
         watches = self._keys.get(key)
         if watches is not None:
             yield from tuple(watches)
-        for length, prefixes in self._prefixes.items():
+        for length, prefixes in tuple(self._prefixes.items()):  # the caller may remove watches
             watches = prefixes.get(key[:length])
             if watches is not None:
                 yield from tuple(watches)
@@ -250,6 +249,7 @@ class _Index:
             prefixes = self._prefixes.setdefault(len(watch.start), {})
             prefixes.setdefault(watch.start, {})[watch] = None
         elif watch.start < (end := watch.end or _ABOVE_ALL_KEYS):
+            pace(_WATCH_US)
             self._ranges.addi(watch.start, end, watch)
 
     def remove(self, watch: _Watch) -> None:
@@ -261,6 +261,7 @@ class _Index:
             if not prefixes:
                 del self._prefixes[len(watch.start)]
         elif watch.start < (end := watch.end or _ABOVE_ALL_KEYS):
+            pace(_WATCH_US)
             self._ranges.removei(watch.start, end, watch)
 
 
@@ -495,7 +496,8 @@ class WatchHub:
             del self._watchers[watcher.connection]
         self._count -= 1
         self._usage.add(watcher.caller, -1)
-        self._index.remove(watch)
+        if watch.state is not _State.PARKED:
+            self._index.remove(watch)
         self._behind.pop(watch, None)
         watcher.line.pop(watch, None)
 
@@ -596,7 +598,7 @@ class WatchHub:
         matching = self._index.matching
         touched: dict[_Watch, None] = {}
         place, time = first, self._time
-        began, waiting = time.now(), time.waiting
+        began, waiting, matched = time.now(), time.waiting, list[int]()
         for changed in changes:
             if isinstance(changed, LargeRevision):
                 self._pass_over(changed)
@@ -606,12 +608,12 @@ class WatchHub:
             encoded: dict[bool, bytes] = {}
             for watch in matching(changed.key):
                 pace(2)
+                matched.append(account := watch.watcher.account)
+                if account in waiting and watch.state is state and watch.place >= first:
+                    self._park(watch, max(watch.place, here))
                 if watch.state is not state or not first <= watch.place <= here:
                     continue
                 if not (watch.wants_deletes if changed.deleted else watch.wants_puts):
-                    continue
-                if waiting and state is _State.LIVE and watch.watcher.account in waiting:
-                    self._fall_behind(watch, changed.revision)
                     continue
                 if not watch.has_room or (state is _State.BEHIND and changed.revision <= machine.compacted_revision):
                     self._park(watch, here)
@@ -627,10 +629,10 @@ class WatchHub:
         for watch in paced(touched, 5):
             if watch.state is state:
                 watch.flush(place)
-        if touched and state is _State.LIVE:
+        if matched and state is _State.LIVE:
             now = time.now()
-            for account, count in Counter([watch.watcher.account for watch in touched]).items():
-                time.charge(account, min(now - began, STEP_S_MAX) * count / len(touched), now)
+            for account, count in Counter(matched).items():
+                time.charge(account, min(now - began, STEP_S_MAX) * count / len(matched), now)
         return place
 
     def _pass_over(self, large: LargeRevision) -> None:
@@ -646,6 +648,7 @@ class WatchHub:
         """Let a watch wait, because its next event, at `place`, has no room. Send the events before."""
         watch.state = _State.PARKED
         watch.place = place
+        self._index.remove(watch)
         self._behind.pop(watch, None)
         watch.flush(place)
         if watch.credit > 0:
@@ -653,11 +656,12 @@ class WatchHub:
             self._wait_for_room(watch.watcher)
 
     def _wait_for_room(self, watcher: _Watcher) -> None:
-        # The connection is full, or will be after this turn. It calls back when the client has read enough.
+        # Either the key waits for time, or the connection is full or will be after this turn. Both call back.
         if not watcher.waits_for_room:
             watcher.waits_for_room = True
             watcher.admits = ADMITTED_FIRST
-            watcher.connection.postpone(lambda: self._admit(watcher))
+            if not self._time.waits(watcher.account, partial(self._admit_more, watcher)):
+                watcher.connection.postpone(lambda: self._admit(watcher))
 
     @in_order
     def _resume(self, watch: _Watch) -> None:
@@ -670,7 +674,7 @@ class WatchHub:
 
     def _admit_or_wait(self, watcher: _Watcher) -> None:
         """Let the line go on if there is room. Otherwise wait for room."""
-        if watcher.has_room:
+        if watcher.has_room and watcher.account not in self._time.waiting:
             self._admit(watcher)
         else:
             self._wait_for_room(watcher)
@@ -678,10 +682,13 @@ class WatchHub:
     @in_order
     def _admit(self, watcher: _Watcher) -> None:
         """Let the first watches in line read on, and the others after them."""
+        began = self._time.now()
         for watch in paced(tuple(islice(watcher.line, watcher.admits)), 1):
             del watcher.line[watch]
+            self._index.add(watch)
             watch.state = _State.BEHIND
             self._behind[watch] = None
+        self._time.charge_step(watcher.account, began)
         self._schedule()
         watcher.waits_for_room = bool(watcher.line)
         watcher.admits = 2 * watcher.admits if watcher.line else ADMITTED_FIRST
@@ -705,11 +712,14 @@ class WatchHub:
     def _catch_up(self) -> None:
         """Read one slice of history, for the watch that has waited longest and all others within the slice."""
         self._catch_up_due = False
-        time, began = self._time, self._time.now()
-        watch = next((one for one in self._behind if not time.waits(one.watcher.account, self._schedule)), None)
-        if watch is None:
+        time = self._time
+        if time.waiting:
+            for watch in paced([one for one in self._behind if one.watcher.account in time.waiting], 2):
+                self._park(watch, watch.place)
+        if not self._behind:
             return
-        machine = self._machine()
+        machine, began = self._machine(), time.now()
+        watch = next(iter(self._behind))
         first = watch.place
         if revision_of(first) <= machine.compacted_revision:
             self._end_compacted()

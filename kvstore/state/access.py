@@ -64,11 +64,6 @@ _CHANGES_KEPT = 10 * model.ACCESS_KEYS_MAX
 AccessRequest = SetAccess | RemoveAccess | AddSecret | EndSecret | model.RevokeCertificates
 
 
-def keep_alives_of(account: int) -> int:
-    """Return the account for the keep-alives of a key. They do not wait for the debts of its other requests."""
-    return 2 * ADMINS - account
-
-
 class Access:
     """All access keys after some request. `last_number` is the highest number that was ever given. `revoked` has
     for some names the time before which their certificates are revoked, in seconds since 1970.

@@ -56,8 +56,9 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
+from kvstore.shares import keep_alives_of
 from kvstore.state import layout, txn
-from kvstore.state.access import Access, AccessRequest, is_change_lost, keep_alives_of, last_change, note_change
+from kvstore.state.access import Access, AccessRequest, is_change_lost, last_change, note_change
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes

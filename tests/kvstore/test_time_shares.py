@@ -7,12 +7,13 @@ moves with the work that is counted, so the speed of this machine does not matte
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, cast
 from unittest.mock import MagicMock
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore import Client, KvError, absent
 from kvstore.gateway import matching
@@ -23,6 +24,7 @@ from kvstore.gateway.sandbox import Sandboxes
 from kvstore.protocol import codec
 from kvstore.protocol.model import Block, Put, Range, RunCommands, SetAccess, Txn
 from kvstore.protocol.secret import hash_of
+from kvstore.server import batcher
 from kvstore.server.metrics import registry_of
 from kvstore.system.meters import Meter
 from kvstore.work import _Stack
@@ -182,6 +184,70 @@ def test_a_new_connection_or_leader_does_not_end_a_debt_and_keep_alives_do_not_w
     assert waited[0] > waited[1] == 0  # type: ignore[operator]
 
 
+def test_a_key_that_is_alone_does_not_wait_for_its_own_keep_alives(cluster: Slow) -> None:
+    costly = cluster.key("costly")
+    lease = cluster.do(costly.grant_lease(60.0)).lease
+    cluster.do(asyncio.sleep(11.0))  # the others are forgotten
+    cluster.repeat(lambda: costly.keep_lease(lease))
+    cluster.do(_awaited(costly, commands(*[b"SUNIONSTORE c a b"] * 4)))
+    cluster.do(costly.put(b"k", b"v"))
+    assert cluster.nodes["n1"].time_by_key()["costly"][1] == 0
+
+
+def test_the_queued_writes_of_an_admin_key_do_not_stop_the_reading_of_others(
+    cluster: Slow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, value in (("WAITING_REQUESTS_HIGH", 16), ("WAITING_REQUESTS_LOW", 8), ("ENTRY_OPERATIONS_MAX", 1)):
+        monkeypatch.setattr(batcher, name, value)
+    other, ops = cluster.key("other"), cluster.ops
+    assert cluster.kept(lambda: other.put(b"k", b"v"), lambda: ops.run_commands(UNION, writes=True), 30) > 1 / 3
+
+
+def test_a_turn_does_not_wait_for_the_writes_of_a_key_that_waits(
+    cluster: Slow, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batcher, "ENTRY_OPERATIONS_MAX", 1)
+    other, costly, leader = cluster.key("other"), cluster.key("costly"), cluster.nodes["n1"]
+    cluster.repeat(lambda: other.get(b"k"))
+    cluster.repeat(lambda: costly.run_commands(UNION, writes=True, timeout=60.0), 30)
+    cluster.until(lambda: leader._batcher.waiting > 20)
+    begun: list[int] = []
+    leader._batcher.after_earlier_writes(lambda: begun.append(leader._batcher.waiting))
+    cluster.until(lambda: begun)
+    assert begun[0] > 20
+
+
+def send_at_once(cluster: Slow, frames: Iterable[Any]) -> Any:
+    """Connect to the leader as `reader`, and send the frames together with the Hello. Returns the connection."""
+    connection = cast(Any, cluster.nodes["n1"].listener)._accept()
+    connection.connection_made(MagicMock(get_extra_info=lambda _: None, get_write_buffer_size=int, is_closing=bool))
+    hello = codec.HelloAs(1, codec.PROTOCOL_VERSION, "", "reader", SECRET)
+    connection.data_received(b"".join(map(codec.encode_frame, [hello, *frames])))
+    return connection
+
+
+def test_requests_that_come_together_with_the_hello_wait_too(cluster: Slow) -> None:
+    other = cluster.key("other")
+
+    async def connect() -> None:
+        send_at_once(cluster, map(codec.StatusRequest, range(2, 500))).connection_lost(None)
+        await asyncio.sleep(0.01)
+
+    assert cluster.kept(lambda: other.put(b"k", b"v"), connect) > 1 / 3
+
+
+@pytest.mark.parametrize("wanted", [{}, {"puts": False}, {"from_revision": 2**40}])
+def test_a_key_keeps_a_third_beside_many_watches_of_it(cluster: Slow, wanted: dict[str, Any]) -> None:
+    other = cluster.key("other")
+    cluster.do(other.put(b"k", b"v"))
+    puts = cluster.repeat(lambda: other.put(b"k", b"v"))
+    alone = cluster.per_second(puts, 0.2)
+    watch = codec.Watch(0, b"k", None, 0, prev=False, puts=True, deletes=True, future=True, window_bytes=2**20)
+    send_at_once(cluster, [replace(watch, id=id, **wanted) for id in range(2, 1002)])
+    cluster.until(lambda: cluster.nodes["n1"].watchers()[0] == 1000)
+    assert cluster.per_second(puts) > alone / 3
+
+
 # --- requests that only read ------------------------------------------------------------------------------------------
 
 
@@ -217,6 +283,10 @@ def test_for_a_read_that_needs_the_time_only_the_time_enters_the_log(cluster: Sl
     gone, time = cluster.do(_awaited(reader, commands(b"EXISTS short", b"TIME"))).answers
     assert (gone, time[:2]) == (b":0\r\n", b"*2")
     assert not any(b"EXISTS" in bytes(entry[0]) for entry in wal.entries[:])
+    _, before = cluster.nodes["n1"].proposed()
+    calls = [cluster.loop.create_task(_awaited(reader, commands(b"TIME"))) for _ in range(100)]
+    cluster.until(lambda: all(call.done() and call.result() for call in calls))
+    assert cluster.nodes["n1"].proposed()[1] - before < 20, "reads share the requests that carry the time"
 
 
 # --- the gateway ------------------------------------------------------------------------------------------------------
@@ -241,6 +311,21 @@ def test_a_key_keeps_a_third_beside_a_key_that_lists_channels(
     metrics = gateway._probes.answer(b"GET /metrics HTTP/1.1").decode()
     assert 'kvstore_key_held_seconds_total{key="other"} 0.0\n' in metrics
     assert 'kvstore_key_held_seconds_total{key="reader"} 0.0\n' not in metrics
+
+
+def test_a_client_that_closes_while_its_key_waits_takes_no_job(cluster: Slow, monkeypatch: pytest.MonkeyPatch) -> None:
+    gateway = cluster.gateway()
+    other, worker, time = cluster.redis(gateway, "other"), cluster.redis(gateway, "costly"), gateway.backend.time
+    monkeypatch.setattr(worker, "pause_reading", pause := MagicMock())
+    cluster.repeat(lambda: other.run((b"SET", b"k", b"v")))
+    time.charge("costly", 0.3, time.now())
+    cluster.tasks.append(cluster.loop.create_task(cast(Any, worker.run((b"BLPOP", b"jobs", b"0")))))
+    cluster.do(other.run((b"RPUSH", b"jobs", b"job")))
+    if not pause.called:  # otherwise the gateway cannot see it
+        worker.close()
+    cluster.until(lambda: not time.waiting)
+    cluster.do(asyncio.sleep(0.1))
+    assert cluster.do(other.run((b"LLEN", b"jobs"))) == [1]
 
 
 def test_a_key_waits_for_the_time_of_its_scripts(cluster: Slow, monkeypatch: pytest.MonkeyPatch) -> None:
