@@ -1,4 +1,4 @@
-"""How long the tests run that repeat one trial many times: short in `make test`, and long in `make test-long`."""
+"""How long the tests run that repeat one trial many times: short in `make test`, and long in `make verify`."""
 
 from __future__ import annotations
 

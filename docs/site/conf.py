@@ -60,6 +60,7 @@ NAVIGATION = {
         "docs/architecture": "Architecture",
         "docs/raft": "Consensus",
         "docs/testing": "Testing",
+        "docs/verified": "What is verified",
         "docs/simulation": "The simulation",
         "docs/mutants": "Mutants",
         "docs/old-bugs": "Old bugs",

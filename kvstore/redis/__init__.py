@@ -39,7 +39,7 @@ A request names a `root`, by default `redis/`. Below it:
 2. A command raises `CommandError` before its first change. So a command that fails changes nothing.
 3. Nothing depends on chance, except on `Shared.random`, which gives the same numbers on all replicas.
 4. All work counts (`kvstore/work.py`). A loop counts by itself if it uses keys, members, records or arguments. Any
-   other loop takes its items from `view.work.each`. `make costs` finds those that do not.
+   other loop takes its items from `view.work.each`. `make verify NAME=costs` finds those that do not.
 5. A new command needs a new version of the cluster (`kvstore/protocol/versions.py`). In entries of earlier versions,
    it must stay an unknown command.
 """

@@ -1,4 +1,4 @@
-"""`python -m tests.chaos_shop`, which `make chaos-shop` runs."""
+"""`python -m tests.chaos_shop`, which `make verify NAME=chaos-shop` runs."""
 
 import sys
 

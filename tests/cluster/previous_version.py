@@ -1,7 +1,7 @@
 """`python -m tests.cluster.previous_version serve …`: the `kvstore` command of the oldest version.
 
 It reports that version, and refuses entries and states of later ones.
-It does not ask a cluster for its version before it joins. `make upgrade FROM=…` runs the same test with a real
+It does not ask a cluster for its version before it joins. `make verify NAME=upgrade` runs the same test with a real
 earlier commit instead.
 """
 

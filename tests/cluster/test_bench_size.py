@@ -1,4 +1,4 @@
-"""`make scale` and `make join` with a few records: they start, measure, report and clean up. The
+"""`bench.scale` and `bench.join` with a few records: they start, measure, report and clean up. The
 figures do not matter here."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Hundreds of watches on real nodes while others write: a short version of `make watches`."""
+"""Hundreds of watches on real nodes while others write: a short version of `make verify NAME=watches`."""
 
 from __future__ import annotations
 

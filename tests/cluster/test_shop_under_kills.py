@@ -1,4 +1,4 @@
-"""The whole shop with kills and a provider that fails: a short version of `make chaos-shop`.
+"""The whole shop with kills and a provider that fails: a short version of `make verify NAME=chaos-shop`.
 
 `tests.chaos_shop.campaign` checks the result: everything that was acknowledged is still true, orders are confirmed
 after the last fault, and the auditor finds nothing. There are no outages here, because they take too long.

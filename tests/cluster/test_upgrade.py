@@ -1,6 +1,6 @@
 """A rolling upgrade: members of this version and of the previous one work together under load.
 
-The previous version is `previous_version.py`, or with KVSTORE_PREVIOUS=DIRECTORY the checkout there (`make upgrade`).
+The previous version is `previous_version.py`, or with KVSTORE_PREVIOUS=DIRECTORY the checkout there (`make verify`).
 """
 
 from __future__ import annotations

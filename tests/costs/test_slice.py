@@ -1,4 +1,4 @@
-"""A short run of `make costs`, with smaller requests. The time has much slack, because the machine may be busy."""
+"""A short run of the search, with smaller requests. The time has much slack, because the machine may be busy."""
 
 from __future__ import annotations
 

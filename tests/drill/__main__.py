@@ -1,4 +1,4 @@
-"""`python -m tests.drill`, which `make deploy-drill` runs."""
+"""`python -m tests.drill`, which `make verify NAME=deploy-drill` runs."""
 
 import sys
 

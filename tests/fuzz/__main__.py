@@ -1,6 +1,6 @@
 """`python -m tests.fuzz`: fuzzes both services with requests made from their OpenAPI documents.
 
-The same as `make fuzz MINUTES=10`.
+The same as `make verify NAME=fuzz SIZE=10`.
 
 Exit codes: 0: no failure; 1: some failures, with a curl line for each in the report; 2: wrong usage.
 """

@@ -1,4 +1,4 @@
-"""A short version of `make fuzz`: each service, with a fixed seed."""
+"""A short version of `make verify NAME=fuzz`: each service, with a fixed seed."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _PHASES = length(
 )
 _CALLERS = tuple(_PHASES)
 _FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
-# The limits of all operations take thousands of requests. `make test-long` and `make fuzz` try them.
+# The limits of all operations take thousands of requests. `make verify` tries them.
 _COVERED = length(short="POST /v1/orders", long="")
 _EFFORT = Effort(seed=1, examples=length(short=2, long=3), phases=_PHASES, time_limit_s=_FOR_S, covered=_COVERED)
 

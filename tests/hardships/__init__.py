@@ -1,4 +1,4 @@
-"""Four hardships of an ordinary machine, while one program takes orders: `make hardships`.
+"""Four hardships of an ordinary machine, while one program takes orders: `make verify NAME=hardships`.
 
 - The nodes may open 256 files each, and 1,000 idle connections arrive at every node.
 - The disk of all nodes is full for a minute.

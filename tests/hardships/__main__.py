@@ -1,4 +1,4 @@
-"""`python -m tests.hardships`, which `make hardships` runs."""
+"""`python -m tests.hardships`, which `make verify NAME=hardships` runs."""
 
 import sys
 

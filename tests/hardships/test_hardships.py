@@ -1,4 +1,4 @@
-"""Runs the four hardships for a short time. With `make hardships`, each lasts for a minute."""
+"""Runs the four hardships for a short time. With `make verify NAME=hardships`, each lasts for a minute."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Mutation testing puts one small fault at a time into the code. Does a test notice? (docs/testing.md)
 
-`make mutation` runs it. These are the parts:
+`make verify NAME=mutation` runs it. These are the parts:
 
 - `scope.py`: the modules that get faults, and the tests that may notice them.
 - `mutants.py`: the faults, as `mutmut` makes them from the source.

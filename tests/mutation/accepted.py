@@ -1,7 +1,7 @@
 """The faults that may survive, each with its reason: `accepted.toml`.
 
 An entry names the function and the line before and after the change. So it stays valid when other lines change. When
-the line itself changes, the entry accepts nothing any more, and `make mutation` and a test report it.
+the line itself changes, the entry accepts nothing any more, and `make verify NAME=mutation` and a test report it.
 """
 
 from __future__ import annotations

@@ -141,12 +141,12 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
         epilog=f"names: {', '.join(_NAMES)}",
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="default: all")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="default: all; light: those without load")
     parser.add_argument("--kill-every", type=float, default=0.0, metavar="S", help="kill the leader (default: never)")
     parser.add_argument("--jobs", type=between(10, 10**7), default=20_000, help="under load (default: %(default)s)")
     parser.add_argument("--rounds", type=between(1, 100), default=3, help=f"of {_SPEED} (default: %(default)s)")
     arguments = parser.parse_args()
-    names = arguments.names or _NAMES
+    names = list(FLOWS) if arguments.names == ["light"] else arguments.names or _NAMES
     if unknown := set(names) - set(_NAMES):
         parser.error(f"there is no program {', '.join(sorted(unknown))}; --help lists all of them")
     console = Console(highlight=False, soft_wrap=True, markup=False)

@@ -1,4 +1,4 @@
-"""A short run of the programs that need only redis-py. `make redis-libraries` runs all, and kills nodes."""
+"""A short run of the programs that need only redis-py. `make verify` runs all, and kills nodes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The judge of job queues under load. `make redis-libraries` runs the queues themselves."""
+"""The judge of job queues under load. `make verify` runs the queues themselves."""
 
 from __future__ import annotations
 

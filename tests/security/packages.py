@@ -3,7 +3,7 @@
 pip-audit asks the database of PyPI. The answers are kept in build/security/packages.json. Without a network, they are
 used again, and the output says how old they are.
 
-Exit codes: 0: nothing is known; 1: something is, or with --required, the answers are missing or too old.
+Exit codes: 0: nothing is known; 1: something is; 77: nothing is known, but answers are missing or older than a week.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import msgspec
 from msgspec import Struct
 
 from tests.imports import ROOT
+from tests.verify import NOT_RUN
 
 KEPT: Final = ROOT / "build" / "security" / "packages.json"
 # New vulnerabilities are published every day. After a week, somebody should look again.
@@ -85,7 +86,6 @@ def main(arguments: list[str]) -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--required", action="store_true", help="fail if an answer is missing, or older than a week")
     parser.add_argument("--constraints", type=Path, default=ROOT / "constraints.txt", metavar="FILE")
     options = parser.parse_args(arguments)
     pins = pinned(options.constraints.read_text())
@@ -95,7 +95,7 @@ def main(arguments: list[str]) -> int:
     KEPT.write_bytes(msgspec.json.encode(answers))
     lines, is_known, is_complete = judge(pins, answers, time.time())
     print("\n".join(lines))
-    return int(is_known or (options.required and not is_complete))
+    return 1 if is_known else 0 if is_complete else NOT_RUN
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The parts of the drill (`make deploy-drill`) that decide whether something is wrong."""
+"""The parts of the drill (`make verify NAME=deploy-drill`) that decide whether something is wrong."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """One program of the shop is taken over. The thief has all its secrets, and sees all that it is sent.
 
 Both services use one store here, because that is the best case for the thief. The store is in this process, also for
-`make security`: the nodes that it starts have no access keys.
+`make verify NAME=security`: the nodes that it starts have no access keys.
 """
 
 from __future__ import annotations

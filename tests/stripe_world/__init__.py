@@ -1,1 +1,1 @@
-"""`make stripe`: the adapter of Stripe against a Stripe that others wrote, and against Stripe's OpenAPI file."""
+"""Tests the adapter of Stripe against a Stripe that others wrote, and against Stripe's OpenAPI file."""

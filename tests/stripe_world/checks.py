@@ -1,4 +1,4 @@
-"""The tests of `make stripe`. STRIPE_WORLD is the virtual environment that has the other Stripe.
+"""The tests of `make verify NAME=stripe`. STRIPE_WORLD is the virtual environment that has the other Stripe.
 
 The name of this file does not begin with `test_`, so `make test` does not run it.
 """

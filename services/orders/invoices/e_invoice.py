@@ -1,5 +1,5 @@
 """A document as XML by EN 16931, in the syntax CII. `factur-x` writes it. `BT-…` and `BG-…` are the standard's names of
-fields and of groups. `make invoices` checks the result against the official schematron."""
+fields and of groups. `make verify NAME=invoices` checks the result against the official schematron."""
 
 from __future__ import annotations
 

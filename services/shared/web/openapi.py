@@ -1,7 +1,7 @@
 """Makes the OpenAPI 3.1 document of a service from the declarations of its endpoints.
 
 The document also says what follows from a declaration: the headers of requests and answers, the problem codes of each
-status, and links from an answer to other endpoints (`openapi_links.py`). Tests and `make fuzz` check that the services
+status, and links from an answer to other endpoints (`openapi_links.py`). Tests and the fuzzer check that the services
 keep to the document.
 """
 

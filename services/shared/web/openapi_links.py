@@ -5,7 +5,7 @@ The links follow from paths and the names of fields:
 - `GET /v1/things` answers with a list, so it links to the reads of its first thing, and to the next page
 - `PUT /v1/things/{id}` links to the other endpoints of the same thing
 
-Tools that explore an API by its document, such as `make fuzz`, find existing records through these links.
+Tools that explore an API by its document, such as `make verify NAME=fuzz`, find existing records through these links.
 """
 
 from __future__ import annotations

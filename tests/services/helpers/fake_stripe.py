@@ -1,7 +1,7 @@
 """A small Stripe of our own: Checkout Sessions, their customer, and signed webhooks.
 
 With `upstream`, all other requests go to the Stripe at this address. Without it, `_Ledger` answers them, so that
-`make test` needs no foreign program. `make stripe` checks `exchanges` and `events` by Stripe's OpenAPI file.
+`make test` needs no foreign program. `make verify` checks `exchanges` and `events` by Stripe's OpenAPI file.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ def run_rules(examples: int = 150) -> None:
             max_examples=examples,
             stateful_step_count=40,
             deadline=None,
-            derandomize=length(short=True, long=False),  # `make test-long` searches for new cases
+            derandomize=length(short=True, long=False),  # `make verify NAME=test-long` searches for new cases
             suppress_health_check=list(HealthCheck),
         ),
     )

@@ -1,4 +1,4 @@
-"""The ways that people take through the pages. The tests in Chromium and `make pictures` share them."""
+"""The ways that people take through the pages. The tests in Chromium and `pictures.py` share them."""
 
 from __future__ import annotations
 

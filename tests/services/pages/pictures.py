@@ -1,4 +1,4 @@
-"""`make pictures`: takes the screenshots of the README and of the docs again.
+"""`python -m tests.services.pages.pictures`: takes the screenshots of the README and of the docs again.
 
 With `--all`, it also takes one of each page, light and dark, wide and narrow. Look at them after you change a page.
 """

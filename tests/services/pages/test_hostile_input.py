@@ -2,7 +2,7 @@
 
 Each case takes a request that would be valid, and puts a hostile value into its path, its query, a header or its body.
 The requests come from the routes, the API documents and the forms, so new ones are tried without a change here.
-`make security ATTACK=hostile-input MINUTES=1` tries many more.
+`python -m tests.security hostile-input --minutes 1` tries many more.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ from services.orders.payments.provider import (
 )
 from services.shared.private_files import Renewed, newest, renewed_secret, secret_file, variable
 
-API_VERSION: Final = "2026-08-26.dahlia"  # `make stripe` checks requests and answers by the OpenAPI file of this one
+API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` checks requests and answers by the OpenAPI file of this one
 TIMEOUT_S: Final = 10.0  # no request waits for a bank: the customer does that, on Stripe's page
 ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of a hundred intents with their charges has less than 1 MiB
 KEY_FIELD: Final = "shop_request"  # in the metadata

@@ -1,4 +1,4 @@
-"""Checks random documents against the schema and the official schematron of EN 16931: `make invoices`."""
+"""Checks random documents against the schema and the official schematron of EN 16931: `make verify NAME=invoices`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The adapter of Stripe against our own fake. `make stripe` runs it against a Stripe that others wrote."""
+"""The adapter of Stripe against our own fake. `make verify NAME=stripe` runs it against a Stripe that others wrote."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The calculation against known cases, and against the rules in fractions. `make quotes` tries 10,000 quotes."""
+"""The calculation against known cases, and against the rules in fractions. `make verify` tries 10,000 quotes."""
 
 from __future__ import annotations
 

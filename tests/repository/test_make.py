@@ -1,0 +1,26 @@
+"""Pages, comments and messages name only targets of the Makefile, and lines of `make verify`, that exist."""
+
+from __future__ import annotations
+
+import re
+
+from tests.imports import ROOT
+from tests.verify.code import git
+from tests.verify.lines import LINES
+
+# A command stands in backticks or quotes, at the start of a line, after a colon, or after a part of a shell command.
+_COMMAND = re.compile(r"""(?:[`"']|^ *|: |\|\| |&& |exec |busy |=1 )make ([a-z][a-z-]*)(?=[`"']| +#| +[A-Z]+=|$)""")
+_NAMES = re.compile(r"make verify NAME=(?:'([^']*)'|([\w-]+))")
+MENTIONS = [line for line in git(ROOT, "grep", "-InE", r"\bmake [a-z]").splitlines() if "CHANGELOG.md:" not in line]
+
+
+def test_each_named_target_exists() -> None:
+    targets = set(re.findall(r"^([a-z][a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
+    named = {target: mention for mention in MENTIONS for target in _COMMAND.findall(mention.split(":", 2)[2])}
+    assert [mention for target, mention in named.items() if target not in targets] == []
+    assert len(targets) <= 14, "a campaign gets a line in tests/verify/lines.py, and not a target"
+
+
+def test_each_named_line_exists() -> None:
+    names = {line.name for line in LINES}
+    assert [one for one in MENTIONS for found in _NAMES.findall(one) if set("".join(found).split()) - names] == []

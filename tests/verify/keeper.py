@@ -1,0 +1,55 @@
+"""Runs a shell command, and leaves none of its processes behind: `python keeper.py GRACE_S COMMAND`. Only for Linux.
+
+If the standard input is closed, the command gets a Ctrl-C, and `GRACE_S` seconds to clean up. The kernel also closes it
+if the caller is killed. Processes whose parent has ended become children of this one, also those with a session of
+their own. In the end it kills them all. The exit code is that of the command.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import math
+import os
+import select
+import signal
+import sys
+import time
+from contextlib import suppress
+from pathlib import Path
+
+_PR_SET_CHILD_SUBREAPER = 36
+_LOOK_EVERY_S = 0.02
+
+
+def main(grace_s: float, command: str) -> int:
+    if ctypes.CDLL(None, use_errno=True).prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0):
+        raise OSError(ctypes.get_errno(), "this process cannot adopt orphans")
+    shell = os.posix_spawnp(
+        "sh", ["sh", "-c", command], os.environ, file_actions=[(os.POSIX_SPAWN_OPEN, 0, os.devnull, os.O_RDONLY, 0)],
+        setsid=True, setsigdef=(signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ),
+    )  # fmt: skip
+    code, kill_at, watched = 1, math.inf, [sys.stdin]
+    while True:
+        try:
+            ended, status = os.waitpid(-1, os.WNOHANG)
+        except ChildProcessError:
+            return code
+        if ended == shell:
+            code = os.waitstatus_to_exitcode(status)
+            kill_at = 0.0 if watched else kill_at
+        elif not ended and time.monotonic() > kill_at:
+            _kill_children()
+        elif not ended and select.select(watched, [], [], _LOOK_EVERY_S)[0]:
+            kill_at, watched = time.monotonic() + grace_s, []
+            os.killpg(shell, signal.SIGINT)
+
+
+def _kill_children() -> None:
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+            if int((folder / "stat").read_bytes().rpartition(b")")[2].split()[1]) == os.getpid():
+                os.kill(int(folder.name), signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    sys.exit(main(float(sys.argv[1]), sys.argv[2]))
