@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.simulation.faults.mutants import MUTANTS, Mutant
-from tests.simulation.report.mutation_table import BEGIN, END, Trial, row_of, try_all, write_table
+from tests.simulation.report.mutation_table import BEGIN, END, Trial, recorded_seeds, row_of, try_all, write_table
 from tests.simulation.report.outcome import Counts, Options, Outcome
 from tests.simulation.report.pool import RAISED
 
@@ -30,20 +30,36 @@ def run(options: Options) -> Outcome:
 @pytest.mark.parametrize("jobs", [1, 2])
 def test_a_mutant_is_tried_until_a_seed_catches_it(jobs: int) -> None:
     over: list[str] = []
-    mutants = [EARLY, LATE, NEVER, RAISES]
-    trials, failed = try_all(run, mutants, 6, jobs, lambda trial: over.append(trial.mutant.name))
+    trials = [Trial(mutant) for mutant in (EARLY, LATE, NEVER, RAISES)]
+    failed = try_all(run, trials, 6, jobs, lambda trial: over.append(trial.mutant.name))
     caught = {trial.mutant.name: trial.caught.options.seed if trial.caught else None for trial in trials}
     assert caught == {"early": 1, "late": 4, "never": None, "raises": None}
     assert sorted(over) == ["early", "late", "never", "raises"]
     assert [outcome.rule for outcome in trials[3].odd] == [RAISED] * 6
     assert [outcome.options.seed for outcome in trials[1].odd] == [UNSOUND]
-    assert trials[1].next_seed <= 5 + jobs, "after a catch, only the runs that had begun are completed"
+    assert len(trials[1].tried) <= 4 + jobs, "after a catch, only the runs that had begun are completed"
     assert [(outcome.options.seed, outcome.options.mutant) for outcome in failed] == [(UNSOUND, "")]
+
+
+@pytest.mark.parametrize("jobs", [1, 2])
+def test_the_recorded_seed_is_replayed_and_only_a_stale_one_leads_to_a_search(jobs: int) -> None:
+    fresh, stale = Trial(EARLY, recorded=9), Trial(LATE, recorded=2)
+    try_all(run, [fresh, stale], 6, jobs, lambda _trial: None)
+    assert (fresh.tried, fresh.is_stale) == ([9], False)
+    assert (stale.tried[:4], stale.is_stale) == ([2, 1, 3, 4], True)
+    assert "| 4 | 5 |" in row_of(stale, 6)
+
+
+def test_without_a_search_a_stale_seed_catches_nothing() -> None:
+    """A seed at which the unchanged product fails is also stale."""
+    trials = [Trial(EARLY, recorded=UNSOUND), Trial(LATE, recorded=2), Trial(NEVER)]
+    try_all(run, trials, 0, 1, lambda _trial: None)
+    assert [(trial.tried, trial.caught) for trial in trials] == [([UNSOUND], None), ([2], None), ([], None)]
 
 
 def test_the_lowest_seed_counts_even_if_a_higher_one_ends_first() -> None:
     trial = Trial(LATE)
-    first, second = trial.next_options(), trial.next_options()
+    first, second = trial.next_options(200), trial.next_options(200)
     assert [(options.seed, options.nodes) for options in (first, second)] == [(1, 3), (2, 5)]
     trial.note(Outcome(options=second, counts=Counts(), rule="one vote"), True)
     assert not trial.is_over(200), "a run with a lower seed has not ended"
@@ -58,7 +74,8 @@ def test_the_page_has_a_row_for_each_mutant_in_the_order_of_the_rules() -> None:
     names = ["no_leader_stickiness", "acknowledgements_of_other_terms"]
     trials = [Trial(MUTANTS[name]) for name in names]
     trials[0].caught = Outcome(options=Options(seed=7, nodes=5), counts=Counts(), rule="one vote", at_s=12.34)
-    written = write_table(page, trials, 200, complete=True)
+    written = write_table(page, trials, 200)
+    assert recorded_seeds(written) == {"no_leader_stickiness": 7}
     rows = [line for line in written.splitlines() if line.startswith("| G")]
     assert [row.split("|")[1].strip() for row in rows] == ["G1a", "G5d"]
     assert rows[1].endswith("| 7 | 5 | one vote | 12.3 |")
@@ -67,14 +84,14 @@ def test_the_page_has_a_row_for_each_mutant_in_the_order_of_the_rules() -> None:
     assert written.endswith("\n\nmore\n")
     assert "old" not in written
 
-    again = write_table(written, [Trial(MUTANTS["no_pre_vote"])], 200, complete=False)
+    again = write_table(written, [Trial(MUTANTS["no_pre_vote"])], 200)
     rows = [line for line in again.splitlines() if line.startswith("| G")]
     assert [row.split("|")[1].strip() for row in rows] == ["G1a", "G5c", "G5d"], "others stay"
 
 
 def test_a_page_without_marks_for_the_table_is_refused() -> None:
     with pytest.raises(ValueError, match="no marks"):
-        write_table("# Testing\n", [], 200, complete=True)
+        write_table("# Testing\n", [], 200)
 
 
 def test_a_row_says_how_the_mutant_was_caught() -> None:

@@ -29,10 +29,11 @@ from tests.simulation.checks import conduct
 from tests.simulation.checks.rules import RULES, Checks
 from tests.simulation.cluster.machine import DISK_FAILURES
 from tests.simulation.cluster.world import World, run
+from tests.simulation.faults.aims import AIMS
 from tests.simulation.faults.mutants import MUTANTS
 from tests.simulation.faults.nemesis import FAULTS, FULL_MAX_S, NEED_TWO
 from tests.simulation.report.autopsy import NodeState, autopsy, autopsy_of, replay_command
-from tests.simulation.report.campaign import Summary, campaign, nodes_of, options_of
+from tests.simulation.report.campaign import Summary, campaign, nodes_of
 from tests.simulation.report.mutation_table import BEGIN, END, Trial, write_table
 from tests.simulation.report.outcome import Counts, Options, Outcome, Violation
 from tests.simulation.report.pool import DIED, HANGS, RAISED, outcomes
@@ -74,8 +75,8 @@ def violating(options: Options) -> Outcome:
 
 
 def todo(seeds: int, **others: object) -> list[Options]:
-    asked: dict[str, object] = {"nodes": None, "duration_s": 60.0, "mutant": "", "without": (), **others}
-    return list(options_of(range(1, seeds + 1), **asked))  # type: ignore[arg-type]
+    usual = [Options(seed=seed, nodes=nodes_of(seed)) for seed in range(1, seeds + 1)]
+    return [msgspec.structs.replace(options, **others) for options in usual]
 
 
 # --- violations and lost runs -----------------------------------------------------------------------------------------
@@ -343,16 +344,17 @@ def test_unknown_names_of_faults_and_mutants_are_refused(capsys: pytest.CaptureF
 
 def test_a_mutant_runs_with_its_own_sizes_and_faults_by_default() -> None:
     name = "sole_voter_commits_unsynced_entries"
-    own = MUTANTS[name].without
-    assert own
+    aim = MUTANTS[name].aim
+    own = Options(seed=4, nodes=1, mutant=name, aim=aim, duration_s=AIMS[aim].duration_s, without=AIMS[aim].without)
 
     def options(*arguments: str) -> Options:
         return command._options(command.parse(["--seed", "4", "--mutant", name, *arguments]), 4)
 
     for asked, expected in (
-        ([], Options(seed=4, nodes=1, mutant=name, without=own)),
-        (["--nodes", "3", "--without", "kill"], Options(seed=4, nodes=3, mutant=name, without=("kill",))),
-        (["--nodes", "both", "--without", ""], Options(seed=4, nodes=5, mutant=name)),
+        ([], own),
+        (["--nodes", "3", "--without", "kill"], msgspec.structs.replace(own, nodes=3, without=("kill",))),
+        (["--nodes", "both", "--without", ""], msgspec.structs.replace(own, nodes=5, without=())),
+        (["--aim", ""], Options(seed=4, nodes=5, mutant=name)),
     ):
         assert options(*asked) == expected
         assert options(*_arguments(replay_command(expected))[2:]) == expected, "what is printed replays it"
@@ -361,12 +363,12 @@ def test_a_mutant_runs_with_its_own_sizes_and_faults_by_default() -> None:
 
 def test_the_table_lists_the_mutants_with_other_settings() -> None:
     names = ["sole_voter_commits_unsynced_entries", "no_pre_vote", "acknowledgements_of_other_terms"]
-    page = write_table(f"{BEGIN}{END}", [Trial(MUTANTS[name]) for name in names], 200, complete=True)
+    page = write_table(f"{BEGIN}{END}", [Trial(MUTANTS[name]) for name in names], 200)
     notes = page.partition("| rule |")[0]
-    assert "clusters of 1 only, without `delay`, " in notes
-    assert f"- clusters of 5 only: `{names[2]}`\n" in notes
-    assert names[1] not in notes
-    assert write_table(page, [], 200, complete=False) == page
+    assert "- `one node`: G4d\n" in notes
+    assert "- `leaders that come back`: G1a\n" in notes
+    assert "G5c" not in notes
+    assert write_table(page, [], 200) == page
 
 
 def test_the_replay_command_names_every_option_that_is_not_the_default() -> None:

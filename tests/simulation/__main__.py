@@ -13,7 +13,9 @@ from typing import NoReturn
 
 from rich.console import Console
 
-from tests.simulation.report.campaign import campaign, nodes_of, options_of
+from tests.simulation.faults.aims import AIMS
+from tests.simulation.faults.nemesis import FAULTS
+from tests.simulation.report.campaign import campaign, nodes_of
 from tests.simulation.report.outcome import Options, Outcome
 from tests.simulation.report.shrink import shrink
 from tests.simulation.report.terminal import Display, coloured, print_outcome, print_summary
@@ -40,16 +42,17 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--nodes",
         choices=["1", "3", "5", "both"],
-        help="both: 3 nodes for odd seeds, 5 for even ones (default; with --mutant: the sizes of the mutant)",
+        help="both: 3 nodes for odd seeds, 5 for even ones (default; with an aim: its sizes)",
     )
     parser.add_argument(
-        "--duration", type=float, default=60.0, metavar="S", help="virtual seconds of load and faults (default: 60)"
+        "--duration", type=float, metavar="S", help="virtual seconds of load and faults (default: 60, or the aim's)"
     )
     parser.add_argument("--mutant", default="", metavar="NAME", help="remove this protection from the product first")
+    parser.add_argument("--aim", metavar="NAME", help="settings from faults/aims.py (default: those of the mutant)")
     parser.add_argument(
         "--without",
         metavar="KINDS",
-        help="kinds of fault to leave out, separated by commas (default: those of the mutant)",
+        help="kinds of fault to leave out, separated by commas (default: those of the aim)",
     )
     parser.add_argument("--jobs", type=int, metavar="N", help="processes (default: one per core)")
     parser.add_argument("--fail-fast", action="store_true", help="end the campaign at the first violation")
@@ -57,9 +60,12 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--verbose", action="store_true", help="in a replay: also print every message")
     options = parser.parse_args(arguments)
     options.jobs = options.jobs or len(os.sched_getaffinity(0))
+    options.aim = _aim_of(parser, options.mutant, options.aim)
+    aim = AIMS[options.aim]
+    options.duration = aim.duration_s if options.duration is None else options.duration
     if options.jobs < 1 or options.duration <= 0 or (options.seeds is not None and options.seeds < 1):
         parser.error("--seeds, --jobs and --duration must be greater than 0")
-    sizes, without = _usual(parser, options.mutant)
+    sizes, without = aim.nodes_for, aim.without
     options.nodes_for = {None: sizes, "both": nodes_of}.get(options.nodes, lambda _seed: int(options.nodes))
     if options.without is not None:
         without = tuple(kind.strip() for kind in options.without.split(",") if kind.strip())
@@ -68,21 +74,21 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     return options
 
 
-def _usual(parser: argparse.ArgumentParser, name: str) -> tuple[Callable[[int], int], tuple[str, ...]]:
-    """Return the defaults: the size of the cluster for each seed, and the faults to leave out. Rejects an unknown
-    mutant, because a run without a mutant would silently test nothing."""
-    if not name:
-        return nodes_of, ()
+def _aim_of(parser: argparse.ArgumentParser, mutant: str, aim: str | None) -> str:
+    """Return the name of the aim: the given one, or else that of the mutant. Rejects an unknown mutant, because a run
+    without a mutant would silently test nothing."""
+    if aim is not None and aim not in AIMS:
+        parser.error(f"no such aim: {aim}; there are: {', '.join(filter(None, AIMS))}")
+    if not mutant:
+        return aim or ""
     from tests.simulation.faults.mutants import MUTANTS
 
-    if name not in MUTANTS:
-        parser.error(f"no such mutant: {name}; there are: {', '.join(MUTANTS)}")
-    return MUTANTS[name].nodes_for, MUTANTS[name].without
+    if mutant not in MUTANTS:
+        parser.error(f"no such mutant: {mutant}; there are: {', '.join(MUTANTS)}")
+    return MUTANTS[mutant].aim if aim is None else aim
 
 
 def _check_faults(parser: argparse.ArgumentParser, kinds: tuple[str, ...]) -> None:
-    from tests.simulation.faults.nemesis import FAULTS
-
     unknown = [kind for kind in kinds if kind not in FAULTS]
     if unknown:
         parser.error(f"no such fault: {', '.join(unknown)}; there are: {', '.join(FAULTS)}")
@@ -107,14 +113,14 @@ def _run_with() -> Callable[[Options], Outcome]:
 
 
 def _options(options: argparse.Namespace, seed: int) -> Options:
-    (one,) = options_of(
-        [seed],
+    return Options(
+        seed=seed,
         nodes=options.nodes_for(seed),
         duration_s=options.duration,
         mutant=options.mutant,
         without=options.without,
+        aim=options.aim,
     )
-    return one
 
 
 def run_campaign(options: argparse.Namespace, console: Console) -> int:

@@ -1,6 +1,6 @@
 """Tests that every rule has a mutant or a reason why not, and that each mutant leaves a working cluster.
 
-`make mutants` shows that all mutants are caught. The table in docs/mutants.md says after how many seeds.
+`make verify NAME=mutants` shows that all mutants are caught. The table in docs/mutants.md says by which seed.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ import pytest
 
 from kvstore.raft.guard import Guard
 from tests.kvstore.raft.cluster import Cluster
+from tests.simulation.faults.aims import AIMS
 from tests.simulation.faults.mutants import MUTANTS, Mutant, Outdated, Patches
 from tests.simulation.faults.mutants.rules import PAGE, Rule, keeper_of, read_rules
+from tests.simulation.faults.nemesis import FAULTS
 
 RULES = read_rules(PAGE.read_text(encoding="utf-8"))
 KVSTORE = PAGE.parents[1] / "kvstore"
@@ -33,6 +35,12 @@ def test_every_rule_has_a_mutant_or_a_reason() -> None:
     by_rule = {mutant.rule: mutant.name for mutant in MUTANTS.values()}
     assert len(by_rule) == len(MUTANTS), "two mutants break one rule"
     assert {rule.id: rule.mutant for rule in RULES.values() if rule.mutant} == by_rule
+
+
+def test_every_aim_has_a_mutant_and_names_only_faults_that_exist() -> None:
+    assert {mutant.aim for mutant in MUTANTS.values()} == AIMS.keys()
+    for aim in AIMS.values():
+        assert aim.weights.keys() <= set(aim.faults) <= FAULTS.keys()
 
 
 def test_no_number_of_a_rule_is_missing() -> None:

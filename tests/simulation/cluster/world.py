@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import time as real_time
 import traceback
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from random import Random
 from types import ModuleType
@@ -52,6 +52,7 @@ from tests.simulation.checks.rules import Checks
 from tests.simulation.cluster.clients import CALL_TIMEOUT_S, Operator, SimulatedConnector, Worker
 from tests.simulation.cluster.loop import VirtualLoop
 from tests.simulation.cluster.machine import Machine
+from tests.simulation.faults.aims import AIMS
 from tests.simulation.faults.nemesis import Nemesis
 from tests.simulation.report.autopsy import autopsy_of
 from tests.simulation.report.outcome import Counts, Options, Outcome, Violation
@@ -101,7 +102,7 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
     else:
         patched = nullcontext()
     chance = Random(f"{options.seed}/{options.nodes}")
-    with patched, _small_limits(Random(chance.getrandbits(64))):
+    with patched, _small_limits(Random(chance.getrandbits(64)), AIMS[options.aim].limits):
         world = World(options, chance, print_line)
         outer = asyncio._get_running_loop()
         asyncio._set_running_loop(world.loop)
@@ -118,9 +119,10 @@ def run(options: Options, print_line: Callable[[str], None] | None = None) -> Ou
 
 
 @contextmanager
-def _small_limits(chance: Random) -> Iterator[None]:
-    """Set small product limits for the run, each drawn from a range, so that every limit is reached."""
-    segment_bytes = chance.choice([16, 32, 64]) * 1024
+def _small_limits(chance: Random, fixed: Mapping[str, int]) -> Iterator[None]:
+    """Set small product limits for the run, each drawn from a range, so that every limit is reached. The limits that
+    are named in `fixed` get the value that they have there."""
+    segment_bytes = fixed.get("SEGMENT_BYTES", chance.choice([16, 32, 64]) * 1024)
 
     class SmallWal(Wal):
         @classmethod
@@ -163,10 +165,11 @@ def _small_limits(chance: Random) -> Iterator[None]:
         (mirror, "_LIFE_MS_MIN", 0),
         (mirror, "_LATE_MS", 5_000),
     ]
+    assert fixed.keys() <= {name for _, name, _ in values}, fixed
     before = [(module, name, getattr(module, name)) for module, name, _ in values]
     try:
         for module, name, value in values:
-            setattr(module, name, value)
+            setattr(module, name, fixed.get(name, value))
         yield
     finally:
         for module, name, value in before:
@@ -178,6 +181,7 @@ class World:
 
     def __init__(self, options: Options, chance: Random, print_line: Callable[[str], None] | None = None) -> None:
         self.options = options
+        self.aim = AIMS[options.aim]
         self.chance = chance
         self.time = VirtualTime()
         self.network = FakeNetwork(self.time, chance=Random(chance.getrandbits(64)))
@@ -252,19 +256,21 @@ class World:
             machine.files.stop_after = None
         await self.wait(lambda: self.leader() is not None, FIRST_LEADER_S, "a first leader")
         self.operator = Operator(self)
-        self.workloads = all_workloads(
+        workloads = all_workloads(
             self.history,
             Random(self.chance.getrandbits(64)),
             int(self.options.duration_s * STEPS_PER_S),
             timeout_s=self.call_timeout_s,
             connect=lambda credentials: self.client(SimulatedConnector(self, "keyed"), credentials),
         )
-        for workload in self.workloads:
+        self.workloads = used = self._aimed_at(workloads)
+        for workload in used:
             await workload.set_up(self.operator.client)
-        self.workers = [
-            Worker(self, number, self.workloads, PAUSE_S, is_balanced=number == 1) for number in range(1, WORKERS + 1)
-        ]
-        if has_redis(self.options.seed):
+        if used:
+            self.workers = [
+                Worker(self, number, used, PAUSE_S, is_balanced=number == 1) for number in range(1, WORKERS + 1)
+            ]
+        if len(used) < len(self.aim.workloads) if self.aim.workloads else has_redis(self.options.seed):
             await self._begin_redis()
         enough = len(self.history.entries) + self.options.duration_s * OPERATIONS_PER_S
         self._elections_before = self.counts.elections
@@ -301,10 +307,14 @@ class World:
         for workload in workloads:
             await workload.set_up(self.operator.client)
         self.workloads = [*self.workloads, *workloads]
-        for number in range(1, REDIS_WORKERS + 1):
-            self.workers.append(
-                Worker(self, WORKERS + number, workloads, REDIS_PAUSE_S, is_balanced=number == REDIS_WORKERS)
-            )
+        # If an aim has left out all other programs, these take their place.
+        count, pause_s = (REDIS_WORKERS, REDIS_PAUSE_S) if self.workers else (WORKERS, PAUSE_S)
+        used = self._aimed_at(workloads)
+        for number in range(1, count + 1):
+            self.workers.append(Worker(self, WORKERS + number, used, pause_s, is_balanced=number == count))
+
+    def _aimed_at(self, workloads: list[Workload]) -> list[Workload]:
+        return [one for one in workloads if one.name in self.aim.workloads or not self.aim.workloads]
 
     def _sample_leadership(self) -> None:
         if not self.is_over:

@@ -24,6 +24,7 @@ from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member, Range, RangeResult
 from kvstore.raft.fsm import EntryKind
+from kvstore.raft.log import record_format
 from kvstore.raft.wire import messages
 from tests.simulation.faults.intruders import Intruders
 
@@ -123,6 +124,8 @@ REPRIEVE_S, MOMENT_S = 1.0, 0.01
 # In this fault a process stalls at some of its clock readings: the number of readings (a few busy seconds), the share
 # that stalls, and for how long. A stall is longer than the 0.1 s for which the engine takes commands in a tick.
 STALL_READINGS, STALL_SHARE, STALL_S = 400, 0.02, 0.15
+# Enough draws to find a place for a flipped byte, also if only the headers of records will do.
+FLIP_DRAWS = 64
 # Few revisions come in parts, and few clients receive them, so this many streams are cut.
 CUTS = 3
 # Frames that are not messages: not msgpack, cut short, not an array, of unknown kinds or kinds that only the engine
@@ -161,6 +164,11 @@ UNREADABLE: tuple[bytes, ...] = (
 )
 
 
+def _is_in_a_header(content: bytes, offset: int) -> bool:
+    """Return whether a record of the log seems to begin shortly before this offset."""
+    return record_format._MAGIC in content[max(0, offset + 1 - record_format.RECORD_HEADER_BYTES) : offset]
+
+
 class _CutReceivers:
     """Replaces the client's own receivers. Once a stream is cut, it delivers nothing that arrived after the cut."""
 
@@ -195,11 +203,11 @@ class Nemesis:
         without = {*world.options.without, *(NEED_TWO if world.options.nodes == 1 else ())}
         kinds = [kind for kind in FAULTS if kind not in without]
         self.kinds = sorted(chance.sample(kinds, chance.randint(min(KINDS_MIN, len(kinds)), len(kinds))))
-        self._mean_pause_s = chance.choice([0.5, 1.0, 2.0])
+        self._mean_pause_s = world.aim.pause_s or chance.choice([0.5, 1.0, 2.0])
         self._methods: dict[str, Callable[[], object]] = {
             kind: getattr(self, "_" + kind.replace(" ", "_")) for kind in FAULTS
         }
-        self._weights = [FAULTS[kind] for kind in self.kinds]
+        self._weights = [world.aim.weights.get(kind, FAULTS[kind]) for kind in self.kinds]
         self._intruders = Intruders(world, chance)
         self._ends_at_s = 0.0
         self._task: asyncio.Task[None] | None = None
@@ -648,12 +656,13 @@ class Nemesis:
     def _flip(self, victim: Machine) -> str:
         """Flip a bit, but not in the last batch of a log. Damage there looks like a batch torn by a power loss, so the
         node cuts it off (docs/simulation.md)."""
-        for _ in range(8):  # eight draws are enough to hit another place
+        for _ in range(FLIP_DRAWS):
             place = victim.files.flip_somewhere(self.chance, self.chance.choice(["/data/wal", "/data"]))
             if place is None:
                 break
             path, offset, bit = place
-            if not self.world.checks.is_in_doubt(victim, path, offset):
+            is_aimed_at = not self.world.aim.flips_headers or _is_in_a_header(victim.files.read(path), offset)
+            if is_aimed_at and not self.world.checks.is_in_doubt(victim, path, offset):
                 return f"{path}:{offset}.{bit}"
             victim.files.flip(path, offset, bit)
         return ""

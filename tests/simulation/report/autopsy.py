@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
+from tests.simulation.faults.aims import AIMS
 from tests.simulation.report.outcome import Options, Violation
 from tests.simulation.report.story import Event, Story, in_order
 
@@ -144,26 +145,29 @@ def active_faults(world: World) -> list[str]:
 
 
 def replay_command(options: Options) -> str:
-    """Return the command that replays this run. A mutant's own sizes and faults are left out, because the command knows
+    """Return the command that replays this run. The settings of its aim are left out, because the command knows
     them. The size is always named, for the reader."""
     standard = Options(seed=options.seed, nodes=options.nodes)
     if options == standard:
         return f"make sim SEED={options.seed} NODES={options.nodes}"
     words = [f"python -m tests.simulation --seed {options.seed} --nodes {options.nodes}"]
-    if options.duration_s != standard.duration_s:
+    aim = AIMS[options.aim]
+    if options.duration_s != aim.duration_s:
         words.append(f"--duration {options.duration_s:g}")
     if options.mutant:
         words.append(f"--mutant {options.mutant}")
-    if options.without != _left_out(options.mutant):
+    if options.aim != _aim_of(options.mutant):
+        words.append(f"--aim {shlex.quote(options.aim)}")
+    if options.without != aim.without:
         words.append(f"--without {shlex.quote(','.join(options.without))}")
     return " ".join(words)
 
 
-def _left_out(mutant: str) -> tuple[str, ...]:
-    """Return the kinds of fault that the command leaves out by itself."""
+def _aim_of(mutant: str) -> str:
+    """Return the aim that the command takes by itself."""
     from tests.simulation.faults.mutants import MUTANTS  # imported late, because they load the whole product
 
-    return MUTANTS[mutant].without if mutant in MUTANTS else ()
+    return MUTANTS[mutant].aim if mutant in MUTANTS else ""
 
 
 def _entries(states: Sequence[NodeState], message: str) -> list[str]:

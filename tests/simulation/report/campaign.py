@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -170,14 +170,6 @@ class Summary(Struct, kw_only=True):
         return msgspec.json.format(msgspec.json.encode(written), indent=2)
 
 
-def options_of(
-    seeds: Sequence[int], *, nodes: int | None, duration_s: float, mutant: str, without: tuple[str, ...]
-) -> Iterator[Options]:
-    """Yield the runs of a campaign. `nodes` None: the size depends on the seed."""
-    for seed in seeds:
-        yield Options(seed=seed, nodes=nodes or nodes_of(seed), duration_s=duration_s, mutant=mutant, without=without)
-
-
 def campaign(
     run: Run,
     todo: Sequence[Options],
@@ -194,7 +186,7 @@ def campaign(
         seeds=len(todo),
         duration_s=first.duration_s,
         jobs=jobs,
-        is_product=not first.mutant and not first.without and {options.nodes for options in todo} >= set(NODES),
+        is_product=not (first.mutant or first.without or first.aim) and {one.nodes for one in todo} >= set(NODES),
     )
     began_s = time.monotonic()
 

@@ -1,12 +1,13 @@
-"""Runs every mutant until a run catches it, and writes the table of docs/mutants.md: `make mutants`.
+"""Replays the recorded seed of each mutant, and keeps the table of docs/mutants.md true: `make verify NAME=mutants`.
 
     python -m tests.simulation.report.mutation_table                   all mutants; writes the table
     python -m tests.simulation.report.mutation_table --only NAME …     only these; the other rows stay
+    python -m tests.simulation.report.mutation_table --check           no search and no writing: a stale seed fails
 
-A run catches a mutant if it ends in a violation, and the same run of the unchanged product does not. Seeds are tried
-from 1 on, as in a campaign: odd seeds with three nodes, even ones with five, and all faults. A note above the table
-lists the mutants that need other settings. If a mutant survives `SEEDS` runs, it is printed, and the exit code is 1. A
-run that hangs, dies or fails inside the simulation catches nothing.
+A run catches a mutant if it ends in a violation, and the same run of the unchanged product does not. A run that hangs,
+dies or fails inside the simulation catches nothing. If the recorded seed is stale (it does not catch the mutant any
+more), seeds are tried from 1 on. If a mutant survives `SEEDS` seeds, the exit code is 1. Each row is written as soon as
+it is known, so a stop loses no search.
 """
 
 from __future__ import annotations
@@ -23,21 +24,18 @@ from pathlib import Path
 
 from msgspec import Struct, field, structs
 
+from tests.simulation.faults.aims import AIMS, aimed
 from tests.simulation.faults.mutants import MUTANTS, Mutant
 from tests.simulation.faults.mutants.rules import PAGE as RULES_PAGE
 from tests.simulation.faults.mutants.rules import read_rules
-from tests.simulation.faults.nemesis import FAULTS
-from tests.simulation.report.campaign import NODES
+from tests.simulation.report.autopsy import replay_command
 from tests.simulation.report.outcome import Options, Outcome
 from tests.simulation.report.pool import DIED, HANGS, RAISED, Run, outcomes
 
 SEEDS = 200
 PAGE = Path(__file__).parents[3] / "docs" / "mutants.md"
 BEGIN, END = "<!-- mutation table: begin -->", "<!-- mutation table: end -->"
-_HEAD = (
-    "| rule | mutant | what it does | caught after seeds | nodes | by the check | at virtual s |\n"
-    "|---|---|---|---|---|---|---|\n"
-)
+_HEAD = "| rule | mutant | what it does | seed | nodes | by the check | at virtual s |\n|---|---|---|---|---|---|---|\n"
 _ROW = re.compile(r"^\| \S+ \| `(\w+)` \|")
 _NO_CATCH = frozenset({DIED, HANGS, RAISED})
 
@@ -46,19 +44,29 @@ class Trial(Struct):
     """The progress of one mutant."""
 
     mutant: Mutant
-    next_seed: int = 1
+    recorded: int = 0  # its seed in the table; 0 if it has none
+    tried: list[int] = field(default_factory=list)  # seeds, in the order in which their runs began
     under_way: set[int] = field(default_factory=set)  # seeds that are running
     caught: Outcome | None = None  # the run with the lowest seed that caught it so far
     odd: list[Outcome] = field(default_factory=list)  # runs that failed, and so say nothing about this mutant
 
-    def wants_run(self, seeds: int) -> bool:
-        return self.caught is None and self.next_seed <= seeds
+    @property
+    def is_stale(self) -> bool:
+        """True if the recorded seed has not caught the mutant."""
+        return self.caught is None or self.caught.options.seed != self.recorded
 
-    def next_options(self) -> Options:
-        seed, self.next_seed = self.next_seed, self.next_seed + 1
+    def _next_seed(self, seeds: int) -> int:
+        """Return the recorded seed first, then 1 to `seeds`, then 0."""
+        return next((seed for seed in (self.recorded, *range(1, seeds + 1)) if seed and seed not in self.tried), 0)
+
+    def wants_run(self, seeds: int) -> bool:
+        return self.caught is None and self.recorded not in self.under_way and self._next_seed(seeds) > 0
+
+    def next_options(self, seeds: int) -> Options:
+        seed = self._next_seed(seeds)
+        self.tried.append(seed)
         self.under_way.add(seed)
-        mutant = self.mutant
-        return Options(seed=seed, nodes=mutant.nodes_for(seed), mutant=mutant.name, without=mutant.without)
+        return aimed(self.mutant.aim, seed, self.mutant.name)
 
     def note(self, outcome: Outcome, is_sound: bool) -> None:
         """Record a run. `is_sound`: the unchanged product survives the same run."""
@@ -108,11 +116,11 @@ def _without_mutant(options: Options) -> Options:
 
 
 def try_all(
-    run: Run, mutants: Sequence[Mutant], seeds: int, jobs: int, over: Callable[[Trial], None]
-) -> tuple[list[Trial], list[Outcome]]:
-    """Try every mutant on one seed after the other until a run catches it. `over` is called for each completed mutant.
-    Returns the trials, and the failed runs of the unchanged product."""
-    trials = {mutant.name: Trial(mutant) for mutant in mutants}
+    run: Run, all_trials: Sequence[Trial], seeds: int, jobs: int, over: Callable[[Trial], None]
+) -> list[Outcome]:
+    """Try each mutant on its recorded seed, then on 1 to `seeds`, until a run catches it. `over` is called for each
+    completed trial. Returns the failed runs of the unchanged product."""
+    trials = {trial.mutant.name: trial for trial in all_trials}
     controls = Controls()
 
     def todo() -> Iterator[Options]:
@@ -126,7 +134,7 @@ def try_all(
             idle = next((trial for trial in waiting if not trial.under_way), None)
             if idle is None and not waiting:
                 return
-            yield (idle or waiting[0]).next_options()
+            yield (idle or waiting[0]).next_options(seeds)
 
     def rounds() -> Iterator[Outcome]:
         # If a control run was requested after the pool had asked for its last run, another round is needed.
@@ -140,7 +148,7 @@ def try_all(
             trial.note(judged, is_sound)
             if trial.is_over(seeds):
                 over(trial)
-    return list(trials.values()), controls.failed
+    return controls.failed
 
 
 def row_of(trial: Trial, seeds: int) -> str:
@@ -151,51 +159,43 @@ def row_of(trial: Trial, seeds: int) -> str:
     return f"{begin} {caught.options.seed} | {caught.options.nodes} | {caught.rule} | {caught.at_s:.1f} |\n"
 
 
-def write_table(page: str, trials: Sequence[Trial], seeds: int, *, complete: bool) -> str:
-    """Return the page with a new table between the marks. Unless `complete`, rows of mutants
-    that were not tried stay."""
+def _parts(page: str) -> tuple[str, dict[str, str], str]:
+    """Return the text before the table, its rows by the name of their mutant, and the text after it."""
     before, begin, rest = page.partition(BEGIN)
-    old, end, after = rest.partition(END)
+    table, end, after = rest.partition(END)
     if not begin or not end:
         raise ValueError(f"the page has no marks for the table: {BEGIN} … {END}")
-    rows: dict[str, str] = {}
-    if not complete:
-        for line in old.splitlines(keepends=True):
-            if (row := _ROW.match(line)) is not None and row[1] in MUTANTS:
-                rows[row[1]] = line
+    return before, {row[1]: line for line in table.splitlines(keepends=True) if (row := _ROW.match(line))}, after
+
+
+def recorded_seeds(page: str) -> dict[str, int]:
+    """Return the seed of each mutant that has one in the table."""
+    cells = {name: row.split(" | ")[3] for name, row in _parts(page)[1].items()}
+    return {name: int(cell) for name, cell in cells.items() if cell.isdigit()}
+
+
+def write_table(page: str, trials: Sequence[Trial], seeds: int) -> str:
+    """Return the page with new rows for these trials. The rows of the other mutants stay."""
+    before, rows, after = _parts(page)
     rows |= {trial.mutant.name: row_of(trial, seeds) for trial in trials}
-    order = [rule.mutant for rule in read_rules(RULES_PAGE.read_text(encoding="utf-8")).values()]
-    table = "".join(rows[name] for name in order if name in rows)
-    return f"{before}{BEGIN}\n\n{_note([MUTANTS[name] for name in order if name in rows])}{_HEAD}{table}\n{END}{after}"
+    order = [rule.mutant for rule in read_rules(RULES_PAGE.read_text(encoding="utf-8")).values() if rule.mutant in rows]
+    table = "".join(rows[name] for name in order)
+    return f"{before}{BEGIN}\n\n{_note([MUTANTS[name] for name in order])}{_HEAD}{table}\n{END}{after}"
 
 
 def _note(mutants: Sequence[Mutant]) -> str:
-    """Return the note about mutants that ran with other settings than a campaign."""
-    others: dict[tuple[tuple[int, ...], tuple[str, ...]], list[str]] = {}
-    for mutant in mutants:
-        if mutant.nodes != NODES or mutant.without:
-            others.setdefault((mutant.nodes, mutant.without), []).append(f"`{mutant.name}`")
-    lines = []
-    for (sizes, without), names in others.items():
-        how = f"clusters of {' and '.join(map(str, sizes))} only"
-        if len(without) > len(FAULTS) / 2:
-            how += f", with only {', '.join(f'`{kind}`' for kind in FAULTS if kind not in without)}"
-        elif without:
-            how += f", without {', '.join(f'`{kind}`' for kind in without)}"
-        lines.append(f"- {how}: {', '.join(names)}\n")
-    if not lines:
-        return ""
-    usual = "Odd seeds have 3 nodes, and even ones 5, with all faults. These mutants ran with other settings:"
-    return f"{usual}\n\n{''.join(lines)}\n"
+    """Return the note about mutants that run with other settings than a campaign."""
+    rules = {aim: ", ".join(mutant.rule for mutant in mutants if mutant.aim == aim) for aim in AIMS if aim}
+    lines = "".join(f"- `{aim}`: {ids}\n" for aim, ids in rules.items() if ids)
+    usual = "Odd seeds have 3 nodes, and even ones 5, with all faults. The mutants of these rules run with an aim:"
+    return f"{usual}\n\n{lines}\n" if lines else ""
 
 
 def _summary(trials: Sequence[Trial]) -> str:
     caught = [trial.caught for trial in trials if trial.caught is not None]
-    seeds = sorted(outcome.options.seed for outcome in caught)
-    checks = Counter(outcome.rule for outcome in caught)
-    median = seeds[len(seeds) // 2] if seeds else 0
-    by = ", ".join(f"{rule} {count}" for rule, count in checks.most_common())
-    return f"{len(caught)} of {len(trials)} caught; median {median} seeds; by {by}"
+    by = ", ".join(f"{rule} {count}" for rule, count in Counter(outcome.rule for outcome in caught).most_common())
+    stale, runs = sum(trial.is_stale for trial in trials), sum(len(trial.tried) for trial in trials)
+    return f"by check: {by}\n{len(caught)} of {len(trials)} caught in {runs} runs; {stale} seeds were stale or missing"
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -205,7 +205,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument(
         "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
     )
-    parser.add_argument("--dry", action="store_true", help="print the result, but write nothing")
+    parser.add_argument("--check", action="store_true", help="only replay the recorded seeds, and write nothing")
     options = parser.parse_args(arguments)
     if os.environ.get("PYTHONHASHSEED") != "0":
         # With a fixed hash seed, sets of strings have the same order in all runs. It must be set
@@ -215,6 +215,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     from tests.simulation.cluster.world import run
 
     mutants = [MUTANTS[name] for name in options.only] if options.only else list(MUTANTS.values())
+    recorded = recorded_seeds(PAGE.read_text(encoding="utf-8"))
+    trials = [Trial(mutant, recorded.get(mutant.name, 0)) for mutant in mutants]
+    seeds = 0 if options.check else options.seeds
     began_s = time.monotonic()
     done = 0
 
@@ -225,6 +228,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         how = "NOT CAUGHT"
         if caught is not None:
             how = f"seed {caught.options.seed} ({caught.options.nodes} nodes) at {caught.at_s:.1f} s: {caught.rule}"
+        if trial.is_stale:
+            how += f" (seed {trial.recorded} is stale)" if trial.recorded else " (no seed was recorded)"
+        if not options.check:
+            PAGE.write_text(write_table(PAGE.read_text(encoding="utf-8"), [trial], seeds), encoding="utf-8")
         elapsed_s = time.monotonic() - began_s
         print(
             f"{elapsed_s:6.0f} s {done:3}/{len(mutants)}  {trial.mutant.rule:5} {trial.mutant.name}: {how}", flush=True
@@ -233,15 +240,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
             first = outcome.violation.splitlines()[0]
             print(f"        seed {outcome.options.seed} says nothing: {outcome.rule}: {first}", flush=True)
 
-    trials, failed = try_all(run, mutants, options.seeds, options.jobs, over)
+    failed = try_all(run, trials, seeds, options.jobs, over)
+    for trial in trials:
+        if not trial.tried:
+            over(trial)
     print(_summary(trials))
     for outcome in failed:
-        seed, nodes = outcome.options.seed, outcome.options.nodes
-        print(f"the product itself fails at seed {seed} ({nodes} nodes): {outcome.rule}: {outcome.violation}")
-    if not options.dry:
-        page = PAGE.read_text(encoding="utf-8")
-        PAGE.write_text(write_table(page, trials, options.seeds, complete=not options.only), encoding="utf-8")
-        print(f"the table in {PAGE.name} is written")
+        print(f"the product itself fails: {outcome.rule}: {outcome.violation}\n    {replay_command(outcome.options)}")
     return 0 if not failed and all(trial.caught is not None for trial in trials) else 1
 
 

@@ -27,6 +27,8 @@ class Options(Struct, frozen=True, kw_only=True):
     mutant: str = ""
     # Kinds of fault (`faults.FAULTS`) to leave out.
     without: tuple[str, ...] = ()
+    # The name of an aim in `aims.AIMS`. The run takes from it the pace of faults, the workloads and the limits.
+    aim: str = ""
 
 
 class Counts(Struct, kw_only=True):

@@ -3,7 +3,7 @@ under "The rules, and the mutant that breaks each".
 
 Within the context `MUTANTS[name].applied()` the product lacks one rule. A simulated run with it
 (`Options(mutant=name)`) must end in a violation within 200 seeds. `python -m tests.simulation.report.mutation_table`
-finds the seed and writes the table in docs/mutants.md.
+replays the seed that docs/mutants.md records, and searches for another one if it is stale.
 
 The modules are named after the broken part: `of_messages` (the guard's rules about replication), `of_elections` (votes,
 hand-overs, members), `of_reads`, `of_seams` (the connections between the engine and our code), `of_the_log` and

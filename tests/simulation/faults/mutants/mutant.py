@@ -104,16 +104,14 @@ def _rewritten(function: FunctionType, changes: tuple[tuple[str, str], ...], wha
 
 
 class Mutant(NamedTuple):
-    """One rule taken out. `rule` is its id in docs/raft.md. `nodes` are the sizes of clusters in which the rule
-    matters; the seed chooses one. `without` are the kinds of fault that such a cluster cannot have, or that
-    make the rule's situation too rare."""
+    """One rule taken out. `rule` is its id in docs/raft.md. `aim` names the settings that lead to the situation in
+    which the rule matters (`aims.AIMS`). If it is empty, the runs of a campaign get there often enough."""
 
     name: str
     rule: str
     description: str
     patch: Callable[[Patches], None]
-    nodes: tuple[int, ...] = (3, 5)
-    without: tuple[str, ...] = ()
+    aim: str = ""
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -124,10 +122,6 @@ class Mutant(NamedTuple):
         finally:
             patches.undo()
 
-    def nodes_for(self, seed: int) -> int:
-        """Return the size of the cluster for the run of this seed."""
-        return self.nodes[(seed + 1) % len(self.nodes)]
-
 
 class Catalogue:
     """Collects the mutants. Each is a function, and its docstring says what the mutant does."""
@@ -135,15 +129,13 @@ class Catalogue:
     def __init__(self) -> None:
         self.mutants: list[Mutant] = []
 
-    def mutant(
-        self, rule: str, *, nodes: tuple[int, ...] = (3, 5), without: tuple[str, ...] = ()
-    ) -> Callable[[Callable[[Patches], None]], Callable[[Patches], None]]:
+    def mutant(self, rule: str, *, aim: str = "") -> Callable[[Callable[[Patches], None]], Callable[[Patches], None]]:
         """Decorate the function that makes the patch. Its name is the name of the mutant."""
 
         def declare(patch: Callable[[Patches], None]) -> Callable[[Patches], None]:
             description = " ".join((patch.__doc__ or "").split())
             assert description, f"{patch.__name__} does not say what it does"
-            self.mutants.append(Mutant(patch.__name__, rule, description, patch, nodes, without))
+            self.mutants.append(Mutant(patch.__name__, rule, description, patch, aim))
             return patch
 
         return declare

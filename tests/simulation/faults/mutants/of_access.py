@@ -18,7 +18,7 @@ def writes_need_no_right(patches: Patches) -> None:
     patches.rewrite(Machine, "refusal_of_write", ("_denied(rights, request)", "None"))
 
 
-@mutant("X17b")
+@mutant("X17b", aim="changing rights")
 def reads_are_judged_when_they_come(patches: Patches) -> None:
     """A node judges a read by the access keys that it knows when the read comes, which may be old."""
     patches.rewrite(
@@ -37,7 +37,7 @@ def reads_are_judged_when_they_come(patches: Patches) -> None:
     patches.rewrite(Reads, "_answer", ("self._machine().refusal(request, actor)", "None"))
 
 
-@mutant("X17c")
+@mutant("X17c", aim="changing rights")
 def watches_outlive_their_right(patches: Patches) -> None:
     """A watch goes on although its access key has lost the right to it."""
     patches.rewrite(ServerNode, "_access_changed", ("self._watches.access_changed()", "pass"))

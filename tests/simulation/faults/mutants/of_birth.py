@@ -8,22 +8,18 @@ from kvstore.raft.roster import Roster
 from kvstore.raft.wire.transport import Transport
 from kvstore.server import node
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
-from tests.simulation.faults.nemesis import FAULTS
-
-# Other faults replace founders, and then the founders are never all empty.
-_OTHER_FAULTS = tuple(kind for kind in FAULTS if kind not in ("empty disks", "kill", "delay", "reset"))
 
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
 
-@mutant("D30a", without=_OTHER_FAULTS)
+@mutant("D30a", aim="empty disks")
 def cluster_id_without_a_random_half(patches: Patches) -> None:
     """The id of a cluster follows from its settings alone."""
     patches.rewrite(birth, "born_id", (", *sorted(node_ids)", ""), also=(node,))
 
 
-@mutant("D30b", without=_OTHER_FAULTS)
+@mutant("D30b", aim="empty disks")
 def majority_founds_a_cluster(patches: Patches) -> None:
     """A cluster is born when a majority of its founders is empty."""
 
@@ -37,19 +33,19 @@ def majority_founds_a_cluster(patches: Patches) -> None:
     patches.rewrite(Birth, "met_other", ("= objection\n", "= objection\n        self._decide()\n"))
 
 
-@mutant("D30c", without=_OTHER_FAULTS)
+@mutant("D30c", aim="empty disks")
 def wiped_founder_takes_the_id(patches: Patches) -> None:
     """A founder that has lost its disk takes the id that the others name."""
     patches.rewrite(Birth, "met_other", ("self._own.node_id in founders and ", ""))
 
 
-@mutant("D30d")
+@mutant("D30d", aim="births")
 def late_founder_stays_out(patches: Patches) -> None:
     """A founder that has missed the birth never learns the id."""
     patches.rewrite(Birth, "met_other", ("founders = identity.founders", "founders = ()"))
 
 
-@mutant("D30e", without=_OTHER_FAULTS)
+@mutant("D30e", aim="empty disks")
 def other_clusters_are_accepted(patches: Patches) -> None:
     """A node talks with the nodes of another cluster, if they have the names of its members."""
     patches.rewrite(

@@ -17,7 +17,7 @@ mutant = catalogue.mutant
 # --- G5: votes --------------------------------------------------------------------------------------------------------
 
 
-@mutant("G5a", nodes=(5,))
+@mutant("G5a", aim="votes that come twice")
 def votes_count_as_often_as_they_come(patches: Patches) -> None:
     """A candidate counts a vote again when its message is delivered again."""
     patches.replace(Elections, "first_vote", lambda _self, _term, _voter: True)
@@ -87,7 +87,7 @@ def proposals_go_on_in_a_hand_over(patches: Patches) -> None:
     )
 
 
-@mutant("G7b")
+@mutant("G7b", aim="last hand-over")
 def hand_over_to_a_lagging_node(patches: Patches) -> None:
     """The target of a hand-over is told to take over before it has all entries."""
     patches.rewrite(
@@ -100,13 +100,13 @@ def hand_over_to_a_lagging_node(patches: Patches) -> None:
     )
 
 
-@mutant("G7c")
+@mutant("G7c", aim="last hand-over")
 def hand_over_without_an_end(patches: Patches) -> None:
     """A hand-over that fails is never given up, and blocks proposals for ever."""
     patches.rewrite(Changes, "step", ("if now > hand_over.deadline:", "if False:"))
 
 
-@mutant("G7d")
+@mutant("G7d", aim="last hand-over")
 def hand_over_is_told_once(patches: Patches) -> None:
     """The target of a hand-over is told only once, though it may miss the message or not know the leader yet."""
     patches.rewrite(Changes, "step", ("elif now >= hand_over.next_tell and", "elif not hand_over.sent and"))
@@ -138,7 +138,7 @@ def change_before_the_first_commit(patches: Patches) -> None:
     )
 
 
-@mutant("G9c")
+@mutant("G9c", aim="hasty removals")
 def change_that_loses_the_quorum(patches: Patches) -> None:
     """A membership change is accepted although too few of the remaining voters are alive."""
     patches.replace(Configuration, "_checked", staticmethod(lambda changed, _alive: changed))
@@ -150,7 +150,7 @@ def leader_removes_itself(patches: Patches) -> None:
     patches.rewrite(Changes, "remove", ("if name == self._name:", "if False:"))
 
 
-@mutant("G9e")
+@mutant("G9e", aim="absent members")
 def removed_node_is_not_told(patches: Patches) -> None:
     """A removed node never learns that it was removed."""
     patches.rewrite(Guard, "_pre_vote", ("granted, removed))]", "granted, False))]"))

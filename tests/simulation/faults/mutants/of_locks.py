@@ -10,19 +10,19 @@ catalogue = Catalogue()
 mutant = catalogue.mutant
 
 
-@mutant("X16a")
+@mutant("X16a", aim="locks")
 def waiter_enters_out_of_turn(patches: Patches) -> None:
     """When the waiter before it is gone, a waiter enters, even if that one left without having had the lock."""
     patches.rewrite(Lock, "_acquire", ("before, revision = await self._look(before, place, patience)", "break"))
 
 
-@mutant("X16b")
+@mutant("X16b", aim="locks")
 def lock_is_entered_on_a_lost_lease(patches: Patches) -> None:
     """A waiter enters when its turn comes, although its lease may have expired."""
     patches.rewrite(Lock, "_acquire", ("if lease.lost:", "if False:"))
 
 
-@mutant("X16c")
+@mutant("X16c", aim="locks")
 def lease_counts_from_its_answer(patches: Patches) -> None:
     """A client counts the rest of its lease from the answer to a keep-alive, not from the request."""
     patches.rewrite(Lease, "_sent", ("sent_at + result.ttl_ms", "self._loop.time() + result.ttl_ms"))

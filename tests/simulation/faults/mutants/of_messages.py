@@ -16,7 +16,7 @@ mutant = catalogue.mutant
 # --- G1: the term of a message ----------------------------------------------------------------------------------------
 
 
-@mutant("G1a", nodes=(5,))
+@mutant("G1a", aim="leaders that come back")
 def acknowledgements_of_other_terms(patches: Patches) -> None:
     """A leader counts acknowledgements from any term."""
     patches.rewrite(
@@ -26,7 +26,7 @@ def acknowledgements_of_other_terms(patches: Patches) -> None:
     )
 
 
-@mutant("G1c", nodes=(5,))
+@mutant("G1c", aim="deposed leaders")
 def acknowledgements_outlive_their_term(patches: Patches) -> None:
     """A leader remembers acknowledgements from an earlier term of its own."""
     patches.rewrite(Guard, "term_changed", ("self._acked.clear()", "pass"))
@@ -45,7 +45,7 @@ def resent_prefix_truncates(patches: Patches) -> None:
     )
 
 
-@mutant("G2c")
+@mutant("G2c", aim="deposed leaders")
 def acknowledges_its_whole_log(patches: Patches) -> None:
     """A follower acknowledges its whole log, not only the part that the message proved."""
     patches.rewrite(
@@ -58,13 +58,13 @@ def acknowledges_its_whole_log(patches: Patches) -> None:
     )
 
 
-@mutant("G2d")
+@mutant("G2d", aim="deposed leaders")
 def commit_index_is_not_clamped(patches: Patches) -> None:
     """A follower adopts the leader's commit index for its whole log, also for entries that were not proven to match."""
     patches.rewrite(Guard, "_heartbeat", ("min(m.commit_index, proven)", "m.commit_index"))
 
 
-@mutant("G2e")
+@mutant("G2e", aim="deposed leaders")
 def refusal_names_the_end_of_the_log(patches: Patches) -> None:
     """A follower with a conflict asks the leader to go on after its own last entry, where nothing can match."""
     patches.rewrite(
@@ -77,7 +77,7 @@ def refusal_names_the_end_of_the_log(patches: Patches) -> None:
     )
 
 
-@mutant("G2f")
+@mutant("G2f", aim="conflicting logs")
 def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
     """A refusal of entries after a conflict leads the leader away from the conflict again."""
     patches.rewrite(
@@ -105,7 +105,7 @@ def leader_counts_unsynced_entries(patches: Patches) -> None:
     patches.rewrite(Guard, "_append_reply", ("min(acked, self.log.durable_index) + 1, True", "acked + 1, True"))
 
 
-@mutant("G4d", nodes=(1,), without=("delay", "slow link", "reset", "duplicate", "one way", "hand over", "replace"))
+@mutant("G4d", aim="one node")
 def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
     """A sole voter ticks, commits and answers before its disk has the entries."""
     patches.rewrite(RaftNode, "_waits_for_disk", ("return self._sole_voter and", "return False and"))
@@ -116,7 +116,7 @@ def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
     )
 
 
-@mutant("G4e", nodes=(5,))
+@mutant("G4e", aim="deposed leaders")
 def truncation_leaves_the_durable_index(patches: Patches) -> None:
     """After a truncation the durable index stays, although the entries below it are new and not synced."""
     patches.rewrite(
@@ -145,7 +145,7 @@ def snapshot_acknowledged_when_offered(patches: Patches) -> None:
     )
 
 
-@mutant("G8c")
+@mutant("G8c", aim="needless snapshots")
 def snapshot_replaces_a_longer_log(patches: Patches) -> None:
     """A snapshot is installed although the log has its last entry, or is committed beyond it."""
     patches.replace(RaftNode, "_holds", lambda _self, _checkpoint: False)

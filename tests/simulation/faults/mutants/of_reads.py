@@ -11,7 +11,7 @@ catalogue = Catalogue()
 mutant = catalogue.mutant
 
 
-@mutant("G10b")
+@mutant("G10b", aim="reads at a lonely leader")
 def reads_without_a_quorum(patches: Patches) -> None:
     """A leader serves reads without asking whether it still leads."""
     patches.rewrite(
@@ -37,7 +37,7 @@ def read_joins_an_earlier_round(patches: Patches) -> None:
     )
 
 
-@mutant("G10d")
+@mutant("G10d", aim="reads at a new leader")
 def reads_before_the_first_commit(patches: Patches) -> None:
     """A new leader serves reads at a commit index that may lack entries committed by its predecessor."""
     patches.rewrite(ReadIndex, "step", (" and commit_term == self._engine.term:", ":"))
@@ -57,7 +57,7 @@ def local_reads_go_back(patches: Patches) -> None:
     patches.rewrite(Client, "_begin_read", ("least = max(self._revision, revision)", "least = revision"))
 
 
-@mutant("X12")
+@mutant("X12", aim="slow reads")
 def read_joins_an_earlier_barrier(patches: Patches) -> None:
     """The server lets a read share a barrier that was requested before the read came."""
     patches.rewrite(

@@ -46,7 +46,7 @@ def answers_are_lost_at_a_restart(patches: Patches) -> None:
     patches.rewrite(Sessions, "_replay", ("if isinstance(answer, bytes):", "if False:"))
 
 
-@mutant("X4")
+@mutant("X4", aim="expiring sessions")
 def expired_session_is_replaced_under_way(patches: Patches) -> None:
     """When a session has expired, its client sends a mutation in doubt again under a new session."""
     patches.rewrite(
@@ -69,7 +69,7 @@ def retry_takes_a_new_number(patches: Patches) -> None:
     patches.override(WriteCall, "lost", lost)
 
 
-@mutant("X8")
+@mutant("X8", aim="lost connections")
 def lost_connection_leaves_no_doubt(patches: Patches) -> None:
     """A client reports a mutation as surely not executed when the connection was lost."""
     patches.rewrite(Call, "on_lost", ("self.in_doubt = True", "self.in_doubt = False"))
@@ -108,14 +108,14 @@ def stamp_is_the_wall_clock(patches: Patches) -> None:
     )
 
 
-@mutant("X5c")
+@mutant("X5c", aim="writes after a power loss")
 def first_stamp_before_the_log_is_replayed(patches: Patches) -> None:
     """A leader whose state has no log time uses its wall clock at once, although its log may hold a log time."""
     patches.replace(LogClock, "is_known", property(lambda _self: True))
     patches.rewrite(LogClock, "_limit_ms", ("return wall_ms if self._is_empty else 0.0", "return wall_ms"))
 
 
-@mutant("X5d", nodes=(5,))
+@mutant("X5d", aim="leases and wrong clocks")
 def log_time_jumps_after_a_pause(patches: Patches) -> None:
     """A new leader counts time from the first entry with the newest log time, not from the last one."""
     patches.rewrite(

@@ -37,7 +37,7 @@ def lost_proposals_count_as_not_taken(patches: Patches) -> None:
     )
 
 
-@mutant("S3c")
+@mutant("S3c", aim="stalled leaders")
 def refused_proposals_stay_queued(patches: Patches) -> None:
     """A proposal that a tick refused stays in the engine's queue, although its caller was told so."""
     patches.replace(Engine, "drop_proposals", lambda _self: None)
@@ -59,7 +59,7 @@ def whole_log_is_committed_at_start(patches: Patches) -> None:
     )
 
 
-@mutant("S5c")
+@mutant("S5c", aim="stopped installs")
 def log_is_left_behind_the_state(patches: Patches) -> None:
     """A log that lacks the entry at which the state ends is not replaced at a start."""
     patches.rewrite(
@@ -84,13 +84,13 @@ def configuration_counts_when_applied(patches: Patches) -> None:
     )
 
 
-@mutant("S7b")
+@mutant("S7b", aim="deposed leaders")
 def configuration_outlives_its_truncation(patches: Patches) -> None:
     """A configuration that was truncated from the log stays in force."""
     patches.rewrite(_WalJournal, "deleteEntriesFrom", ("self._members_changed()", "pass"))
 
 
-@mutant("S7c")
+@mutant("S7c", aim="slow voters")
 def learners_count_for_commits(patches: Patches) -> None:
     """A leader counts entries held by a learner as if a voter held them."""
     # The engine follows this rule by itself if it knows the learners. So the mutant changes the engine's private copy.

@@ -9,7 +9,6 @@ from kvstore.raft.log import wal as wal_module
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import RaftNode
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
-from tests.simulation.faults.nemesis import FAULTS
 
 catalogue = Catalogue()
 mutant = catalogue.mutant
@@ -55,12 +54,7 @@ def terms_are_not_recorded(patches: Patches) -> None:
     patches.rewrite(_WalJournal, "setCurrentTerm", ("self._wal.set_term(term, votedForNodeId)", "pass"))
 
 
-# A snapshot has to reach a node that has missed a term, before any other message does. Among all faults, 200 seeds are
-# too few for that.
-_SNAPSHOT_COMES_FIRST = {"isolate", "partition", "hand over", "needless snapshot", "slow link", "delay"}
-
-
-@mutant("D3c", without=tuple(kind for kind in FAULTS if kind not in _SNAPSHOT_COMES_FIRST))
+@mutant("D3c", aim="snapshots of a new term")
 def reset_does_not_record_the_term(patches: Patches) -> None:
     """A log that restarts at a snapshot of a later term does not record that term."""
     patches.rewrite(Wal, "reset", ("if term > self.term:", "if False:"))
@@ -97,14 +91,14 @@ def new_segment_has_its_name_at_once(patches: Patches) -> None:
     )
 
 
-@mutant("D4d")
+@mutant("D4d", aim="renamed segments")
 def found_segment_is_trusted(patches: Patches) -> None:
     """A log is opened without syncing its directory, although an earlier process may have died between
     a rename and its sync."""
     patches.rewrite(Wal, "_load", ("self._files.sync_dir(self._directory)", "pass"))
 
 
-@mutant("D5a")
+@mutant("D5a", aim="torn writes")
 def torn_tail_is_refused(patches: Patches) -> None:
     """A log whose last batch was torn by a power loss counts as damaged."""
     patches.rewrite(
@@ -118,7 +112,7 @@ def torn_tail_is_refused(patches: Patches) -> None:
     )
 
 
-@mutant("D5b")
+@mutant("D5b", aim="flipped bytes")
 def damage_is_cut_off(patches: Patches) -> None:
     """The log is cut off at the first unreadable record, even if that record had been synced."""
     patches.rewrite(
@@ -130,7 +124,7 @@ def damage_is_cut_off(patches: Patches) -> None:
     )
 
 
-@mutant("D6a")
+@mutant("D6a", aim="flipped bytes")
 def payload_checksum_is_ignored(patches: Patches) -> None:
     """An entry is read from the log without checking the checksum of its payload."""
     patches.rewrite(
@@ -141,7 +135,7 @@ def payload_checksum_is_ignored(patches: Patches) -> None:
     )
 
 
-@mutant("D6b")
+@mutant("D6b", aim="flipped headers")
 def header_checksum_is_ignored(patches: Patches) -> None:
     """The header of a record is used without checking its checksum, and so without checking its position and log."""
     patches.rewrite(
@@ -154,7 +148,7 @@ def header_checksum_is_ignored(patches: Patches) -> None:
 # --- syncing ----------------------------------------------------------------------------------------------------------
 
 
-@mutant("D11a")
+@mutant("D11a", aim="failing syncs")
 def failed_sync_is_tried_again(patches: Patches) -> None:
     """After a failed sync, the sync is tried again. It succeeds, and the data lost by the first
     one counts as durable."""
@@ -194,7 +188,7 @@ def truncation_is_not_recorded(patches: Patches) -> None:
     patches.rewrite(Wal, "truncate_from", ('self._write(RecordKind.TRUNCATE, index if keep else 0, 0, b"")', "pass"))
 
 
-@mutant("D18")
+@mutant("D18", aim="removed segments")
 def segments_are_removed_at_once(patches: Patches) -> None:
     """A segment that is no longer needed is removed before a durable record says so."""
     patches.rewrite(
@@ -207,7 +201,7 @@ def segments_are_removed_at_once(patches: Patches) -> None:
     )
 
 
-@mutant("D19")
+@mutant("D19", aim="failing syncs")
 def reopened_log_is_trusted(patches: Patches) -> None:
     """A log is opened without writing its last batch again, although the earlier process may not have synced it."""
     patches.rewrite(

@@ -17,7 +17,7 @@ mutant = catalogue.mutant
 # --- snapshots --------------------------------------------------------------------------------------------------------
 
 
-@mutant("D8")
+@mutant("D8", aim="stopped installs")
 def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
     """An install resets the log before it makes the received state the current one."""
     patches.rewrite(
@@ -31,13 +31,13 @@ def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
     )
 
 
-@mutant("D9a")
+@mutant("D9a", aim="damaged snapshots")
 def snapshot_is_not_verified(patches: Patches) -> None:
     """The files of a received snapshot are not compared with the checksums of its offer."""
     patches.rewrite(SnapshotReceiver, "_verify", ("if describe(files, partial.path, info.name) != info:", "if False:"))
 
 
-@mutant("D9b")
+@mutant("D9b", aim="stopped installs")
 def snapshot_is_not_synced(patches: Patches) -> None:
     """The files of a received snapshot are not synced before the pointer names them."""
     patches.rewrite(SnapshotReceiver, "_verify", ("file.sync()", "pass"))
@@ -46,7 +46,7 @@ def snapshot_is_not_synced(patches: Patches) -> None:
 # --- flushes ----------------------------------------------------------------------------------------------------------
 
 
-@mutant("D10a")
+@mutant("D10a", aim="removed segments")
 def log_is_dropped_before_the_flush(patches: Patches) -> None:
     """The log's head is dropped when a flush begins, not when it has ended."""
     patches.rewrite(
@@ -59,7 +59,7 @@ def log_is_dropped_before_the_flush(patches: Patches) -> None:
     )
 
 
-@mutant("D10b")
+@mutant("D10b", aim="removed segments")
 def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
     """After a flush, the log's head is dropped up to the applied entry, not up to the entry that the flush covered."""
     patches.rewrite(
@@ -94,7 +94,7 @@ def position_in_a_batch_of_its_own(patches: Patches) -> None:
     )
 
 
-@mutant("D21b")
+@mutant("D21b", aim="renamed pointers")
 def found_pointer_is_trusted(patches: Patches) -> None:
     """The state's pointer is trusted when it is read, although an earlier process may have died between
     its rename and its sync."""
@@ -108,7 +108,7 @@ def found_pointer_is_trusted(patches: Patches) -> None:
 # --- the owner of a data directory ------------------------------------------------------------------------------------
 
 
-@mutant("D13a")
+@mutant("D13a", aim="first starts")
 def directory_is_claimed_first(patches: Patches) -> None:
     """META is written before the log whose existence it asserts."""
     patches.rewrite(
@@ -127,7 +127,7 @@ def wiped_node_is_let_in(patches: Patches) -> None:
     patches.replace(Roster, "judge", lambda _self, _identity: None)
 
 
-@mutant("D13d")
+@mutant("D13d", aim="last replacement")
 def replaced_member_is_kept_out(patches: Patches) -> None:
     """A node that was away while a member was replaced under its name refuses the new member for good."""
     patches.rewrite(

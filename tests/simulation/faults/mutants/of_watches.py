@@ -23,7 +23,7 @@ def watches_miss_changes_in_a_snapshot(patches: Patches) -> None:
     patches.rewrite(WatchHub, "_all_fall_behind", ("watch.state is _State.LIVE", "False"))
 
 
-@mutant("X15c")
+@mutant("X15c", aim="cut revisions")
 def half_a_revision_counts_as_seen(patches: Patches) -> None:
     """After losing its node, a watch resumes after a revision of which it has received only a part."""
     patches.rewrite(
