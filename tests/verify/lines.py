@@ -55,7 +55,8 @@ LINES: Final = (
         (*_SHOP, "tests/services/orders/invoices"), 1, 100, install="make .venv/installed-for-invoices",
     ),
     Line(
-        "stripe", "all checks", "STRIPE_WORLD=build/stripe/venv python -m pytest -q tests/stripe_world/checks.py",
+        "stripe", "all checks",
+        'STRIPE_WORLD="$PWD/build/stripe/venv" python -m pytest -q tests/stripe_world/checks.py',
         (*_SHOP, *_PYTEST, "tests/stripe_world"), 2, install="make build/stripe/venv/installed",
     ),
     Line(

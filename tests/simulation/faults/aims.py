@@ -95,13 +95,16 @@ AIMS: dict[str, Aim] = {
     # --- time
     "wrong clocks": Aim(("clock jump", "hand over", "kill", "restart")),
     "leases and wrong clocks": _short("clock jump, hand over", 30, 0.7, "leases", weights={"hand over": 3}),
-    # A request must reach a new leader before it has replayed its log. That is a matter of milliseconds.
+    # A request must reach a new leader before it has replayed its log. With so many requests, entries become large.
     "writes after a power loss": _short(
-        "power loss of all, late request", 6, 0.004, weights={"late request": 300}, limits=_NO_FLUSH
+        "power loss of all, late request, slow disk, slow apply, clock jump", 4, 0.008,
+        weights={"power loss of all": 0.7, "late request": 100, "slow disk": 10, "slow apply": 10, "clock jump": 4},
+        limits=_NO_FLUSH | {"APPEND_BYTES_MAX": 2 << 20},
     ),
     # --- clients
     "expiring sessions": _short("client cut", 20, 0.5, limits={"TTL_MS": 1500}),
     "lost connections": _short("kill, client cut", 10, 0.5),
+    "silent nodes": _short("power loss, join and leave", 20, 0.15, "watches", nodes=(5,), weights={"power loss": 0.5}),
     "locks": _short("client cut, isolate, pause", 20, 0.5, "locks", weights={"client cut": 4}),
     "cut revisions": _short("cut in a revision", 8, 0.5, "watches", limits={"FRAME_BYTES": 40}),
     "changing rights": _short("delay, isolate, slow apply", 15, 1.0, "access"),

@@ -75,7 +75,7 @@ def lost_connection_leaves_no_doubt(patches: Patches) -> None:
     patches.rewrite(Call, "on_lost", ("self.in_doubt = True", "self.in_doubt = False"))
 
 
-@mutant("X13")
+@mutant("X13", aim="silent nodes")
 def own_probe_is_a_sign_of_life(patches: Patches) -> None:
     """A client takes its own unsent data as a sign that a silent node is alive."""
     patches.rewrite(
