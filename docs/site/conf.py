@@ -60,7 +60,7 @@ NAVIGATION = {
         "docs/architecture": "Architecture",
         "docs/raft": "Consensus",
         "docs/testing": "Testing",
-        "docs/verified": "What is verified",
+        "docs/verified": "Results of the campaigns",
         "docs/simulation": "The simulation",
         "docs/mutants": "Mutants",
         "docs/old-bugs": "Old bugs",

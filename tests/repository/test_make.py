@@ -16,8 +16,7 @@ MENTIONS = [line for line in git(ROOT, "grep", "-InE", r"\bmake [a-z]").splitlin
 
 def test_each_named_target_exists() -> None:
     targets = set(re.findall(r"^([a-z][a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
-    named = {target: mention for mention in MENTIONS for target in _COMMAND.findall(mention.split(":", 2)[2])}
-    assert [mention for target, mention in named.items() if target not in targets] == []
+    assert [one for one in MENTIONS if set(_COMMAND.findall(one.split(":", 2)[2])) - targets] == []
     assert len(targets) <= 14, "a campaign gets a line in tests/verify/lines.py, and not a target"
 
 

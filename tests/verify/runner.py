@@ -27,7 +27,7 @@ _LINES_SHOWN: Final = 20
 
 
 class Run(NamedTuple):
-    """What the caller has chosen."""
+    """The choices of the caller."""
 
     names: Sequence[str] = ()  # empty: all lines that have no current proof
     size: float | None = None  # None: that of a full run

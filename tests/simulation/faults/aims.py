@@ -95,7 +95,7 @@ AIMS: dict[str, Aim] = {
     # --- time
     "wrong clocks": Aim(("clock jump", "hand over", "kill", "restart")),
     "leases and wrong clocks": _short("clock jump, hand over", 30, 0.7, "leases", weights={"hand over": 3}),
-    # A request must reach a new leader before it has replayed its log. With so many requests, entries become large.
+    # A request must reach a new leader before it has replayed its log. The many requests make large entries.
     "writes after a power loss": _short(
         "power loss of all, late request, slow disk, slow apply, clock jump", 4, 0.008,
         weights={"power loss of all": 0.7, "late request": 100, "slow disk": 10, "slow apply": 10, "clock jump": 4},
