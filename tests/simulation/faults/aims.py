@@ -59,6 +59,7 @@ AIMS: dict[str, Aim] = {
     "leaders that come back": _short("deposed and back", 15, 2.5, nodes=(5,)),
     "conflicting logs": _short("lonely leader, echo", 15, 1.0, nodes=(5,), limits={"APPEND_BYTES_MAX": 4096}),
     "votes that come twice": _short("echo", 10, 1.5, nodes=(5,)),
+    "mute successors": _short("mute successor", 2, 1.0, nodes=(5,)),
     "stalled leaders": _short("stall, hand over, lonely leader", 15, 0.3),
     "reads at a lonely leader": _short("burst of reads, lonely leader, delay", 6, 0.5, nodes=(5,)),
     "reads at a new leader": _short("kill, hand over, burst of reads, slow disk", 6, 0.3),
@@ -110,6 +111,9 @@ AIMS: dict[str, Aim] = {
     "changing rights": _short("delay, isolate, slow apply", 15, 1.0, "access"),
     # --- Redis
     "scripts": _short("delay", 6, 2.0, "redis keys, raffle", limits={"SMALL_MEMBERS_MAX": 2, "_TRUSTED_AFTER": 0}),
+    "slow scripts": _short(
+        "slow apply, delay", 12, 0.15, "redis keys", weights={"delay": 6}, limits={"SMALL_MEMBERS_MAX": 2}
+    ),
     "expiring locks": _short("clock jump, delay, hand over", 12, 0.3, "redis locks"),
     "cleanup": _short("delay", 4, 2.0, "redis expiry"),
 }  # fmt: skip

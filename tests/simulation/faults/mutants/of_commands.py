@@ -39,7 +39,7 @@ def scripts_run_at_another_time(patches: Patches) -> None:
     patches.rewrite(commands, "_run_block", ("now_ms = committed_ms = block.at_ms\n", "pass\n"))
 
 
-@mutant("X18e")
+@mutant("X18e", aim="slow scripts")
 def scripts_read_torn_keys(patches: Patches) -> None:
     """While a script reads a large key page by page, others may change it."""
     patches.rewrite(copies, "_key_at", (" if db.revision(name) == revision else None", ""))

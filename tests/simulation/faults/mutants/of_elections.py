@@ -42,7 +42,7 @@ def no_leader_stickiness(patches: Patches) -> None:
     patches.replace(Elections, "sticks_to_leader", lambda _self, _now: False)
 
 
-@mutant("G5f")
+@mutant("G5f", aim="last hand-over")
 def voters_stick_to_the_leader_in_a_hand_over(patches: Patches) -> None:
     """Voters stick to their leader even if the leader itself asked for the election."""
     patches.rewrite(
@@ -61,7 +61,7 @@ def deaf_leader_stays(patches: Patches) -> None:
     patches.rewrite(Engine, "__init__", ("leaderFallbackTimeout=quorum_timeout_s", "leaderFallbackTimeout=1e9"))
 
 
-@mutant("G6b")
+@mutant("G6b", aim="mute successors")
 def old_leader_is_not_told(patches: Patches) -> None:
     """A leader or candidate of a lower term gets no answer at all."""
     told = "return [Send(peer, TermNotice(engine.term))]"
@@ -79,7 +79,7 @@ def higher_term_is_not_adopted(patches: Patches) -> None:
 # --- G7: hand-over ----------------------------------------------------------------------------------------------------
 
 
-@mutant("G7a")
+@mutant("G7a", aim="last hand-over")
 def proposals_go_on_in_a_hand_over(patches: Patches) -> None:
     """A leader that is handing over still accepts proposals."""
     patches.rewrite(
