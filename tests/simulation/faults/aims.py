@@ -115,6 +115,7 @@ AIMS: dict[str, Aim] = {
         "slow apply, delay", 12, 0.15, "redis keys", weights={"delay": 6}, limits={"SMALL_MEMBERS_MAX": 2}
     ),
     "expiring locks": _short("clock jump, delay, hand over", 12, 0.3, "redis locks"),
+    "calm locks": _short("compaction", 20, 5.0, "redis locks"),  # scripts travel as effects only if the time is sure
     "cleanup": _short("delay", 4, 2.0, "redis expiry"),
 }  # fmt: skip
 

@@ -87,7 +87,7 @@ def effects_ignore_what_was_read(patches: Patches) -> None:
     patches.rewrite(commands, "_write_effects", ("write_if(found.read,", "write_if({},"))
 
 
-@mutant("X18m", aim="expiring locks")
+@mutant("X18m", aim="calm locks")
 def effects_may_come_late(patches: Patches) -> None:
     """The effects of scripts are written although a key that they have read has expired meanwhile."""
     patches.rewrite(commands, "_write_effects", (" < found.until_ms", ""))
