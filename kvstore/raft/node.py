@@ -534,9 +534,11 @@ class RaftNode:
             for entry, _ in queued:
                 self._engine.queue_proposal(entry)
         before = self._wal.last_index
-        self._tick(now)
-        self._engine.drop_proposals()
-        self._proposals.appended(self._wal.entries[before + 1 - self._wal.first_index :])
+        try:
+            self._tick(now)
+        finally:  # a tick that fails may have appended and sent some of them
+            self._engine.drop_proposals()
+            self._proposals.appended(self._wal.entries[before + 1 - self._wal.first_index :])
 
     def _tick(self, now: float) -> None:
         """Tick the engine, unless this is the only voter and its log is not durable up to the end.

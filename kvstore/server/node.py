@@ -493,7 +493,8 @@ class ServerNode:
             if not self._raft.is_leader:
                 reply(self._failure(frame.id, not_leading(self._raft)))
                 return
-            self.time.refund_changes(self.account(connection))
+            if self.machine.refusal(request, NOBODY if connection is None else connection.actor) is None:
+                self.time.refund_changes(self.account(connection))
         read = Waiting(frame.id, request, reply, connection, self.caller(connection), self.account(connection))
         if frame.level != codec.ReadLevel.LOCAL:
             self._reads.linearizable(read)

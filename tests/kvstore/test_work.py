@@ -238,7 +238,7 @@ async def test_a_node_answers_others_during_long_work(tmp_path: Path) -> None:
         await until(lambda: node.machine.version == versions.VERSION)
         await kv.run_commands(RunCommands(ROOT, (block("SADD s " + numbers(1000)),)), writes=True)
         for writes in (True, False):
-            request = RunCommands(ROOT, (block("SINTERCARD 50" + " s" * 50),))
+            request = RunCommands(ROOT, (block("SINTERCARD 50" + " s" * 50), *[block("DEL none")] * writes))
             long = kv.run_commands(request, writes=writes, timeout=PATIENCE_S)
             while writes and not node.machine.is_applying:
                 assert not long.done(), "the entry was applied without a pause"
@@ -246,7 +246,7 @@ async def test_a_node_answers_others_during_long_work(tmp_path: Path) -> None:
             for _ in range(3):
                 await kv.get(b"a", level="local")
             assert not long.done()
-            assert (await long).answers == (b":1000\r\n",)
+            assert (await long).answers[0] == b":1000\r\n"
         assert (await kv.status(digest=True)).digest
 
 

@@ -11,12 +11,15 @@ import hashlib
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import chdir
 from pathlib import Path
 
 import libcst
 import msgspec
 from msgspec import Struct
 from mutmut.mutation.file_mutation import Mutation, create_mutations
+
+from tests.imports import ROOT
 
 _Place = tuple[int, int]  # line from 1, column from 0
 
@@ -63,7 +66,8 @@ def mutants_of(module: str, source: str) -> list[Mutant]:
     """Return all mutants of a module, in the order of the source."""
     tree = ast.parse(source)
     functions, statements = list(_functions(tree)), _statements(tree)
-    parsed, mutations, _, _ = create_mutations(module, _without_decorators(tree, source))
+    with chdir(ROOT):  # `mutmut` looks for its settings in the working directory
+        parsed, mutations, _, _ = create_mutations(module, _without_decorators(tree, source))
     lines, starts = source.splitlines(), [function.start for function in functions]
     seen: Counter[str] = Counter()
     mutants = []

@@ -9,6 +9,7 @@ import msgspec
 import pytest
 
 from kvstore.protocol import versions
+from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.protocol.model import Member
 from kvstore.raft.fsm import Checkpoint, EntryKind
 from kvstore.raft.members import Configuration
@@ -284,3 +285,20 @@ def test_a_term_notice_from_a_member_does_not_stop_a_follower_from_following() -
     cluster.time.advance(0.01)
     assert leader.ask("b", append(3, (1, 0)), TermNotice) == TermNotice(7)
     assert leader.ask("b", append(8, (1, 0)), AppendReply) == AppendReply(8, 2, True)
+
+
+def test_a_proposal_that_a_failing_tick_has_appended_is_in_doubt(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster()
+    for name in "abc":
+        cluster.start(name)
+    leader = cluster.elect()
+    tick = leader._tick
+
+    def failing(now: float) -> None:
+        tick(now)
+        raise MemoryError
+
+    monkeypatch.setattr(leader, "_tick", failing)
+    answer = cluster.propose(leader, "in the log")
+    cluster.wait(answer)
+    assert isinstance(answer.error, OutcomeUnknown)
