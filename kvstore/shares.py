@@ -27,10 +27,11 @@ Caller = Hashable
 ADMINS = -1
 """All callers who may use the reserve: admin keys, and the nodes themselves."""
 
-# While others need the time, a caller gets one part of this many.
-_TIME_PARTS = 3
+# While others need the time, a caller gets one part of this many. The others are promised a third of their throughput.
+# With three parts that hardly holds: a caller also causes work that is not charged to it, such as the sweep of a gateway.
+_TIME_PARTS = 4
 # A debt of this size is allowed. It is 0.2 s of work: more than a garbage collection and some large requests take.
-BURST_S = 0.6
+BURST_S = 0.8
 # The longest wait. Clients give up after about 5 s, and the request that has waited needs time as well.
 DEBT_S_MAX = 3.0
 # No step holds a loop for longer (`tests.costs`). If one seems to, the process was stopped, and no caller is at fault.
@@ -160,10 +161,10 @@ class TimeShares:
             ...  # one step of its work
             time.charge_step(caller, began)
 
-    Example: a request takes 0.5 s. If another caller is active, the first one then waits for 1.5 s.
+    Example: a request takes 0.5 s. If another caller is active, the first one then waits for 2 s.
 
     - Each second of work is a debt of `_TIME_PARTS` seconds, which the clock pays off (a leaky bucket). So a caller
-      that needs less than a third of the time never waits.
+      that needs less than a quarter of the time never waits.
     - If its debt is over `BURST_S`, a caller waits until the debt is paid. If no caller with less than half of this
       debt was active lately, the debt is cancelled instead. So a caller is not slowed when it is alone, or beside
       others that are as busy.

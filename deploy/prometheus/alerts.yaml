@@ -62,7 +62,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "{{ $value }} watches on {{ $labels.instance }} are slower than the changes"
-      # A key that is costly all the time waits for about two thirds of it. Gateways have the same metric.
+      # A key that is costly all the time waits for most of it. Gateways have the same metric.
       - alert: KvstoreCostlyKey
         expr: rate(kvstore_key_held_seconds_total[2m]) > 0.2
         for: 1m

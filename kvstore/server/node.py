@@ -693,9 +693,9 @@ class ServerNode:
         worked = self.machine.worked
         if len(worked) == 1:
             self.time.charge_entry(worked[0][0], seconds, now)
-            return
-        for (account, from_us), (_, to_us) in pairwise(worked):
-            self.time.charge_entry(account, seconds * (to_us - from_us) / worked[-1][1], now)
+        elif worked:
+            for (account, from_us), (_, to_us) in pairwise(worked):
+                self.time.charge_entry(account, seconds * (to_us - from_us) / worked[-1][1], now)
 
     def _applied(self) -> None:
         machine, raft = self.machine, self._raft

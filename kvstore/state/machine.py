@@ -341,10 +341,11 @@ class Machine:
             if item.actor != actor or view.access is not access or kind is KeepLease:
                 actor, access = item.actor, view.access
                 rights = access.rights(actor) if names_actors else None
-                account = access.account(actor)
-                if kind is KeepLease:
-                    actor, account = -1, keep_alives_of(account)
-                self.worked.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
+                if access.by_name:  # in an open cluster, nobody is charged
+                    account = access.account(actor)
+                    if kind is KeepLease:
+                        actor, account = -1, keep_alives_of(account)
+                    self.worked.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
             if rights is None:
                 answered(UNAUTHENTICATED if names_actors else SENT_BACK)
                 continue

@@ -67,7 +67,7 @@ def test_a_busy_caller_waits_only_as_far_as_others_use_the_time() -> None:
     assert worked(("orders",), 0.1) > 0.95
     assert worked(("orders", "worker"), 0.1) > 0.95
     assert worked(("orders", "worker", "users"), 60.0) > 0.99
-    assert 0.3 < worked(("orders",), 0.002) < 0.36
+    assert 0.23 < worked(("orders",), 0.002) < 0.28
 
 
 @pytest.mark.parametrize(("writer", "is_held"), [("shop", False), ("backup", True)])
