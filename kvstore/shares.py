@@ -28,7 +28,7 @@ ADMINS = -1
 """All callers who may use the reserve: admin keys, and the nodes themselves."""
 
 # While others need the time, a caller gets one part of this many. The others are promised a third of their throughput.
-# With three parts that hardly holds: a caller also causes work that is not charged to it, such as the sweep of a gateway.
+# Three parts are too few for that: a caller also causes work that is not charged to it, such as the gateway's sweep.
 _TIME_PARTS = 4
 # A debt of this size is allowed. It is 0.2 s of work: more than a garbage collection and some large requests take.
 BURST_S = 0.8
