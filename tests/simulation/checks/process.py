@@ -76,6 +76,7 @@ class Watch:
             self._check_log_at_start()
             self._check_disk_at_start()
             self._check_state_at_start()
+            self._forget_unseen_term()
         finally:
             self._listen_to_log()
             self._listen_to_engine()
@@ -91,6 +92,17 @@ class Watch:
             self.checks.note(broken)
 
     # --- at the start -------------------------------------------------------------------------------------------------
+
+    def _forget_unseen_term(self) -> None:
+        """A sole voter leads before its term is durable. If it loses that term, and no other node has heard of it, the
+        term has never happened, and the node may lead it again."""
+        ledger, term = self.ledger, self.wal.term + 1
+        if ledger.leaders.get(term) != self.node_id or term in ledger.committed:
+            return
+        if all(watch.wal.term < term for watch in self.checks.watches.values()):
+            del ledger.leaders[term]
+            for place in [place for place in ledger.entries if place[1] == term]:
+                del ledger.entries[place]
 
     def _check_log_at_start(self) -> None:
         previous_term: int | None = None
