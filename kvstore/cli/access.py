@@ -352,7 +352,7 @@ def _row(key: AccessKey, encoding: str) -> tuple[str, ...]:
     "--data-dir",
     required=True,
     type=AbsolutePath(exists=True, file_okay=False),
-    help="The data directory of the node that leads. It may run.",
+    help="The data directory of the node that leads. The node need not be stopped.",
 )
 @output_option
 @connection_options

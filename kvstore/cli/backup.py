@@ -396,9 +396,9 @@ def restore(
             err=True,
         )
     for key, change in restored.changed_keys.items():
-        say(
-            f"{key}: {change} later, and that stays. If it was a mistake or a thief, add --ignore-later {key}", err=True
-        )
+        say(f"{key}: {change} later, and the restore keeps that change", err=True)
+    if restored.changed_keys:
+        say("if a change was wrong, undo it with --ignore-later NAME. Never do that for a stolen key", err=True)
     if restored.later_keys:
         say(
             f"warning: later access keys, and later rights of keys, are left out: {', '.join(restored.later_keys)}. If "
@@ -406,7 +406,8 @@ def restore(
             err=True,
         )
     if restored.lacks_admin:
-        say("warning: no admin key is left. When the cluster runs, make one with `kvstore access rescue`", err=True)
+        rescue = "kvstore access rescue --data-dir DIR"
+        say(f"warning: no admin key is left. When the cluster runs, make one with `{rescue}`", err=True)
     document = {
         "data_dir": data_dir,
         "ancestors": restored.ancestors,

@@ -370,10 +370,11 @@ class DirectoryReader:
             base = ([one for one in found.bases if one.revision < (revision or 0)] or found.bases[:1])[-1]
         parts = self._records(base), self._steps(found, base), partial(self._to_the_end, found, base)
         replay = Replay(self.manifest.ancestors, base.revision, *parts, revision=revision, at_ms=at_ms)
-        if any(one.is_lost and one.segment < base.segment for one in self.manifest.chains):
+        numbered = enumerate(self.manifest.chains, 1)
+        if lost := [str(number) for number, one in numbered if one.is_lost and one.segment < base.segment]:
             replay.warnings.append(
                 "this state is from after a rollback of the cluster's disks, which may have brought removed access "
-                f"keys back. An earlier chain has the lost changes: {self._restorable()}"
+                f"keys back. The lost changes are in chain {' and '.join(lost)}: `kvstore backup --check` lists all"
             )
         return replay
 

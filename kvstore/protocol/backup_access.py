@@ -102,9 +102,7 @@ class RestoredAccess:
             self._kept[name] = self._at_moment[name] = self._newest[name]
         for name in as_at_moment:
             if name not in self.changed:
-                why = (
-                    f"nothing was taken from {name!r} after the moment, only from: {', '.join(self.changed) or 'none'}"
-                )
+                why = f"{name!r} has no later change to ignore. These have one: {', '.join(self.changed) or 'none'}"
                 raise Refused(why, code="access_key_unknown")
             _set(self._kept, name, self._at_moment.get(name))
             _set(self.revoked, name, self._revoked_at_moment.get(name))

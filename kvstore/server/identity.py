@@ -17,7 +17,7 @@ import msgspec
 from kvstore.protocol import addresses, versions
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import StartupError
-from kvstore.protocol.limits import is_node_name
+from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
 from kvstore.protocol.model import Member
 from kvstore.raft.birth import is_founded_with
 from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
@@ -213,6 +213,11 @@ class DataDirectory:
         if meta is None:
             return None
         recorded = meta.cluster_id.removeprefix(UNBORN)
+        if meta.name == EMBEDDED_NODE != name:
+            raise StartupError(
+                f"{self.path} holds a store for `open_embedded`. For a node, restore a backup with --name {name}",
+                code="data_dir_mismatch",
+            )
         if meta.name != name:
             raise StartupError(
                 f"{self.path} belongs to node {meta.name}, not {name}: give each node a directory of its own",

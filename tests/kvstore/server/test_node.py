@@ -310,6 +310,10 @@ async def test_a_node_refuses_to_start_and_leaves_nothing_open(tmp_path: Path) -
         with pytest.raises(StartupError) as refused:
             await node_of(tmp_path, FakeRaft(), **changed).start()
         assert refused.value.code == "data_dir_mismatch"
+    async with kvstore.open_embedded(tmp_path / "embedded" / "n1"):
+        pass
+    with pytest.raises(StartupError, match="restore a backup with --name n1"):
+        await node_of(tmp_path / "embedded", FakeRaft()).start()
     again = node_of(tmp_path, FakeRaft(), cluster_id="")  # the directory has the cluster id
     await again.start()
     assert again.status().cluster_id == OURS
