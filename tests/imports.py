@@ -20,10 +20,10 @@ def name_of(path: Path) -> str:
 
 
 @functools.cache
-def imports(path: Path, with_types: bool = False, root: Path = ROOT) -> tuple[str, ...]:
+def imports(path: Path, with_types: bool = False, root: Path | None = None) -> tuple[str, ...]:
     """Return every module that a file imports when it runs, dotted. `from a import b` gives `a.b` as well as `a`.
     `with_types` adds the imports under `if TYPE_CHECKING`."""
-    return tuple(_imports(path, with_types, root))
+    return tuple(_imports(path, with_types, root or ROOT))
 
 
 def _imports(path: Path, with_types: bool, root: Path) -> Iterator[str]:

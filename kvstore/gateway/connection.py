@@ -500,8 +500,9 @@ class Connection(asyncio.Protocol):
 
     @property
     def may_have_closed(self) -> bool:
-        """True if the client has closed, or if its close may be hidden behind commands that wait."""
-        return self.has_sent_all or (self.cancel_wait is None and (bool(self._queue) or self._requests.has_more))
+        """True if the client has closed, or if its close may be hidden behind commands that wait or run."""
+        has_commands = self.is_busy or bool(self._queue) or self._requests.has_more
+        return self.has_sent_all or (self.cancel_wait is None and has_commands)
 
     @property
     def flags(self) -> str:

@@ -151,14 +151,15 @@ async def test_closed_connections_keep_their_places_until_their_commands_have_ru
 
 
 @pytest.mark.parametrize("is_close_seen", [True, False], ids=["closed", "the close is behind unread commands"])
+@pytest.mark.parametrize("count", [1, 200])
 async def test_a_gateway_that_stops_runs_the_commands_of_closed_connections(
-    tmp_path: Path, is_close_seen: bool
+    tmp_path: Path, is_close_seen: bool, count: int
 ) -> None:
     async with closed_gateway(tmp_path) as (opened, ops):
         line = await logged_in(opened, "first")
-        line.offer(INCR * 200)
+        line.offer(INCR * count)
         if is_close_seen:
             line._connection.connection_lost(None)
         await opened.stop()
         with OwnGateway(ops, Random(1)).connected() as redis:
-            assert await redis.run((b"GET", b"n")) == [b"200"]
+            assert await redis.run((b"GET", b"n")) == [b"%d" % count]
