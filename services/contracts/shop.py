@@ -79,6 +79,21 @@ class TestMailBody(Struct, frozen=True):
     failure: str
 
 
+class Alarm(StrEnum):
+    """Something about the whole shop that its owner must learn."""
+
+    UNPAID_ORDERS = "unpaid_orders"
+    UNPAID_MAILS = "unpaid_mails"
+    RESTORED = "restored"
+
+
+class AlarmBody(Struct, frozen=True):
+    """An alarm, and when it was last raised."""
+
+    alarm: Alarm
+    raised_at: Timestamp
+
+
 class SetupBody(Struct, frozen=True):
     """The state of the first steps of a shop.
 

@@ -111,6 +111,15 @@ ATTENTION: Final = {
     "money_came_back": N_("Money that the customer got back has returned to the shop. Check the refunds."),
     "address_erased": N_("The customer's address is erased. Cancel any unshipped pieces, and check the refunds."),
 }
+ALARMS: Final = {
+    "unpaid_orders": N_(
+        "There were too many unpaid orders, so the shop refused further ones. Cancel those that look false."
+    ),
+    "unpaid_mails": N_(
+        "There were too many emails about unpaid orders, so the shop held some back. Check these orders."
+    ),
+    "restored": N_("The shop was restored from a backup. The changes since that backup are lost."),
+}
 JOB_KINDS: Final = {
     "payment": N_("Send a payment to the provider"),
     "refund": N_("Send a refund to the provider"),

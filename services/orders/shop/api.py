@@ -22,6 +22,7 @@ from services.contracts.emails import EMAIL_SCHEMA, checked_email
 from services.contracts.shop import (
     NAME_CHARS_MAX,
     TEXT_CHARS_MAX,
+    AlarmBody,
     KnownShop,
     MailDelivery,
     SetupBody,
@@ -37,6 +38,7 @@ from services.orders.invoices.records import SETTINGS_KEY, decode_settings
 from services.orders.mails.contents import TEST_MAIL
 from services.orders.payments.methods import PaymentMethods
 from services.orders.prices.records import TABLES_KEY, StoredTables, decode_tables
+from services.orders.shop.alarms import recent_alarms
 from services.orders.shop.records import (
     IDENTITY_KEY,
     LOGO_KEY,
@@ -227,6 +229,12 @@ class ShopApi:
             texts=tuple(name for name in TextName if any(one.key.startswith(texts_of(name)) for one in texts)),
         )
         return json_response(encode(body))
+
+    @get("/v1/shop/alarms", {200: list[AlarmBody]}, access=Access.STAFF)
+    async def list_alarms(self, call: Call) -> web.Response:
+        """List the alarms of the last three days"""
+        raised = await recent_alarms(self._store)
+        return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in raised.items()]))
 
     async def _try_mail(self, to: str, language: str) -> str:
         """Send the test mail. Return why that has failed, or an empty text."""

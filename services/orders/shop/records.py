@@ -6,6 +6,7 @@
 | `logo` | a PNG file. It changes together with `identity`, which has its hash |
 | `text/{name}/{language}` | `StoredText` |
 | `test-mail` | `StoredTestMail` |
+| `alarm/{kind}` | `StoredAlarm` |
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.contracts.shop import ShopBody, TextName
+from services.contracts.shop import Alarm, ShopBody, TextName
 
 IDENTITY_KEY: Final = b"orders/shop/identity"
 LOGO_KEY: Final = b"orders/shop/logo"
@@ -40,9 +41,18 @@ class StoredTestMail(Struct, frozen=True, tag_field="v", tag=1):
     failure: str
 
 
+class StoredAlarm(Struct, frozen=True, tag_field="v", tag=1):
+    raised_ms: int
+
+
+decode_alarm = msgspec.json.Decoder(StoredAlarm).decode
 decode_shop = msgspec.json.Decoder(StoredShop).decode
 decode_text = msgspec.json.Decoder(StoredText).decode
 decode_test_mail = msgspec.json.Decoder(StoredTestMail).decode
+
+
+def alarm_key(alarm: Alarm) -> bytes:
+    return f"orders/shop/alarm/{alarm}".encode()
 
 
 def texts_of(name: TextName) -> bytes:
