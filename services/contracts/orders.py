@@ -181,7 +181,7 @@ class WaitsFor(StrEnum):
 
     - `transfer`: the customer has chosen a bank transfer, and staff have not marked it as paid.
     - `capture`: it is confirmed, and less is captured than is owed.
-    - `shipment`: it is confirmed, is paid or paid on delivery, and has pieces to ship that no refund holds back.
+    - `shipment`: it is confirmed, is paid or paid on delivery, and is not on hold, and has unrefunded pieces to ship.
     - `cancellation`: it is confirmed, and has unshipped pieces that were refunded. Only a cancellation frees them.
     - `delivery`: it has shipped pieces that are not delivered.
     - `return_decision`: it has a return that is requested.
@@ -391,6 +391,8 @@ class OrderAction(StrEnum):
     REFUND = "refund"
     SETTLE_OUTSIDE = "settle_outside"
     MARK_FAILED = "mark_failed"
+    HOLD = "hold"
+    RELEASE = "release"
     SHIP = "ship"
     CANCEL_LINES = "cancel_lines"
     WRITE_OFF = "write_off"
@@ -417,14 +419,24 @@ class ActionBody(Struct, frozen=True, omit_defaults=True):
     shipping: int = 0
 
 
+class HoldReason(StrEnum):
+    """Why an order is on hold. Each reason is also an attention code. A held order is not on the packing list, and
+    cannot be shipped until a person releases it. Only staff see the hold."""
+
+    REFUNDED_AT_PROVIDER = "refunded_at_provider"
+    CHARGED_BACK = "charged_back"
+    GIVEN_TWICE = "given_twice"
+    HELD_BY_STAFF = "held_by_staff"
+
+
 class ShippingHold(StrEnum):
     """Why goods that were paid cannot be shipped.
 
-    - `money_went_back`: the customer got money back at the provider, and staff have to check it. Only staff see this.
+    - `held`: the order is on hold, and its attention codes say why. Only staff see this.
     - `refunded`: the price of a line that is still to be shipped was refunded. The other lines can be shipped.
     """
 
-    MONEY_WENT_BACK = "money_went_back"
+    HELD = "held"
     REFUNDED = "refunded"
 
 

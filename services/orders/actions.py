@@ -29,7 +29,7 @@ from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
 from services.orders.order.bodies import order_of, payment_body
 from services.orders.order.draft import Draft, FullOrder
-from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments import payment_rules
 from services.orders.payments.provider import Ability, Method
 from services.orders.payments.refund_parts import Refunded
 from services.shared.problems import Problem
@@ -148,6 +148,10 @@ def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
     unshipped = tuple(LineItem(line.sku, line.open) for line in lines if line.open)
     if paid := _to_ship(trials):
         yield ActionBody(OrderAction.SHIP, lines=paid)
+    if trials.allows(fulfilment_rules.release):
+        yield ActionBody(OrderAction.RELEASE)
+    elif unshipped and trials.allows(fulfilment_rules.hold_by_hand):
+        yield ActionBody(OrderAction.HOLD)
     # After the last refund that an order may have, only a whole line can be cancelled.
     least = [LineItem(one.sku, quantity) for one in unshipped[:1] for quantity in (1, one.quantity)]
     if any(trials.allows(cancellation_rules.cancel_lines, (one,), "") for one in least):
@@ -177,7 +181,7 @@ def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
 
 def _shipping_hold(trials: _Trials, *, is_staff: bool) -> ShippingHold | None:
     order = trials.found.order
-    if is_staff and not reconciliation_rules.BLOCKS_SHIPPING.isdisjoint(order.attention_codes):
-        return ShippingHold.MONEY_WENT_BACK
+    if is_staff and order.holds:
+        return ShippingHold.HELD
     is_held = any(line.open and not trials.refunded.shippable(line) for line in order.lines)
     return ShippingHold.REFUNDED if is_held else None

@@ -443,7 +443,7 @@ class OrderEndpoints:
         """Mark an order as attended
 
         This removes all codes for which staff have to look at the order, also a code that came a moment ago.
-        Only `refund_by_hand` stays, until the refund is marked as paid.
+        A hold stays until the order is released, and `refund_by_hand` until the refund is marked as paid.
         """
         return await self._orders.change(call.command, call.caller, id, attend)
 

@@ -16,6 +16,7 @@ from services.contracts.orders import (
     ActionBody,
     ContactBody,
     EventBody,
+    HoldReason,
     OrderAction,
     OverviewBody,
     PaymentBody,
@@ -48,6 +49,11 @@ class OrderView(OverviewBody, frozen=True):
         """Return an action if the visitor can take it now. `name` is an `OrderAction`. `number` chooses a part."""
         wanted = OrderAction(name)
         return next((one for one in self.actions if one.name is wanted and number in (None, one.number)), None)
+
+    @property
+    def holds(self) -> list[str]:
+        """The attention codes that are reasons of a hold."""
+        return [code for code in self.attention_codes if code in set(HoldReason)]
 
     def name_of(self, sku: str) -> str:
         return self.names.get(sku, sku)

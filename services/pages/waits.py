@@ -94,8 +94,8 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "shop", N_("The bank holds the money. The shop has to capture it before it ships."), {}
     elif to_ship and view.ship_to is None:
         yield "customer", N_("The order needs a delivery address before it can be shipped."), {}
-    elif to_ship and view.shipping_hold is ShippingHold.MONEY_WENT_BACK:
-        yield "shop", N_("Money went back at the provider. Check the refunds before the order is shipped."), {}
+    elif to_ship and view.shipping_hold is ShippingHold.HELD:
+        yield "shop", N_("The order is on hold. Release it, or cancel it."), {}
     elif to_ship and view.shipping_hold is ShippingHold.REFUNDED:
         yield "shop", N_("Refunded goods cannot be shipped. The shop has to cancel them."), {}
     elif to_ship and any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):

@@ -108,6 +108,7 @@ ATTENTION: Final = {
     "refunded_at_provider": N_("Somebody refunded money at the provider. Check that before you ship."),
     "charged_back": N_("The customer's bank took the money back. Check that before you ship."),
     "given_twice": N_("The customer got the same money back twice. Ask the provider."),
+    "held_by_staff": N_("Staff have put the order on hold. The notes may say why."),
     "money_came_back": N_("Money that the customer got back has returned to the shop. Check the refunds."),
     "address_erased": N_("The customer's address is erased. Cancel any unshipped pieces, and check the refunds."),
 }
@@ -282,6 +283,7 @@ REFUSALS: Final = {
     "too_many_carts": N_("You have too many carts. Order one of them first."),
     "too_many_refunds": N_("The order cannot have more refunds."),
     "customer_erased": N_("The customer's data is erased, so nothing can be added to it."),
+    "order_held": N_("The order is on hold. Open it to see why."),
     "not_paid": N_("These goods are not paid yet."),
     "no_delivery_address": N_("The order has no delivery address. Add one first."),
     "too_many_notes": N_("The order cannot have more notes."),

@@ -17,9 +17,9 @@ from aiohttp.test_utils import TestServer
 
 import kvstore
 from services.contracts.events import ORDER_TYPES, USER_TYPES
+from services.contracts.orders import HoldReason
 from services.orders import job_handlers
 from services.orders.order.draft import ATTENTION_CODES_MAX
-from services.orders.payments import reconciliation_rules
 from services.orders.payments.loading import load_providers
 from services.orders.payments.provider import Provider
 from services.shared.mail import mailers
@@ -167,7 +167,7 @@ def _reason_codes() -> Iterator[str]:
         Worker.STORE_REFUSED,
         Worker.UNKNOWN_KIND,
         Worker.UNREADABLE,
-        *reconciliation_rules.BLOCKS_SHIPPING,
+        *HoldReason,
     )
 
 

@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from aiohttp import web
 from msgspec import Meta
 
-from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, ReturnBody, ShipmentBody
+from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, OrderBody, ReturnBody, ShipmentBody
 from services.orders.api import LineItems, line_items
 from services.orders.checkout.placement import LineItemInput
 from services.orders.fulfilment import fulfilment_rules
@@ -25,6 +25,7 @@ from services.shared.web.answers import json_response
 from services.shared.web.bodies import Name, RequestBody, Text
 from services.shared.web.endpoints import Access, Call, Condition, get, post
 from services.shared.web.etags import tagged_response
+from services.shared.web.tokens import Role
 
 
 class TrackingInput(RequestBody, frozen=True):
@@ -100,7 +101,7 @@ class FulfilmentEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
-        problems=("order_state", "not_in_order", "not_paid", "no_delivery_address", "insufficient_stock"),
+        problems=("order_state", "not_in_order", "not_paid", "order_held", "no_delivery_address", "insufficient_stock"),
     )
     async def ship_order(self, call: Call, id: Id, body: ShipmentInput) -> Answer:
         """Ship lines of an order, or parts of them
@@ -117,6 +118,42 @@ class FulfilmentEndpoints:
             return fulfilment_rules.ship(draft, items, body.carrier or "", body.tracking or "")
 
         return await self._orders.change(call.command, call.caller, id, ship)
+
+    @post(
+        "/v1/orders/{id}/hold",
+        {200: OrderBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.OFFERED,
+        problems=("order_state",),
+    )
+    async def hold_order(self, call: Call, id: Id) -> Answer:
+        """Put an order on hold
+
+        It leaves the packing list, and cannot be shipped until it is released. The customer is not told.
+        """
+        return await self._orders.change(call.command, call.caller, id, fulfilment_rules.hold_by_hand)
+
+    @post(
+        "/v1/orders/{id}/release",
+        {200: OrderBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "forbidden"),
+    )
+    async def release_order(self, call: Call, id: Id) -> Answer:
+        """Release an order that is on hold
+
+        This ends the hold for all its reasons. Only admins may release their own order.
+        """
+
+        def release(draft: Draft) -> None:
+            if draft.order.user_id == call.caller.user_id and call.caller.role is not Role.ADMIN:
+                raise Problem("forbidden", "This is your own order: ask a colleague to release it")
+            fulfilment_rules.release(draft)
+
+        return await self._orders.change(call.command, call.caller, id, release)
 
     @post(
         "/v1/orders/{id}/shipments/{number}/tracking",

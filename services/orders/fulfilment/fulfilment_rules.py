@@ -9,7 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import LineItem, RefundLine, added
+from services.contracts.orders import HoldReason, LineItem, RefundLine, added
 from services.contracts.states import (
     RETURN,
     SHIPMENT,
@@ -21,7 +21,7 @@ from services.contracts.states import (
 )
 from services.orders.order.draft import Draft, settle
 from services.orders.order.records import OrderLine, Return, Shipment
-from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments import payment_rules
 from services.orders.payments.refund_parts import Refunded, overpaid
 from services.shared.problems import Problem, field_problem
 from services.shared.store.records import encode
@@ -68,7 +68,7 @@ def checked(
 
 def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str) -> Shipment:
     """Ship goods of the order. If pieces replace lost ones, they are taken from the stock on hand. Raises `Problem`:
-    `order_state`, `not_paid`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
+    `order_state`, `not_paid`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
     order = draft.order
     state = SHIPMENT.next(None, ShipmentEvent.SHIP)
     if order.state is not OrderState.CONFIRMED:
@@ -76,11 +76,8 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
     if order.captured < order.owed and not order.is_due_on_delivery:
         captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
         raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture the rest first")
-    if not reconciliation_rules.BLOCKS_SHIPPING.isdisjoint(order.attention_codes):
-        raise Problem(
-            "not_paid",
-            "The customer got money back at the provider: check the refunds, then mark it as attended",
-        )
+    if order.holds:
+        raise Problem("order_held", f"The order is on hold ({', '.join(order.holds)}): check it, then release it")
     if order.shipments >= SHIPMENTS_MAX:
         raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
     if not draft.has_address:
@@ -104,6 +101,21 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
     draft.set(shipments=number)
     now_ms = draft.now_ms
     return draft.put(Shipment(order.id, number, state, items, carrier, tracking, now_ms, now_ms))
+
+
+def hold_by_hand(draft: Draft) -> None:
+    """Put an order on hold because staff say so. Raises `Problem` `order_state`."""
+    if not draft.order.is_under_way:
+        raise Problem("order_state", "Nothing of this order is left to ship")
+    draft.hold(HoldReason.HELD_BY_STAFF)
+
+
+def release(draft: Draft) -> None:
+    """End the hold of an order, for all its reasons. Only a command of a person may call this. Raises `Problem`
+    `order_state`."""
+    if not draft.order.holds:
+        raise Problem("order_state", "The order is not on hold")
+    draft.mark_attended(*draft.order.holds)
 
 
 def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:

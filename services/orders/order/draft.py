@@ -40,7 +40,7 @@ from msgspec import Struct, ValidationError, convert
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.orders import PaymentFlow
+from services.contracts.orders import HoldReason, PaymentFlow
 from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
 from services.orders.invoices.records import WAITING, buyer_key, causes, issue_job
@@ -329,9 +329,14 @@ class Draft:
             self.set(needs_attention=" ".join([*open_codes, code][-ATTENTION_CODES_MAX:]))
             self.add_event("order.needs_attention")
 
+    def hold(self, reason: HoldReason) -> None:
+        """Keep the order from being shipped until a person releases it (`fulfilment_rules.release`). The order needs
+        attention meanwhile. Call this once for each sign: another call after the release holds the order again."""
+        self.want_attention(reason.value)
+
     def mark_attended(self, *codes: str) -> None:
-        """Remove the codes that staff have dealt with, or all codes if none is given."""
-        left = [code for code in self.order.attention_codes if codes and code not in codes]
+        """Remove the codes that staff have dealt with."""
+        left = [code for code in self.order.attention_codes if code not in codes]
         if len(left) < len(self.order.attention_codes):
             self.set(needs_attention=" ".join(left))
             self.add_event("order.attended")

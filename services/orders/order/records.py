@@ -39,7 +39,7 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.orders import CaptureMode, LineItem, PaymentFlow, RefundLine, RefundOrigin, without
+from services.contracts.orders import CaptureMode, HoldReason, LineItem, PaymentFlow, RefundLine, RefundOrigin, without
 from services.contracts.prices import Quote, Taxed, price_without
 from services.contracts.states import (
     PAYMENT,
@@ -57,6 +57,7 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
+_HOLD_REASONS: Final = frozenset(HoldReason)
 
 # --- an order and its parts -------------------------------------------------------------------------------------------
 
@@ -144,7 +145,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
     - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with blanks between
-      them.
+      them. The reasons of a hold are among them.
     - `forget_by_ms`: 0, unless the customer is erased. Then the address is deleted as soon as the order is no
       longer under way and owes no refund, and at this moment at the latest (`erasure.py`).
     - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
@@ -231,6 +232,11 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     def attention_codes(self) -> tuple[str, ...]:
         """The codes for which staff have to look at the order, the oldest first. Each comes once."""
         return tuple(self.needs_attention.split())
+
+    @property
+    def holds(self) -> tuple[str, ...]:
+        """The reasons for which the order is on hold. It is empty if the order is not held."""
+        return tuple(code for code in self.attention_codes if code in _HOLD_REASONS)
 
     @property
     def owed(self) -> int:

@@ -403,13 +403,15 @@ def leave_to_staff(draft: Draft, number: int) -> None:
 
 
 def attend(draft: Draft, *codes: str) -> None:
-    """Remove the codes that staff have dealt with, or all codes if none is given. The reminder of a refund stays until
-    staff have sent its money. Raises `Problem` `order_state` if `codes` has this reminder."""
+    """Remove the codes that staff have dealt with, or all codes if none is given. A hold stays until it is released,
+    and the reminder of a refund until staff have sent its money. Raises `Problem` `order_state` if `codes` has one."""
+    if any(code in draft.order.holds for code in codes):
+        raise Problem("order_state", "This is the reason of a hold: release the order if it may be shipped")
     is_owed = any(waits_for_staff(draft, one) for one in draft.refunds.values())
     if is_owed and REFUND_BY_HAND in codes:
         raise Problem("order_state", "The customer still waits for a refund: send it, and mark the refund as paid")
-    if done := codes or [code for code in draft.order.attention_codes if not (is_owed and code == REFUND_BY_HAND)]:
-        draft.mark_attended(*done)
+    kept = (*draft.order.holds, REFUND_BY_HAND) if is_owed else draft.order.holds
+    draft.mark_attended(*(codes or [code for code in draft.order.attention_codes if code not in kept]))
 
 
 def settle_outside(draft: Draft, number: int, note: str) -> Refund:

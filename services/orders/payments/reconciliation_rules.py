@@ -4,8 +4,7 @@ Somebody refunds, voids or captures a charge at the provider's own desk, or the 
 chargeback). A worker compares the provider's charge with the payment's record: after a webhook, after each refund, and
 at regular times (`reconciliation_rounds.py`). `reconcile` records the differences.
 
-Money that went back becomes a refund with another `RefundOrigin`. So all sums stay right. Staff have to look at such an
-order, and it cannot be shipped before that.
+Money that went back becomes a refund with another `RefundOrigin`. So all sums stay right. Such an order is put on hold.
 
 While a refund of the shop is pending, nobody knows whether the charge includes it already. So only the amount that
 others have certainly given back is recorded. The end of the refund causes another comparison.
@@ -16,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from services.contracts.orders import RefundOrigin
+from services.contracts.orders import HoldReason, RefundOrigin
 from services.contracts.states import LIVE, PAYMENT, OrderState, PaymentEvent, PaymentState, RefundEvent, RefundState
 from services.orders.order.draft import Draft, settle
 from services.orders.order.records import Payment, Refund
@@ -24,15 +23,12 @@ from services.orders.payments import payment_rules
 from services.orders.payments.provider import Charge
 from services.orders.payments.refund_parts import Refunded, overpaid
 
-# Codes for which staff have to look at an order. docs/orders.md says what they can do.
-REFUNDED_AT_PROVIDER: Final = "refunded_at_provider"
-CHARGED_BACK: Final = "charged_back"
-GIVEN_TWICE: Final = "given_twice"
-# An order with one of these codes cannot be shipped.
-BLOCKS_SHIPPING: Final = frozenset({REFUNDED_AT_PROVIDER, CHARGED_BACK, GIVEN_TWICE})
-MONEY_CAME_BACK: Final = "money_came_back"
+MONEY_CAME_BACK: Final = "money_came_back"  # an attention code. docs/orders.md says what staff can do
 
-_CODES: Final = {RefundOrigin.PROVIDER: REFUNDED_AT_PROVIDER, RefundOrigin.CHARGEBACK: CHARGED_BACK}
+_CODES: Final = {
+    RefundOrigin.PROVIDER: HoldReason.REFUNDED_AT_PROVIDER,
+    RefundOrigin.CHARGEBACK: HoldReason.CHARGED_BACK,
+}
 
 
 def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
@@ -106,9 +102,9 @@ def _compare(draft: Draft, attempt: int, origin: RefundOrigin, least: int, most:
     # At most the amount that is left. The shop may have refunded the same money: `_count_twice` records that.
     amount = min(least - total, payment.captured - payment.refunded)
     if least > total and (amount > 0 or draft.order.refunds_pending):
-        draft.want_attention(_CODES[origin])
+        draft.hold(_CODES[origin])
     if amount > 0:
-        payment_rules.add_refund(draft, RefundEvent.FIND, attempt, amount, _CODES[origin], origin=origin)
+        payment_rules.add_refund(draft, RefundEvent.FIND, attempt, amount, _CODES[origin].value, origin=origin)
 
 
 def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
@@ -117,8 +113,11 @@ def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
     payment = draft.payments[attempt]
     known = (one for one in _of_charge(draft.refunds.values(), attempt) if one.state is RefundState.SUCCEEDED)
     twice = max(0, charge.refunded + charge.charged_back - sum(one.amount for one in known))
+    if twice > payment.given_twice:
+        draft.hold(HoldReason.GIVEN_TWICE)
+    elif twice < payment.given_twice:
+        draft.want_attention(MONEY_CAME_BACK)
     if twice != payment.given_twice:
-        draft.want_attention(GIVEN_TWICE if twice > payment.given_twice else MONEY_CAME_BACK)
         draft.put(payment, given_twice=twice)
 
 

@@ -54,7 +54,6 @@ from services.orders.order.records import (
     part_key,
 )
 from services.orders.order.texts import open_texts
-from services.orders.payments.reconciliation_rules import BLOCKS_SHIPPING
 from services.orders.payments.refund_parts import Refunded
 from services.orders.staff.terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
@@ -376,6 +375,8 @@ class OrderIndex:
                     marks[order.id] -= BITS[WaitsFor.SHIPMENT]
                 if has_refunded_pieces(order, refunds):
                     marks[order.id] |= BITS[WaitsFor.CANCELLATION]
+            if order.needs_attention and order.holds:
+                marks[order.id] &= ~BITS[WaitsFor.SHIPMENT]
 
         paying = [order for order in orders if order.state is OrderState.PENDING_PAYMENT and order.live_payment]
         keys = [part_key("payment", order.id, order.live_payment) for order in paying]
@@ -421,7 +422,7 @@ def _work_of(order: Order) -> Iterable[WaitsFor]:
 def is_held_by_refunds(order: Order, refunds: Iterable[Refund]) -> bool:
     """Return whether no piece of the order may be shipped, because money has gone back."""
     refunded = _refunded(order, refunds)
-    return not BLOCKS_SHIPPING.isdisjoint(order.attention_codes) or not any(map(refunded.shippable, order.lines))
+    return not any(map(refunded.shippable, order.lines))
 
 
 def has_refunded_pieces(order: Order, refunds: Iterable[Refund]) -> bool:

@@ -162,6 +162,16 @@ async def ship(visit: Visit) -> None:
     visit.say(N_("The parcel is shipped."))
 
 
+async def hold(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/hold"))
+    visit.say(N_("The order is on hold. Say why in a note."))
+
+
+async def release(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/release"))
+    visit.say(N_("The hold is released."))
+
+
 async def change_tracking(visit: Visit) -> None:
     await visit.command(_part(visit, "shipments", "tracking"), tracking_of(visit))
     visit.say(N_("The tracking is saved."))
@@ -244,6 +254,8 @@ _ACTIONS: Final[dict[str, Action]] = {
     "refund": refund,
     "settle": _with_note("refunds", "settle-outside", N_("The refund is marked as paid.")),
     "mark-failed": _with_note("refunds", "mark-failed", N_("The refund is marked as failed.")),
+    "hold": hold,
+    "release": release,
     "ship": ship,
     "tracking": change_tracking,
     "deliver": deliver,

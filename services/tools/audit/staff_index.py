@@ -72,7 +72,7 @@ def _facts(order: Order, *, has_address: bool) -> list[str]:
     has_goods = any(line.quantity > line.cancelled + line.shipped for line in order.lines)
     facts = {
         "capture": is_confirmed and is_short,
-        "shipment": is_confirmed and has_goods and (order.is_due_on_delivery or not is_short),
+        "shipment": is_confirmed and has_goods and not order.holds and (order.is_due_on_delivery or not is_short),
         "delivery": any(line.shipped > line.delivered for line in order.lines),
         "personal data": has_address,
     }

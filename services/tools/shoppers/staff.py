@@ -400,6 +400,9 @@ class Staff:
             for action in await self._actions(order["id"], "settle_outside"):
                 path = "/v1/orders/{}/refunds/{}/settle-outside"
                 await self._change("refund", path, order["id"], action["number"], body={"note": "by transfer"})
+        overview = (await self._account.ask("GET", "/v1/orders/{}/overview", order["id"])).body
+        if overview["shipping_hold"] == "held":
+            await self._do("/v1/orders/{}/release", order["id"], seen=overview["version"])
         await self._do("/v1/orders/{}/attended", order["id"], allowed=())
 
     async def _retry_parked(self) -> None:

@@ -270,7 +270,7 @@ class OrderRules(RuleBasedStateMachine):
             assert before.state is OrderState.CONFIRMED
             assert before.captured >= before.owed
             assert self.full_order().has_address
-            assert reconciliation_rules.BLOCKS_SHIPPING.isdisjoint(before.attention_codes)
+            assert not before.holds
 
     @rule()
     def attend(self) -> None:

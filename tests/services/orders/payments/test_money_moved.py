@@ -60,11 +60,11 @@ async def test_a_refund_at_the_provider_is_noticed_and_the_order_is_not_shipped(
     path = f"/v1/orders/{order['id']}"
     await _at_the_desk(paid, "refunds", {"amount": amount, "currency": "EUR"})
     await _needs_attention(paid, order, "refunded_at_provider")
-    await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
+    await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
     (refund,) = await paid.get(f"{path}/refunds")
     assert (refund["state"], refund["amount"], refund["origin"]) == ("succeeded", amount, "provider")
     await _auditor_agrees(paid)
-    await paid.did(paid.staff, f"{path}/attended")
+    await paid.did(paid.staff, f"{path}/release")
     answer = await paid.say(paid.staff, f"{path}/shipments", SHIPMENT)
     assert answer.status == (409 if amount == 2500 else 201), await answer.text()
 
@@ -124,15 +124,15 @@ async def test_a_chargeback_is_noticed_and_so_is_its_end(paid: PaidShop, is_won:
     path = f"/v1/orders/{order['id']}"
     await _at_the_desk(paid, "chargeback", at="control")
     await _needs_attention(paid, order, "charged_back")
-    await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
+    await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "order_held")
     await _auditor_agrees(paid)
     await _at_the_desk(paid, "chargeback/end", {"won": is_won}, at="control")
     if is_won:
         await _needs_attention(paid, order, "money_came_back")
-        await paid.did(paid.staff, f"{path}/attended")
+        await paid.did(paid.staff, f"{path}/release")
         await paid.did(paid.staff, f"{path}/shipments", SHIPMENT)
     else:
-        await paid.did(paid.staff, f"{path}/attended")
+        await paid.did(paid.staff, f"{path}/release")
         await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
         await paid.did(paid.staff, f"{path}/cancel", {"reason": "charged back"})
         await paid.becomes(order, state="cancelled")
