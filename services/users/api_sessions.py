@@ -140,7 +140,7 @@ async def session_answer(call: Call, keys: SigningKeys, granted: Granted, status
     body = body_of(
         SessionBody,
         granted,
-        access_token=sign(Audience.SERVICES),
+        access_token=sign(Audience.SERVICES, email=granted.email, is_email_verified=granted.is_email_verified),
         account_token=sign(Audience.USERS),
         token_type="Bearer",  # noqa: S106
         expires_in=TOKEN_TTL_S,

@@ -69,7 +69,6 @@ from services.users.records import (
     enrolment_key,
     mailed_of,
     outline_session,
-    outline_user,
     secret_hash,
     secured_key,
     session_key,
@@ -98,6 +97,8 @@ class Granted(Struct, frozen=True):
     refresh_token: str
     expires_ms: int
     needs_second_factor: bool
+    email: str
+    is_email_verified: bool
 
 
 class Opening(NamedTuple):
@@ -188,7 +189,8 @@ class Sessions:
     def _granted(self, user: User, session: Session, family: str, secret: str) -> Granted:
         needs = self._demands_second_factor and user.role is not Role.CUSTOMER and not user.has_second_factor
         token = f"{user.id}.{family}.{secret}"
-        return Granted(user.id, Role.CUSTOMER if needs else user.role, session.id, token, session.expires_ms, needs)
+        role, is_verified = Role.CUSTOMER if needs else user.role, user.is_email_verified or user.is_email_confirmed
+        return Granted(user.id, role, session.id, token, session.expires_ms, needs, user.email, is_verified)
 
     async def _end(self, txn: kvstore.Transaction, user_id: int, session_ids: list[str]) -> None:
         if session_ids:
@@ -216,7 +218,8 @@ class Sessions:
             owner = await txn.get(user_key(user_id))
             if record is None or owner is None:
                 raise _invalid()
-            session, user, now = outline_session(record.value), outline_user(owner.value), self._clock_ms()
+            user = await personal_data(self._store, Service.USERS).decode(User, owner.value)
+            session, now = outline_session(record.value), self._clock_ms()
             if now >= session.expires_ms:
                 raise _invalid()
             if hmac.compare_digest(secret_hash(secret), session.token_hash):

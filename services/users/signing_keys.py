@@ -27,6 +27,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
+from services.contracts.emails import inbox_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -61,10 +62,19 @@ class SigningKey(Struct, frozen=True):
         x = base64.urlsafe_b64encode(self.public).decode().rstrip("=")
         return PublicKey("OKP", "Ed25519", ALGORITHM, "sig", self.kid, x)
 
-    def sign(self, user_id: int, role: Role, session_id: str = "", audience: Audience = Audience.SERVICES) -> str:
-        """Return a new access token."""
+    def sign(
+        self,
+        user_id: int,
+        role: Role,
+        session_id: str = "",
+        audience: Audience = Audience.SERVICES,
+        *,
+        email: str = "",
+        is_email_verified: bool = False,
+    ) -> str:
+        """Return a new access token. It has only a hash of the `email`."""
         now = int(time.time())
-        claims = {
+        claims: dict[str, object] = {
             "iss": ISSUER,
             "aud": audience.value,
             "sub": str(user_id),
@@ -75,6 +85,8 @@ class SigningKey(Struct, frozen=True):
         }
         if session_id:
             claims["sid"] = session_id
+        if email:
+            claims |= {"mailbox": tokens.mailbox_hash(user_id, inbox_of(email)), "email_verified": is_email_verified}
         return jwt.encode(claims, Ed25519PrivateKey.from_private_bytes(self.secret), ALGORITHM, {"kid": self.kid})
 
 

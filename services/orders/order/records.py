@@ -151,6 +151,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent mails when it was placed. So its changes cause mails.
+    - `is_proved`: the customer has shown that they read the emails to the contact, or the shop sends none.
     - `with_payment`: the transaction that placed the order also stored its first payment.
     - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
     - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.
@@ -187,6 +188,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     paid_ms: int = 0
     is_due_on_delivery: bool = False
     is_mailed: bool = False
+    is_proved: bool = False
     quote: Quote = Quote()
     coupon_limit: int = 0
     coupon_max: int = 0

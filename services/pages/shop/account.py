@@ -112,6 +112,7 @@ async def show_confirmation(visit: Visit) -> View:
 
 async def confirm_email(visit: Visit) -> str:
     await visit.users.send("POST", "/v1/email-confirmations", {"token": visit.text("token")})
+    await visit.renew(is_optional=True)  # the order service learns of it from the new token
     visit.say(N_("Your email is confirmed."))
     return "/account/settings"
 

@@ -14,6 +14,7 @@ Rules
 
 from __future__ import annotations
 
+import hashlib
 import math
 import time
 from collections.abc import Callable
@@ -68,10 +69,21 @@ class Caller(NamedTuple):
     session_id: str = ""  # empty for a service's own token
     good_until_s: float = math.inf  # by the clock of the process that verified the token
     issued_s: float = math.inf
+    mailbox: str = ""  # the `mailbox_hash` of the account's email
+    is_email_verified: bool = False
 
     @property
     def is_staff(self) -> bool:
         return self.role is not Role.CUSTOMER
+
+    def has_mailbox(self, inbox: str) -> bool:
+        """Return whether the account's email reaches this mailbox, which is a result of `emails.inbox_of`."""
+        return self.mailbox == mailbox_hash(self.user_id, inbox)
+
+
+def mailbox_hash(user_id: int, inbox: str) -> str:
+    """Return the claim by which a service recognises a user's mailbox. The token does not show the address."""
+    return hashlib.blake2b(f"{user_id} {inbox}".encode(), digest_size=12).hexdigest()
 
 
 class _Claims(Struct, frozen=True):
@@ -85,6 +97,8 @@ class _Claims(Struct, frozen=True):
     iat: int
     exp: int
     sid: str = ""
+    mailbox: str = ""
+    email_verified: bool = False
 
 
 class Tokens:
@@ -175,7 +189,7 @@ class Tokens:
         good_until_s = claims.exp + _CLOCK_SKEW_S
         if now_s >= good_until_s:
             raise token_problem("token_expired", "Refresh your session, or sign in again")
-        return Caller(user_id, claims.role, claims.sid, good_until_s, claims.iat)
+        return Caller(user_id, claims.role, claims.sid, good_until_s, claims.iat, claims.mailbox, claims.email_verified)
 
 
 @lru_cache(maxsize=16)  # all tokens of one signing key have the same header

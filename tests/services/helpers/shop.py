@@ -212,8 +212,8 @@ class Shop:
         self._access_log.flush()
         return self._access_lines.getvalue()
 
-    async def customer(self) -> Person:
-        return await self._person(Role.CUSTOMER)
+    async def customer(self, *, is_verified: bool = True) -> Person:
+        return await self._person(Role.CUSTOMER, is_verified)
 
     async def staff(self) -> Person:
         return await self._person(Role.STAFF)
@@ -221,13 +221,14 @@ class Shop:
     async def admin(self) -> Person:
         return await self._person(Role.ADMIN)
 
-    async def _person(self, role: Role) -> Person:
+    async def _person(self, role: Role, is_verified: bool = True) -> Person:
         number = next(_numbers)
         session = "" if role is Role.CUSTOMER else uuid.uuid4().hex
         if session:
             await self.store_of_users.put(session_key(number, session), blank_session(number, session))
         sign = partial((await self.signing_key()).sign, number, role, session)
-        return Person(number, f"{role}{number}@example.com", sign(Audience.SERVICES), sign(Audience.USERS))
+        email = f"{role}{number}@example.com"
+        return Person(number, email, sign(email=email, is_email_verified=is_verified), sign(Audience.USERS))
 
     async def register(self, role: Role = Role.CUSTOMER) -> Person:
         """Return a new, signed-in user with an account. Another role than customer is given as
