@@ -37,7 +37,8 @@ from bench.websystem import (
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.web.public_keys import COPY_KEY, copy_of
+from services.shared.store.records import encode
+from services.shared.web.public_keys import COPY_KEY
 from services.users.accounts import account_puts
 from services.users.email_index import email_key
 from services.users.signing_keys import SIGNING_KEYS
@@ -113,7 +114,7 @@ class Shop:
         try:
             async with kvstore.connect(",".join(self._cluster.endpoints)) as store:
                 if self.workload is Workload.ORDERS:
-                    await store.put(COPY_KEY, await copy_of(store, people.ring.public()))
+                    await store.put(COPY_KEY, encode(people.ring.public()))
                     return
                 await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(people.ring, SHOP))
                 for at in range(0, len(people.customers), _ACCOUNTS_AT_ONCE):

@@ -13,7 +13,7 @@ import smtplib
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from contextlib import ExitStack, asynccontextmanager, chdir, closing
+from contextlib import ExitStack, asynccontextmanager, closing
 from urllib.parse import quote
 
 import msgspec
@@ -32,7 +32,8 @@ from services.shared.private_files import access_key
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
-from services.shared.web.public_keys import COPY_KEY, copy_of
+from services.shared.store.records import encode
+from services.shared.web.public_keys import COPY_KEY
 from services.shared.web.tokens import Role
 from services.shared.work.jobs import MAIL_JOB, queue_of
 from services.tools.access_keys import give_access
@@ -186,8 +187,7 @@ class Shop:
                 await store.access_add(ADMIN, admin=True, secret=secret)
             await give_access(self._url(ADMIN), ("orders", "worker", "audit"), self._setup.directory / "access")
         async with kvstore.connect(self._url(ADMIN)) as store:
-            with chdir(self._setup.directory):  # the master key of the order service is a file there
-                await store.put(COPY_KEY, await copy_of(store, self._setup.ring.public()))
+            await store.put(COPY_KEY, encode(self._setup.ring.public()))
 
     async def _count_paid(self) -> int:
         async with kvstore.connect(self._url(ADMIN)) as store:

@@ -80,7 +80,7 @@ services:
           for name; do mkdir -p /certs/secrets/$$name && cp -p $$file /certs/secrets/$$name; done
         }
         secret USERS_MASTER_KEY users
-        secret ORDERS_MASTER_KEY orders
+        secret ORDERS_MASTER_KEY orders worker
         secret USERS_EVENTS_SECRET users orders
         secret STORE_CREDIT_SECRET users orders worker
         secret PAGES_SECRET pages

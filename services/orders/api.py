@@ -34,6 +34,7 @@ from services.orders.checkout.placement import GuestOrderInput, LineItemInput, O
 from services.orders.erasure import forget_guest
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
+from services.orders.invoices.buyers import keep_buyer
 from services.orders.invoices.records import Buyer
 from services.orders.order import cancellation_rules
 from services.orders.order.bodies import contact_body, event_of, order_body, order_of, paid_body
@@ -386,6 +387,7 @@ class OrderEndpoints:
         has a country, the address must be in it: tax and shipping were calculated for it.
         """
         address = asdict(checked_address(body))
+        await self._keep_buyer(call, id)
         before = await read_ship_to(self._store, id)  # its contact and billing address stay, and never change
         ship_to = ShipTo(**address) if before is None else replace(before, **address)
         stored, buyer = [await self._personal.encode(one, SHOP) for one in (ship_to, Buyer.of(ship_to))]
@@ -431,10 +433,15 @@ class OrderEndpoints:
         all typed texts go too, and it gets no more mails. The orders of an account are erased with the account.
         Invoices keep the buyer for as long as `GET /v1/invoicing` says.
         """
+        await self._keep_buyer(call, id)
         answer = await self._orders.change(call.command, call.caller, id, forget_guest)
         if answer.status == 200:  # also for a repeated request, whose first copy may have ended here
             await forget_notes(self._store, [id])
         return answer
+
+    async def _keep_buyer(self, call: Call, order_id: int) -> None:
+        if (await self._orders.read_for(call.caller, order_id)).order.is_invoiced:
+            await keep_buyer(self._store, order_id)
 
     @post(
         "/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True, condition=Condition.OFFERED

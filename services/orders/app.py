@@ -80,8 +80,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     `allowance`, customers may have any amount stored. Without a `users_url`, only the public keys in the store verify
     tokens. `users_secrets` returns the secrets that sign the events of the user service.
     Subscriptions may have internal addresses only in `webhook_networks`. `declined_cards` is the limit of a customer
-    in an hour, or 0 for none. `language` is that of the products' texts. Without `keeps_index`, only searches write
-    the index for staff."""
+    in an hour, or 0 for none. `language` is that of the products' texts."""
 
     users_url: str = ""
     users_secrets: Callable[[], Sequence[str]] = tuple
@@ -94,7 +93,6 @@ class Settings(Struct, frozen=True, kw_only=True):
     webhook_networks: Networks = ()
     declined_cards: int = 0
     language: str = "en"
-    keeps_index: bool = False
 
 
 def create_app(
@@ -156,8 +154,6 @@ def create_app(
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(beside(keys.run))
     app.cleanup_ctx.append(beside(index.keep_reading))
-    if settings.keeps_index:
-        app.cleanup_ctx.append(beside(index.keep_writing))
     app.cleanup_ctx.append(beside(search.run))
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry), drains_with=app))

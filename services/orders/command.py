@@ -136,7 +136,6 @@ def main(
         templates=templates,
         users_url=users_url,
         language=language,
-        keeps_index=True,
         users_secrets=users_secrets(),
         providers=load_providers(providers, psp_url),
         pay_within_s=pay_within_minutes * 60,
@@ -173,8 +172,8 @@ def worker(
 
     Workers charge and refund payments, and let unpaid orders expire. Without a worker, no order gets paid.
 
-    A worker needs no master key. For the sandbox provider, it needs SANDBOX_PSP_API_KEY and
-    SANDBOX_PSP_WEBHOOK_SECRETS, as the service does.
+    A worker is a part of the order service. It needs the same ORDERS_MASTER_KEY or ORDERS_KEY_SERVICE, and the same
+    secrets of the payment providers.
     """
     from services.orders.payments.loading import load_providers
     from services.orders.worker import Listener, run_worker

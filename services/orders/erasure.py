@@ -30,7 +30,8 @@ from services.contracts import events
 from services.contracts.orders import is_guest
 from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
-from services.orders.invoices.issuing import FORGET_BUYER
+from services.orders.invoices.buyers import keep_buyer
+from services.orders.invoices.issuing import FORGET_BUYER, summaries_of
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
@@ -139,6 +140,8 @@ async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int
 
 async def _forget_damaged(store: kvstore.Client, order_id: int, user_id: int) -> None:
     """Delete the address of an order that no rule can change. The event takes the person out of the index for staff."""
+    if (await summaries_of(store, [order_id]))[order_id]:
+        await keep_buyer(store, order_id)
     key = address_key(order_id)
     event = EVENT_LOG.append(("order.updated", events.order(order_id), {"order_id": order_id, "user_id": user_id}))
     await store.txn([kvstore.absent(key)], failure=[kvstore.Delete(key), event])
@@ -152,6 +155,8 @@ async def _mark(store: kvstore.Client, orders: OrderStore, order: Order, by_ms: 
         forget(draft, by_ms, is_last=is_last)
         order = draft.order  # a refund may have begun since the order was read
 
+    if order.is_invoiced:
+        await keep_buyer(store, order.id)
     if _is_open(order) or not order.forget_by_ms:
         await orders.apply(order.id, mark)
     is_left = _is_open(order)

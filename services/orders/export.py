@@ -16,7 +16,6 @@ from msgspec import Meta, Raw, Struct
 from msgspec.structs import asdict
 
 import kvstore
-from services.contracts.addresses import PostalAddress
 from services.contracts.carts import CartState
 from services.contracts.emails import normalise_email
 from services.contracts.invoices import DocumentBody
@@ -32,7 +31,8 @@ from services.contracts.orders import (
     is_guest,
 )
 from services.orders.checkout.carts import cart_key, carts_of, decode_cart
-from services.orders.invoices.records import Buyer, buyer_key, decode_document, documents_of
+from services.orders.invoices.buyers import read_buyer
+from services.orders.invoices.records import decode_document, documents_of
 from services.orders.order.bodies import contact_body, event_of, order_of, payment_body
 from services.orders.order.draft import FullOrder
 from services.orders.order.order_store import OrderStore
@@ -52,7 +52,7 @@ from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import ID_MAX, Id, Timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import body_of, encode, read_keys, read_values
+from services.shared.store.records import body_of, encode, read_values
 from services.shared.web.answers import json_response
 from services.shared.web.endpoints import Access, Call, get
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, page_of
@@ -173,8 +173,8 @@ class ExportEndpoints:
 
     async def _export(self, found: FullOrder) -> OrderExport:
         order = found.order
-        address, billed = await read_keys(self._store, (address_key(order.id), buyer_key(order.id)))
-        buyer = body_of(PostalAddress, await self._personal.decode(Buyer, billed.value)) if billed else None
+        address = await self._store.get(address_key(order.id))
+        buyer = await read_buyer(self._store, order.id) if order.is_invoiced else None
         notes = await self._personal.decode_all(Note, await self._values(notes_of(order.id)))
         documents = map(decode_document, await self._values(documents_of(order.id)) if order.documents else ())
         events = first_events(order)

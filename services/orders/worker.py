@@ -1,5 +1,5 @@
-"""A process that does the order service's durable jobs: `python -m services worker`. Any number may run.
-It also keeps the index for staff up to date (`staff/index.py`).
+"""A process that does the order service's durable jobs: `python -m services worker`. Any number may run. It is a part
+of that service, and has its master key. It also keeps the index for staff up to date (`staff/index.py`).
 
 It serves no customers. With a `Listener` it answers the same three paths for monitoring as the services do: `/livez`,
 `/readyz` (200 while the worker has its lease and reaches the store) and `/metrics` (`services.shared.work.metrics`).
@@ -25,9 +25,13 @@ from services.orders.payments.changes import begin_changes
 from services.orders.payments.loading import OpenProvider
 from services.orders.payments.provider import Provider
 from services.orders.payments.reconciliation_rounds import begin_rounds
+from services.orders.staff.index import OrderIndex
+from services.shared.customer_keys import log_failure
 from services.shared.store.clocks import clock_compared, until_clock_is_right
 from services.shared.store.connecting import connect_service
+from services.shared.store.master_keys import has_master_key
 from services.shared.store.owners import Service
+from services.shared.store.personal_data import keys_key, personal_data
 from services.shared.web.app import operators_app
 from services.shared.web.connections import outgoing, raise_descriptor_limit
 from services.shared.web.in_flight import STATE
@@ -53,7 +57,7 @@ def run_worker(
     endpoints: str | None, providers: Sequence[OpenProvider], stop_s: float, listener: Listener | None = None
 ) -> None:
     """Work until SIGTERM or SIGINT. Then running jobs get `stop_s` seconds to end, or until a second signal. Other
-    workers continue the rest. Raises `CannotServe`, and ValueError if `endpoints` is malformed."""
+    workers continue the rest. Raises `CannotServe`, `StartupError`, and ValueError for malformed `endpoints`."""
     if listener is not None:
         check_host(listener.host, listener.insecure)
     raise_descriptor_limit()
@@ -103,7 +107,29 @@ async def _work(
 
 async def _run(store: kvstore.Client, worker: Worker) -> None:
     await until_clock_is_right(store)
-    await worker.run()
+    await _check_master_key(store)
+    indexing = asyncio.create_task(OrderIndex(store).keep_writing())
+    indexing.add_done_callback(log_failure)
+    try:
+        await worker.run()
+    finally:
+        indexing.cancel()
+
+
+async def _check_master_key(store: kvstore.Client) -> None:
+    """Wait until the master key can be checked. Raises `kvstore.StartupError` if it is missing or wrong."""
+    while True:
+        try:
+            # A worker never makes the first key: the service may have been given another one.
+            if has_master_key(Service.ORDERS) or await store.get(keys_key(Service.ORDERS)):
+                await personal_data(store, Service.ORDERS).poll()
+                return
+            log.info("waiting for the first start of the order service, which makes the master key")
+        except kvstore.StartupError:
+            raise
+        except kvstore.KvError as error:
+            log.warning("cannot check the master key yet", code=error.code)
+        await asyncio.sleep(PAUSE_S)
 
 
 async def _begin_rounds(store: kvstore.Client, providers: Sequence[Provider]) -> None:

@@ -53,7 +53,7 @@ def beside(
 
     async def running(app: web.Application) -> AsyncIterator[None]:
         working = asyncio.create_task(work())
-        working.add_done_callback(_log_failure)
+        working.add_done_callback(log_failure)
         uncancelled.append(working)
         yield
         await cancel(app)
@@ -64,7 +64,7 @@ def beside(
     return running
 
 
-def _log_failure(working: asyncio.Task[None]) -> None:
+def log_failure(working: asyncio.Task[None]) -> None:
     """Log why the work has failed. Otherwise nobody would know before the process stops."""
     error = None if working.cancelled() else working.exception()
     if error is not None:

@@ -23,7 +23,8 @@ from bench.people import Customer, People
 from bench.results import BenchError, Measurement
 from bench.websystem import SKU, Workload
 from bench.wrk import Wrk
-from services.shared.web.public_keys import COPY_KEY, FetchedKeys, copy_of
+from services.shared.store.records import encode
+from services.shared.web.public_keys import COPY_KEY, FetchedKeys
 from services.shared.web.tokens import ISSUER, Audience, Role, Tokens
 from services.users.records import User
 from services.users.signing_keys import KeyRing
@@ -201,7 +202,7 @@ async def test_tokens_are_valid_for_our_services_and_for_the_peers(tmp_path: Pat
     check = TokenCheck()
     check.learn({made.ring.current.kid: made.ring.current.public}, ())
     async with kvstore.open_embedded(str(tmp_path / "people")) as store:
-        await store.put(COPY_KEY, await copy_of(store, made.ring.public()))
+        await store.put(COPY_KEY, encode(made.ring.public()))
         ours = Tokens(FetchedKeys(store, ""))
         for customer in made.customers:
             header = f"Bearer {customer.token}"

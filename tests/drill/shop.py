@@ -48,7 +48,7 @@ _SECRETS_OF: Final = {
     "node": ("KVSTORE_CLUSTER_TOKEN",),
     "users": ("USERS_MASTER_KEY", "USERS_EVENTS_SECRET"),
     "orders": ("ORDERS_MASTER_KEY", "USERS_EVENTS_SECRET", *_OF_PROVIDER),
-    "worker": _OF_PROVIDER,
+    "worker": ("ORDERS_MASTER_KEY", *_OF_PROVIDER),
     "sandbox-psp": _OF_PROVIDER,
     "proxy": (),
 }

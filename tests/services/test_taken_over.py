@@ -22,14 +22,13 @@ import kvstore
 from services.contracts.events import ACCOUNT_ERASED, INBOX_PATH
 from services.pages.cookie import Cookies, Memory, SignedIn
 from services.shared.events.signatures import sign
-from services.shared.problems import Problem
 from services.shared.store.audit_log import KEPT_S, log_of
 from services.shared.store.master_keys import MASTER_KEY, open_master_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import decode_shop_keys, keys_key
 from services.shared.store.records import encode
 from services.shared.web.app import READY_KEY
-from services.shared.web.public_keys import COPY_KEY, JWKS_PATH, FetchedKeys, KeySet
+from services.shared.web.public_keys import COPY_KEY, JWKS_PATH, KeySet
 from services.shared.web.tokens import Audience, Role
 from services.shared.work import jobs
 from services.tools.rights import RIGHTS
@@ -128,10 +127,6 @@ async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program:
     planted = encode(KeySet((own_key.as_jwk(), look_alike.as_jwk())))
     assert await refusal_of(thief.put(COPY_KEY, planted)) == expected
     assert await refusal_of(thief.put(b"users/signing-keys", planted)) == "access_denied"
-    restarted = FetchedKeys(shop.orders_store, "http://127.0.0.1:1")  # while the user service is down
-    with pytest.raises(Problem, match="cannot be asked"):
-        await restarted.find(own_key.kid)
-    assert await FetchedKeys(shop.orders_store, "").find(own_key.kid) is None  # with an empty --users-url
 
     # Forge tokens: with these keys, with each secret as the key of an HMAC, and without a signature.
     claims = jwt.decode(admin.account_token, options={"verify_signature": False})

@@ -1,4 +1,5 @@
 # The workers of the order service. The secret `worker` has KVSTORE_URL, and what your payment provider needs.
+# The master key comes from the secret `orders`.
 # If a worker ends, another one continues its jobs within about six seconds.
 apiVersion: apps/v1
 kind: Deployment
@@ -18,6 +19,9 @@ spec:
           command: [python, -m, services.orders, worker, --metrics-host, 0.0.0.0, --metrics-port, "8004", --insecure]
           env:
             - {name: KVSTORE_CLUSTER_FILE, value: /cluster/orders}
+            - name: ORDERS_MASTER_KEY
+              valueFrom:
+                secretKeyRef: {name: orders, key: ORDERS_MASTER_KEY, optional: true} # absent with ORDERS_KEY_SERVICE
           envFrom:
             - secretRef: {name: worker}
           ports:

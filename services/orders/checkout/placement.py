@@ -54,7 +54,6 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.unpaid_limits import UnpaidLimits
-from services.orders.invoices.records import Buyer, buyer_key
 from services.orders.order.bodies import placed_body
 from services.orders.order.draft import creation
 from services.orders.order.records import (
@@ -246,8 +245,6 @@ class OrderPlacement:
             if payment is not None and buyer.network:
                 payment = msgspec.structs.replace(payment, network=buyer.network)
             created = creation(order, ship_to, payment)
-            if order.is_invoiced and personal is not None:  # the worker that writes the invoice has no key
-                created.append(kvstore.Put(buyer_key(order.id), await self._personal.encode(Buyer.of(personal), SHOP)))
             return self._attempt(created, requested, products, order, unchanged, terms)
 
         return await command.run(self._store, prepare, self._first_answer)

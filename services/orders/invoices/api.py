@@ -16,15 +16,14 @@ import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, checked_address
 from services.contracts.invoices import DocumentBody, Invoicing, Seller, Summary
 from services.orders.catalogue.categories import PUT_ATTEMPTS
+from services.orders.invoices.buyers import read_buyer
 from services.orders.invoices.e_invoice import xml_of
 from services.orders.invoices.export import export
 from services.orders.invoices.issuing import issue_some, summaries_of
 from services.orders.invoices.records import (
     SETTINGS_KEY,
     SUMMARIES,
-    Buyer,
     StoredInvoicing,
-    buyer_key,
     decode_document,
     decode_settings,
     decode_summary,
@@ -36,8 +35,7 @@ from services.shared.problems import Problem, field_problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, difference
 from services.shared.store.ids import ID_MAX, Id, Moment
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import personal_data
-from services.shared.store.records import body_of, encode, read_keys, revision_of
+from services.shared.store.records import body_of, encode, revision_of
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import LongText, Name, RequestBody, Text
 from services.shared.web.endpoints import Access, Call, Condition, Query, get, put
@@ -78,7 +76,6 @@ class InvoiceApi:
         self._store = store
         self._orders = orders
         self._audit = AuditLog(store, Service.ORDERS)
-        self._personal = personal_data(store, Service.ORDERS)
         self._issuing = asyncio.Lock()
 
     @get("/v1/invoicing", {200: Invoicing, 304: None}, reads_token=False, problems=("not_found",))
@@ -166,15 +163,13 @@ class InvoiceApi:
     async def _document(self, call: Call, order_id: int, number: int) -> DocumentBody:
         """Return a document that the caller may read. Raises `Problem` `not_found`."""
         order = (await self._orders.read_for(call.caller, order_id)).order
-        record, address = await read_keys(self._store, (document_key(order_id, number), buyer_key(order_id)))
+        record = await self._store.get(document_key(order_id, number))
         document = record and decode_document(record.value)
         if not document or not (document.summary.kind.is_for_customer or call.caller.is_staff):
             raise Problem("not_found", "The order has no such document")
-        buyer = None
-        if address is not None:
-            if call.caller.is_staff and order.user_id != call.caller.user_id:
-                await self._audit.record_view(call.staff, order.user_id)
-            buyer = body_of(PostalAddress, await self._personal.decode(Buyer, address.value))
+        buyer = await read_buyer(self._store, order_id)
+        if buyer is not None and call.caller.is_staff and order.user_id != call.caller.user_id:
+            await self._audit.record_view(call.staff, order.user_id)
         return DocumentBody(**asdict(document), buyer=buyer)
 
 

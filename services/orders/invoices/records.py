@@ -7,7 +7,7 @@
 | `document-counter` | `Counter`: the last number |
 | `document/{number}` | `StoredSummary` |
 | `order-document/{order}/{number}` | `StoredDocument` |
-| `document-buyer/{order}` | `Buyer`. It is written with the order, and never changes after the first document |
+| `document-buyer/{order}` | `Buyer`. It is written before the order's address is changed or erased (`buyers.py`) |
 """
 
 from __future__ import annotations

@@ -9,8 +9,7 @@ Rules
 1. A sale writes nothing for the index. The log of events says which orders have changed. Their entries are made
    again from their records, many at once. So each change of an order's address, parcels or work needs an event.
 2. One transaction writes blocks and the position, if nobody else has moved it. So any number of processes may try.
-3. The processes of the order service catch up every second. (A worker cannot: it has no master key.) Each search does
-   the rest first, so it sees all earlier changes.
+3. The workers catch up every second. Each search does the rest first, so it sees all earlier changes.
 4. The text is encrypted with the shop's key. When an order's address is erased, its entry loses all personal data.
 5. A process that searches keeps the blocks in its memory, and reads only those that have changed. It does so at least
    once in `KEPT_S`, so erased data leaves the memory too.

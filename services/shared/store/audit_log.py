@@ -51,7 +51,7 @@ from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
-from services.shared.store.sealing import Personal, is_blank
+from services.shared.store.sealing import Personal
 from services.shared.store.sessions import marks_against, session_ended
 
 KEPT_S: Final = 180 * 24 * 3600.0  # half a year, because intrusions are often found months later
@@ -224,8 +224,7 @@ class AuditLog:
         """Return the writes of an entry. `owner` is the user whose key encrypts the network address, or `SHOP`.
         `indexes` are the prefixes of the indexes that list the entry."""
         came_from = EntryOrigin(origin.address, origin.user_agent)
-        # A worker names no origin, and has no key to encrypt one.
-        sealed = encode(came_from) if is_blank(came_from) else await self._personal.encode(came_from, owner)
+        sealed = await self._personal.encode(came_from, owner)
         value = encode(msgspec.structs.replace(entry, origin_hash=hash_of(sealed)))
         name, lease = name_of(entry), await self._lease.take(2 + len(indexes))
         return [

@@ -99,11 +99,17 @@ def add_master_key(service: Service) -> Path | None:
     return path
 
 
+def has_master_key(service: Service) -> bool:
+    """Return whether this process was given a master key of the service. It may be a wrong one."""
+    name = MASTER_KEY[service]
+    return bool(variable(KEY_SERVICE[service]) or variable(name)) or secret_file(name).exists()
+
+
 def open_master_key(service: Service, *, may_make: bool) -> MasterKey:
     """Return a service's master key. With `may_make`, a missing one is made. Raises `kvstore.StartupError`."""
     name, function = MASTER_KEY[service], variable(KEY_SERVICE[service])
     if not function:
-        if not (may_make or variable(name) or secret_file(name).exists()):
+        if not (may_make or has_master_key(service)):
             raise _wrong(service, f"the personal data needs its master key, and {name} is missing")
         return SecretMasterKey(service, secret(name))
     try:

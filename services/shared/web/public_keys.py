@@ -5,8 +5,7 @@ Rules for the order service (`FetchedKeys`)
 1. It fetches the keys in the background, every `FETCH_EVERY_S`. The user service publishes a key a day before it signs
    with it. So no request has to wait for the user service.
 2. It keeps a copy in its own store. So it can start while the user service is down. A copy from a backup is not used,
-   because it may have a key that was stolen and dropped since. The copy has a MAC, made with a key that workers do not
-   have. So a worker that was taken over cannot plant a key.
+   because it may have a key that was stolen and dropped since.
 3. A token with an unknown key waits for the next fetch: after a theft, a new key signs at once. Fetches are at least
    `FETCH_PAUSE_S` apart, and at most `WAITING_MAX` requests wait. So forged tokens cannot overload either service.
 4. A token is refused only by a list that is newer than the token. If there is no such list, the answer is 503.
@@ -16,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import hmac
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
@@ -30,8 +28,6 @@ from msgspec import Meta, Struct
 
 import kvstore
 from services.shared.problems import Problem
-from services.shared.store.owners import Service
-from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, record_of, revision_of
 
 ALGORITHM: Final = "EdDSA"
@@ -61,19 +57,6 @@ class KeySet(Struct, frozen=True):
     """All keys that may have signed a valid token, and the one that will sign next."""
 
     keys: tuple[PublicKey, ...]
-
-
-class _Copy(KeySet, frozen=True):
-    mac: str = ""
-
-
-async def copy_of(store: kvstore.Client, keys: KeySet) -> bytes:
-    """Return the value for `COPY_KEY`. It needs the master key of the order service. Raises `kvstore.KvError`."""
-    return encode(_Copy(keys.keys, await _mac_of(store, keys)))
-
-
-async def _mac_of(store: kvstore.Client, keys: KeySet) -> str:
-    return await personal_data(store, Service.ORDERS).pseudonym(f"public keys {encode(keys).decode()}")
 
 
 class PublicKeys(ABC):
@@ -147,7 +130,7 @@ class PublicKeys(ABC):
 
 class FetchedKeys(PublicKeys):
     """The keys that the user service at `users_url` publishes. If that is empty, only the store's copy is used, which
-    `copy_of` has to make. That is for tests and benchmarks."""
+    somebody has to write to `COPY_KEY`. That is for tests and benchmarks."""
 
     def __init__(self, store: kvstore.Client, users_url: str, clock_s: Callable[[], float] = time.monotonic) -> None:
         super().__init__(store, clock_s)
@@ -193,8 +176,7 @@ class FetchedKeys(PublicKeys):
         self._take(fetched)
         self._copy_revision = max(self._copy_revision, revision)
         if fetched != copy:  # if another process has written meanwhile, its keys may be newer
-            value = await copy_of(self.store, fetched)
-            await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, value)])
+            await self.store.txn([kvstore.unchanged(COPY_KEY, revision)], [kvstore.Put(COPY_KEY, encode(fetched))])
         return True
 
     async def _read_copy(self, *, takes: bool = False) -> tuple[KeySet | None, int]:
@@ -205,12 +187,9 @@ class FetchedKeys(PublicKeys):
         if record is None or found.is_from_backup(record):
             return None, revision_of(record)
         try:
-            stored = msgspec.json.decode(record.value, type=_Copy)
+            copy = msgspec.json.decode(record.value, type=KeySet)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            stored = _Copy(())
-        copy = KeySet(stored.keys)
-        if not hmac.compare_digest(stored.mac.encode(), (await _mac_of(self.store, copy)).encode()):
-            log.error("the store's copy of the public keys is not from this service, and is not used")
+            log.error("the store's copy of the public keys is damaged, and is not used")
             return None, record.mod_revision
         if (takes or not self._keys) and record.mod_revision > self._copy_revision:
             self._copy_revision = record.mod_revision

@@ -35,7 +35,7 @@ from services.shared.store.records import encode, write
 from services.shared.web.client_addresses import PROXIES, Proxies
 from services.shared.web.limits import Allowance
 from services.shared.web.logs import AccessLog
-from services.shared.web.public_keys import COPY_KEY, copy_of
+from services.shared.web.public_keys import COPY_KEY
 from services.shared.web.tokens import ISSUER, TOKEN_TTL_S, Audience, Role
 from services.users.accounts import move_role
 from services.users.app import create_app as create_users
@@ -305,7 +305,7 @@ def signed(key: SigningKey, *, typ: str = "JWT", **changed: Any) -> str:
 async def trusted_key(store: kvstore.Client) -> SigningKey:
     """Return a key whose tokens the order service on this store accepts, without a user service."""
     keys = SigningKeys(store)
-    await store.put(COPY_KEY, await copy_of(store, await keys.published()))
+    await store.put(COPY_KEY, encode(await keys.published()))
     return await keys.current()
 
 

@@ -272,7 +272,7 @@ class _Run:
 
 
 def _started(found: Import, by: StaffRequest) -> Import:
-    """A worker has no master key, so it gets no network address. The audit log has that with the start."""
+    """This record is not encrypted, so it gets no network address. The audit log has that with the start."""
     starter = replace(by, origin=replace(by.origin, address="", user_agent=""))
     return replace(found, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
 

@@ -299,6 +299,21 @@ async def test_the_buyer_follows_the_address_until_the_first_invoice_and_goes_if
     assert await store.get(buyer_key(unpaid["id"])) is None
 
 
+@pytest.mark.parametrize("ship_to", [ADDRESS, None])
+async def test_a_sale_writes_no_buyer_and_a_later_address_changes_no_invoice(
+    paid: PaidShop, ship_to: dict[str, str] | None
+) -> None:
+    order = await paid.placed(ship_to=ship_to)
+    path = f"/v1/orders/{order['id']}"
+    await record_money(paid, order["id"])
+    assert await issuing.issue_all(paid.shop.store)
+    assert await paid.shop.store.get(buyer_key(order["id"])) is None
+    invoice = await paid.get(f"{path}/documents/1", paid.staff)
+    assert bool(invoice["buyer"]) == bool(ship_to)
+    await paid.did(paid.buyer, f"{path}/ship-to", {**ADDRESS, "name": "After"})
+    assert await paid.get(f"{path}/documents/1", paid.staff) == invoice
+
+
 async def all_jobs(store: kvstore.Client) -> Sequence[kvstore.Record]:
     return (await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
 

@@ -11,12 +11,10 @@ from urllib.parse import quote
 
 import msgspec
 import pytest
-from aiohttp.test_utils import TestServer
 
 import kvstore
 from services.contracts.orders import WaitsFor
 from services.contracts.states import OrderState
-from services.orders.app import Settings, create_app
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer
 from services.orders.order.draft import creation
 from services.orders.order.order_store import OrderStore
@@ -29,8 +27,6 @@ from services.shared.store.ids import ID_MAX, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.work import jobs
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import problem
 from tests.services.orders.invoices.test_invoices import run_job
@@ -128,18 +124,6 @@ async def test_words_that_no_order_has_do_not_hide_the_others(paid: PaidShop) ->
     }  # fmt: skip
     assert {typed: await found(typed) for typed in expected} == expected
     assert await found("Jo Smith", "&waits_for=delivery") == ([], False)
-
-
-async def test_the_order_service_keeps_the_index_without_a_search(
-    store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def has_a_block() -> bool:
-        return bool((await store.range(prefix=BLOCKS)).records)
-
-    monkeypatch.setattr(index, "_EVERY_S", 0.01)
-    async with TestServer(create_app(store, settings=Settings(keeps_index=True))):
-        await write_orders(store, range(1, 3))
-        await until(has_a_block, PATIENCE_S, "a block of the index", poll_s=0.01)
 
 
 async def test_a_restored_index_goes_on(store: kvstore.Client, tmp_path: Path) -> None:

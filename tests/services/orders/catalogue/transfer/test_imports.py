@@ -13,7 +13,6 @@ from services.orders.catalogue.transfer import importer, imports
 from services.orders.catalogue.transfer.imports import IMPORT_JOB, UNATTENDED_MS, Imports
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import PersonalData
 from services.shared.web.tokens import Role
 from services.shared.work.jobs import queue_of
 from tests.services.helpers.job_runs import decode_job, run_of
@@ -112,17 +111,6 @@ async def test_an_import_ends_with_the_session_that_started_it(
         await work(store)
         assert ("p3" in await products(store)) == (step == "start")
     assert (await latest(shop, other))["counts"]["rows_done"] == 6
-
-
-async def test_a_worker_imports_without_the_master_key(
-    store: kvstore.Client, shop: Shop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    staff = await shop.staff()
-    assert (await send(shop, staff, "SKU,Name,Regular price,Categories\ncup,Cup,1,Kitchen\n")).status == 202
-    with monkeypatch.context() as patch:
-        patch.delattr(PersonalData, "_shop_keys")
-        await work(store)
-    assert (await latest(shop, staff))["counts"]["created"] == 1
 
 
 async def test_imports_that_are_stopped_at_once_leave_only_the_last_file(store: kvstore.Client, shop: Shop) -> None:

@@ -1,0 +1,48 @@
+"""The buyer on an order's documents.
+
+A sale writes nothing for it: the documents show the billing address of the order. Documents never change, and they
+outlive an erasure. So whoever changes or deletes an order's address calls `keep_buyer` first.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+import structlog
+
+import kvstore
+from services.contracts.addresses import PostalAddress
+from services.orders.invoices.records import Buyer, buyer_key
+from services.orders.order.records import ShipTo, address_key
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.store.records import body_of, read_keys, revision_of
+from services.shared.store.sealing import Unreadable
+
+_NOBODY: Final = Buyer(*[""] * len(Buyer.__struct_fields__))  # so that a later address changes no document
+
+log = structlog.get_logger("services.orders")
+
+
+async def read_buyer(store: kvstore.Client, order_id: int) -> PostalAddress | None:
+    """Return the buyer of an invoiced order, or None if it has none, or no longer has one."""
+    kept, address = await read_keys(store, (buyer_key(order_id), address_key(order_id)))
+    personal = personal_data(store, Service.ORDERS)
+    if kept is not None:
+        buyer = await personal.decode(Buyer, kept.value)
+        return None if buyer == _NOBODY else body_of(PostalAddress, buyer)
+    return body_of(PostalAddress, Buyer.of(await personal.decode(ShipTo, address.value))) if address else None
+
+
+async def keep_buyer(store: kvstore.Client, order_id: int) -> None:
+    """Copy the buyer of an invoiced order into a record of its own, unless it has one."""
+    personal, key, buyer = personal_data(store, Service.ORDERS), buyer_key(order_id), _NOBODY
+    address = await store.get(address_key(order_id))
+    if address is not None:
+        try:
+            buyer = Buyer.of(await personal.decode(ShipTo, address.value))
+        except (Unreadable, msgspec.DecodeError):  # this must not stop an erasure or a new address
+            log.error("the address of an order is damaged, so its documents have no buyer", order_id=order_id)
+    unchanged = kvstore.unchanged(address_key(order_id), revision_of(address))
+    await store.txn([kvstore.absent(key), unchanged], [kvstore.Put(key, await personal.encode(buyer, SHOP))])

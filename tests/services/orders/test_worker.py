@@ -1,0 +1,60 @@
+"""A worker is a part of the order service, and has its master key."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from structlog.testing import capture_logs
+
+import kvstore
+from services.orders import worker
+from services.orders.staff import index
+from services.shared.store.master_keys import MASTER_KEY
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import PersonalData, keys_key
+from services.shared.work.jobs import queue_of
+from services.shared.work.worker import Worker
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
+
+
+def started(store: kvstore.Client) -> asyncio.Task[None]:
+    return asyncio.create_task(worker._run(store, Worker(store, queue_of(Service.ORDERS), {})))
+
+
+async def test_a_worker_makes_no_master_key_and_ends_without_the_right_one(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_waiting() -> bool:
+        return any("first start of the order service" in line["event"] for line in lines)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(worker, "PAUSE_S", 0.01)
+    monkeypatch.delenv(MASTER_KEY[Service.ORDERS])
+    with capture_logs() as lines:
+        working = started(store)
+        await until(is_waiting, PATIENCE_S, "a waiting worker", poll_s=0.01)
+    assert await store.get(keys_key(Service.ORDERS)) is None
+    working.cancel()
+
+    monkeypatch.setenv(MASTER_KEY[Service.ORDERS], "the-key-of-the-order-service-itself")
+    await PersonalData(store, Service.ORDERS).poll()
+    for key, why in (("", "ORDERS_MASTER_KEY is missing"), ("another" * 5, "needs the master key")):
+        monkeypatch.setenv(MASTER_KEY[Service.ORDERS], key)
+        with pytest.raises(kvstore.StartupError, match=why):
+            await started(store)
+
+
+async def test_a_worker_keeps_the_index_without_a_search(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def has_a_block() -> bool:
+        return bool((await paid.shop.store.range(prefix=index.BLOCKS)).records)
+
+    monkeypatch.setattr(index, "_EVERY_S", 0.01)
+    working = started(paid.shop.store)
+    await paid.placed()
+    await until(has_a_block, PATIENCE_S, "a block of the index", poll_s=0.01)
+    working.cancel()
+    await asyncio.wait((working,))
