@@ -143,7 +143,6 @@ class PaymentEvent(StrEnum):
     CAPTURE_PART = "be_partially_captured"
     CAPTURE_ALL = "be_fully_captured"
     REFUSE = "be_refused"
-    REFUSE_PART = "be_partially_refused"
     VOID = "be_voided"
     FINISH_VOID = "finish_voiding"
     LAPSE = "lapse"
@@ -192,19 +191,22 @@ PAYMENT: Final = StateMachine(
     Transition(_P.AUTHORISING, _PE.DECLINE, _P.FAILED, "", "another attempt is possible"),
     Transition(_P.UNKNOWN, _PE.DECLINE, _P.FAILED),
     Transition(_P.REQUIRES_ACTION, _PE.DECLINE, _P.FAILED),
+    Transition(_P.AUTHORISED, _PE.CAPTURE, _P.CAPTURING, "the order is confirmed", "all that is owed is captured"),
     Transition(
-        _P.AUTHORISED, _PE.CAPTURE, _P.CAPTURING,
-        "the order is confirmed, and the amount is at most the authorised one",
+        _P.PARTIALLY_CAPTURED, _PE.CAPTURE, _P.CAPTURING,
+        "version 1.0.0 captured only a part, or somebody captures more at the provider",
     ),
-    Transition(_P.PARTIALLY_CAPTURED, _PE.CAPTURE, _P.CAPTURING),
-    Transition(_P.CAPTURING, _PE.CAPTURE_PART, _P.PARTIALLY_CAPTURED),
+    Transition(
+        _P.CAPTURING, _PE.CAPTURE_PART, _P.PARTIALLY_CAPTURED,
+        "lines were cancelled before, or somebody captured a part at the provider",
+        "if more is owed, the order needs attention",
+    ),
     Transition(
         _P.CAPTURING, _PE.CAPTURE_ALL, _P.CAPTURED, "", "if the order is not confirmed any more, the money is refunded",
     ),
     Transition(
         _P.CAPTURING, _PE.REFUSE, _P.AUTHORISED, "nothing was captured before", "the order needs attention",
     ),
-    Transition(_P.CAPTURING, _PE.REFUSE_PART, _P.PARTIALLY_CAPTURED, "", "the order needs attention"),
     Transition(
         _P.REQUIRES_ACTION, _PE.VOID, _P.VOIDING,
         "the order is cancelled or expires, or the customer tries another card",

@@ -90,6 +90,8 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "customer", N_("The bank needs a confirmation. The goods are reserved until %(time)s."), until
     elif order.expires_at:
         yield "customer", N_("The order is not paid yet. The goods are reserved until %(time)s."), until
+    elif _waits_for_capture(order) and order.captured:
+        yield "shop", N_("The order is paid only in part. The shop has to settle that before it ships."), {}
     elif _waits_for_capture(order):
         yield "shop", N_("The bank holds the money. The shop has to capture it before it ships."), {}
     elif to_ship and view.ship_to is None:

@@ -75,7 +75,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
         raise Problem("order_state", f"An order that is {order.state} cannot be shipped")
     if order.captured < order.owed and not order.is_due_on_delivery:
         captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
-        raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture the rest first")
+        raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture it, or cancel unpaid goods")
     if order.holds:
         raise Problem("order_held", f"The order is on hold ({', '.join(order.holds)}): check it, then release it")
     if order.shipments >= SHIPMENTS_MAX:

@@ -277,13 +277,12 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `request_key`: the key of the present or last request to the provider. It is stored before the provider is called.
     - `requested_ms`: when that key was stored, or 0 for the authorisation, whose time is `created_ms`.
     - `provider`, `flow`: the provider's name, and what the customer does to pay.
-    - `has_one_capture`: staff capture later, and the provider releases the rest after the first capture.
     - `expires_ms`: the end of the time to pay, as the provider is told it. 0 if the flow is `token`.
     - `reference`: the proof with which staff marked it as paid, such as the number of a bank statement.
     - `network`: the number of the network address from which a card came, or 0 (`declines.py`).
     - `unpaid_max`: that of its `Method`.
     - `charge`: the provider's id of the charge.
-    - `captures`, `capture_amount`: the number of captures, and the amount of the newest one.
+    - `captures`, `capture_amount`: how often the shop has asked for a capture, and for how much the last time.
     - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
       taken the money before the other card was sent, it pays the order.
     - `failure`, `detail`: why the payment failed.
@@ -308,7 +307,6 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     provider: str
     flow: PaymentFlow = PaymentFlow.TOKEN
     requested_ms: int = 0
-    has_one_capture: bool = False
     expires_ms: int = 0
     reference: str = ""
     charge: str = ""

@@ -105,9 +105,7 @@ class WaitQuery(Query, frozen=True):
 
 
 class CaptureInput(RequestBody, frozen=True):
-    """A capture. Without `amount`, the authorised amount is captured, as far as it is still owed."""
-
-    amount: Amount | None = None
+    """A capture. It has no fields."""
 
 
 class PaidInput(RequestBody, frozen=True):
@@ -284,11 +282,14 @@ class PaymentEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
-        problems=("order_state", "amount_too_large"),
+        problems=("order_state",),
     )
     async def capture_payment(self, call: Call, id: Id, attempt: Number, body: CaptureInput) -> Answer:
-        """Capture an authorised payment, or part of it"""
-        return await self._orders.change(call.command, call.caller, id, payment_rules.capture, attempt, body.amount)
+        """Capture an authorised payment
+
+        This takes all that is owed. To take less, cancel lines first. The provider releases the rest.
+        """
+        return await self._orders.change(call.command, call.caller, id, payment_rules.capture, attempt)
 
     @post(
         "/v1/orders/{id}/payments/{attempt}/mark-paid",

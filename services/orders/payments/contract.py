@@ -375,10 +375,6 @@ async def a_held_amount_is_captured_later(rig: Rig) -> str | None:
     await rig.forget_keys()
     _is(Succeeded, await payment.find(payment.key(Operation.CAPTURE, 2)), "the capture from `find`")
     await payment.has(authorised=rig.amount, captured=part, is_voided=False)
-    if Ability.SEVERAL_CAPTURES in rig.provider.method.abilities:
-        _expect((found := await payment.find(payment.key(Operation.CAPTURE, 3))) is None, "None for the next", found)
-        await payment.done(rig.provider.capture, payment.capture(rig.amount - part, 3))
-        await payment.has(captured=rig.amount)
     return None
 
 

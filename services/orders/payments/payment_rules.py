@@ -36,7 +36,6 @@ from services.contracts.states import (
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
 from services.orders.order.records import Order, Payment, Refund, StockHeld
 from services.orders.payments.provider import (
-    Ability,
     Charge,
     DeclineCode,
     Method,
@@ -52,7 +51,6 @@ from services.shared.problems import Problem, field_problem
 # their number is limited.
 PAYMENTS_MAX: Final = 20
 REFUNDS_MAX: Final = 50
-CAPTURES_MAX: Final = 20
 # A webhook tells when the customer has confirmed a payment. The provider is also asked this often, in case the webhook
 # is lost. Later the pause is a tenth of the payment's age: a page that nobody pays costs 36 requests in half an hour.
 ACTION_POLL_MS: Final = 15_000
@@ -60,7 +58,6 @@ ACTION_POLL_MS: Final = 15_000
 LATE_POLL_MS: Final = 3_600_000
 
 REASON_CANCELLED: Final = "order_cancelled"
-_CAPTURE_FIRST: Final = "The order is not paid in full: capture the rest first, or cancel it, or refund an amount"
 # The provider is working on the payment, and the customer can only wait.
 _SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
 # A customer may try another card while a payment is in one of these.
@@ -68,6 +65,7 @@ _GIVES_WAY: Final = _SENDING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDI
 LATE_CAPTURE: Final = "late_capture"
 REFUND_FAILED: Final = "refund_failed"
 CAPTURE_REFUSED: Final = "capture_refused"
+PARTLY_PAID: Final = "partly_paid"
 REFUND_BY_HAND: Final = "refund_by_hand"
 PAID_TWICE: Final = "paid_twice"
 HOLD_LOST: Final = "hold_lost"
@@ -126,7 +124,6 @@ def new_payment(
         provider=method.name,
         flow=method.flow,
         unpaid_max=method.unpaid_max,
-        has_one_capture=capture is CaptureMode.MANUAL and Ability.SEVERAL_CAPTURES not in method.abilities,
         expires_ms=0
         if method.flow is PaymentFlow.TOKEN
         else max(order.expires_ms, order.created_ms + method.pay_within_ms),
@@ -157,25 +154,20 @@ def _make_way(draft: Draft, method: Method, token: str) -> None:
             withdraw(draft, payment)
 
 
-def capture(draft: Draft, attempt: int, amount: int | None = None) -> Payment:
-    """Capture the authorised amount as far as it is still owed, or only `amount` of it. Raises `Problem`:
-    `order_state`, `not_found`, `amount_too_large`."""
+def capture(draft: Draft, attempt: int) -> Payment:
+    """Capture all that is owed. The provider releases the rest of the authorised amount. Version 1.0.0 could capture a
+    part and have the rest held: such a rest can still be captured. Raises `Problem`: `order_state`, `not_found`."""
     order, payment = draft.order, draft.find(Payment, attempt)
     state = PAYMENT.next(payment.state, PaymentEvent.CAPTURE)
     if order.state is not OrderState.CONFIRMED:
         raise Problem("order_state", f"A payment of an order that is {order.state} cannot be captured")
     if payment.flow.is_by_hand:
         raise Problem("order_state", "This payment cannot be captured: mark it as paid when the money has come")
-    rest = min(payment.authorised, order.owed) - payment.captured
-    amount = rest if amount is None else amount
-    if payment.has_one_capture and (payment.captured or amount < rest):
-        raise Problem(
-            "order_state", "This provider allows one capture: capture all that is owed, or cancel goods first"
-        )
-    if payment.captures >= CAPTURES_MAX:
-        raise _too_large(f"A payment may have at most {CAPTURES_MAX} captures: cancel the goods that are not paid")
-    if rest <= 0 or amount > rest:
-        raise _too_large(f"At most {amount_text(max(rest, 0), order.currency)} may still be captured")
+    amount = min(payment.authorised, order.owed) - payment.captured
+    if amount <= 0:
+        raise Problem("order_state", "All that is owed is captured already")
+    if payment.captured and not payment.captures:
+        raise Problem("order_state", "Somebody captured a part at the provider: cancel the goods that are not paid")
     number = payment.captures + 1
     key = request_key(order.id, attempt, Operation.CAPTURE, number)
     return _send(draft, payment, state=state, captures=number, capture_amount=amount, request_key=key)
@@ -223,6 +215,9 @@ def refund(
     `invalid_body`, `amount_too_large`, `too_many_refunds`."""
     check_refund_count(draft)
     order, purpose = draft.order, NO_PURPOSE
+    if order.captured < order.owed and (lines or shipping or order.state is OrderState.CONFIRMED):
+        # The tax of such a refund would be a guess: it is not known yet which goods are paid.
+        raise Problem("order_state", "The order is not paid in full: cancel the goods that are not paid, or the order")
     if lines or shipping:
         if amount is not None:
             raise field_problem("/amount", "invalid_value", "Leave it out: the lines and shipping have their amounts")
@@ -232,16 +227,12 @@ def refund(
         amount = purpose.amount if is_typed else min(purpose.amount, order.captured - order.refunded)
     elif amount is None:
         purpose = Refunded(draft).everything(is_cancelled=False)
-        if order.state is OrderState.CONFIRMED and 0 < order.captured < order.owed:
-            raise Problem("order_state", _CAPTURE_FIRST)
     return give_back(draft, amount, reason, purpose)
 
 
 def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
     """Return what staff want to refund, with the price of the pieces. Raises `Problem` as `refund` does."""
     order, refunded = draft.order, Refunded(draft)
-    if order.captured < order.owed:
-        raise Problem("order_state", _CAPTURE_FIRST)
 
     def check(pointer: str, amount: int, left: int, what: str) -> None:
         if not 0 < amount <= left:
@@ -294,7 +285,7 @@ def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, r
     `amount_too_large`.
 
     This does not limit the number of refunds. A refund that follows from an answer of the provider or from a
-    cancellation cannot be refused. There is at most one for each capture and for each line, and one for the
+    cancellation cannot be refused. There is at most one for the capture and for each line, and one for the
     cancellation of the order."""
     order = draft.order
     rests = {payment.attempt: payment.captured - payment.refunded for payment in draft.payments.values()}
@@ -521,8 +512,7 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
         captured(draft, attempt, charge)
     elif not is_wanted:
         withdraw(draft, payment)
-    is_automatic = payment.capture is CaptureMode.AUTOMATIC and not payment.flow.is_by_hand
-    if is_wanted and is_automatic and draft.order.captured < order.owed:
+    elif payment.capture is CaptureMode.AUTOMATIC and not payment.flow.is_by_hand:
         capture(draft, attempt)
 
 
@@ -562,6 +552,8 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
         if draft.order.state is not OrderState.CANCELLING:
             draft.want_attention(LATE_CAPTURE)
         withdraw(draft, payment)
+    elif draft.order.captured < draft.order.owed:
+        draft.want_attention(PARTLY_PAID)
     else:
         excess = refund_due(draft, overpaid_before)
         if excess > 0:  # lines were cancelled during the capture
@@ -605,13 +597,11 @@ def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) ->
     payment = draft.find(Payment, attempt)
     if charge is not None and charge.captured > payment.captured:
         captured(draft, attempt, charge)
-        if draft.order.state is OrderState.CONFIRMED and draft.order.captured < draft.order.owed:
-            draft.want_attention(CAPTURE_REFUSED)
         return
     if charge is not None and charge.is_voided and not payment.captured:
         hold_lost(draft, attempt)
         return
-    event = PaymentEvent.REFUSE_PART if payment.captured else PaymentEvent.REFUSE
+    event = PaymentEvent.CAPTURE_PART if payment.captured else PaymentEvent.REFUSE
     payment = draft.move(payment, event, capture_amount=0)
     order = draft.order
     if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):

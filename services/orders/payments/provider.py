@@ -58,7 +58,6 @@ class Ability(StrEnum):
 
     CAPTURE_AT_ONCE = "capture_at_once"  # authorise and capture in one request: `Authorise.capture`
     CAPTURE_LATER = "capture_later"  # hold an amount, and take it with `capture`
-    SEVERAL_CAPTURES = "several_captures"  # the rest stays held after a capture. Otherwise the provider releases it
     VOID_UNSEEN = "void_unseen"  # void a payment that has not arrived. If it arrives later, it has no effect
 
 
@@ -114,8 +113,8 @@ class Method(Struct, frozen=True, kw_only=True):
 
 
 def request_key(order_id: int, attempt: int, operation: Operation, number: int = 1) -> str:
-    """Return the key `order:attempt:operation`. A payment may have several captures and refunds. From the second one
-    on, the key ends in its number: `12:1:refund-2`."""
+    """Return the key `order:attempt:operation`. A payment may have several refunds, and a refused capture may be tried
+    again. From the second one on, the key ends in its number: `12:1:refund-2`."""
     assert number >= 1, number
     key = f"{order_id}:{attempt}:{operation}" + (f"-{number}" if number > 1 else "")
     assert is_request_key(key), key
@@ -208,7 +207,7 @@ class Authorise(_Amount, frozen=True, kw_only=True):
 
 
 class Capture(_Amount, frozen=True, kw_only=True):
-    """Take the authorised amount, or part of it. `charge` is the provider's id of the charge."""
+    """Take the authorised amount, or less, and release the rest. `charge` is the provider's id of the charge."""
 
     charge: str
 

@@ -154,7 +154,8 @@ class Refunded:
         """Return `shipping` and `by_rate` of a new refund.
 
         A line and the shipping costs have their own rates. Money that names nothing is spread over what is left at each
-        rate. So is the money of a line, as far as such refunds have used up its rate."""
+        rate. So is the money of a line, as far as such refunds have used up its rate, and all money of an order that is
+        paid only in part: its invoice was spread in the same way."""
         order = self._order
         lines = {line.sku: line for line in order.lines}
         paid = (part_of(whole_line(line), line.uncharged, line.total - line.uncharged) for line in order.lines)
@@ -164,7 +165,7 @@ class Refunded:
         for one in purpose.lines:
             line = lines[one.sku]
             named.append(part_of(whole_line(line), line.total - self.left(line), one.amount))
-        return shipping, taken_from(left, amount, named)
+        return shipping, taken_from(left, amount, named if order.captured >= order.owed else ())
 
 
 def overpaid(draft: Draft) -> int:

@@ -123,7 +123,7 @@ def _part(visit: Visit, kind: str, verb: str) -> str:
 
 
 async def capture(visit: Visit) -> None:
-    await visit.command(_part(visit, "payments", "capture"), {"amount": _money(visit)})
+    await visit.command(_part(visit, "payments", "capture"), {})
     visit.say(N_("The capture is on its way to the provider."))
 
 

@@ -3,7 +3,7 @@
 | request | effect |
 |---|---|
 | `POST /v1/charges` | authorise: `{amount, currency, token, reference, return_url, mode}`. `capture` captures too |
-| `POST /v1/charges/{id}/captures` | `{amount, currency}`: capture all or a part. Several are possible |
+| `POST /v1/charges/{id}/captures` | `{amount, currency}`: capture all, or less. The rest is released |
 | `POST /v1/charges/{id}/void` | `{}`: give up the authorisation, if nothing is captured |
 | `POST /v1/voids` | `{payment}`: void the payment with this key. If it arrives later, it is refused |
 | `POST /v1/charges/{id}/refunds` | `{amount, currency}`: refund all or a part. Several are possible |

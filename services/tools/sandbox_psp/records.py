@@ -6,8 +6,8 @@ The status of a charge:
 |---|---|
 | requires_action | authorised or declined, when the customer decides; voided |
 | pending | authorised or declined, after a short time; voided |
-| authorised | partially_captured, captured; voided; expired, if nobody captures it |
-| partially_captured | captured |
+| authorised | captured, also for a smaller amount; voided; expired, if nobody captures it |
+| partially_captured, which only version 1.0.0 wrote | captured |
 | voided | captured, if a tester lets the customer pay late |
 | captured, declined, expired | none |
 

@@ -63,10 +63,7 @@ def capture(charge: Charge, amount: int, currency: str) -> Charge:
     _check_currency(charge, currency)
     if amount > charge.authorised - charge.captured:
         raise Refusal(409, "amount_too_large", f"{charge.authorised - charge.captured} are left to capture")
-    captured = charge.captured + amount
-    is_all = captured == charge.authorised
-    status = ChargeStatus.CAPTURED if is_all else ChargeStatus.PARTIALLY_CAPTURED
-    return _next(charge, status=status, captured=captured)
+    return _next(charge, status=ChargeStatus.CAPTURED, captured=charge.captured + amount)
 
 
 def void(charge: Charge) -> Charge:

@@ -280,11 +280,8 @@ class Staff:
 
     async def _capture(self, order_id: int) -> None:
         for payment in (await self._account.ask("GET", "/v1/orders/{}/payments", order_id)).body:
-            if payment["state"] not in ("authorised", "partially_captured"):
-                continue
-            rest = payment["authorised"] - payment["captured"]
-            body = {"amount": self._chance.randint(1, rest)} if rest and self._happens(0.3) else {}
-            await self._change("payment", "/v1/orders/{}/payments/{}/capture", order_id, payment["attempt"], body=body)
+            if payment["state"] == "authorised":
+                await self._change("payment", "/v1/orders/{}/payments/{}/capture", order_id, payment["attempt"])
 
     async def _take_cash(self, order_id: int) -> None:
         for action in await self._actions(order_id, "mark_paid"):

@@ -11,7 +11,7 @@ from pathlib import Path
 import kvstore
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.adapters.sandbox import CARD
-from services.orders.payments.provider import ChargeEntry, RefundEntry
+from services.orders.payments.provider import Capture, ChargeEntry, RefundEntry
 from services.tools.seed.prices import INVOICING
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
@@ -163,7 +163,9 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
 
     order = await begin("in parts", {"pot": 2}, "tok_ok", capture="manual")
     await paid.becomes(order, state="confirmed")
-    await paid.did(staff, f"{path('in parts')}/payments/1/capture", {"amount": 1000})
+    (charge,) = (one.charge.id for one in await paid.books.charges() if one.key == f"{order['id']}:1:authorise")
+    await paid.books.capture(Capture(key=f"{order['id']}:1:capture", amount=1000, currency="EUR", charge=charge))
+    await paid.did(staff, f"{path('in parts')}/payments/1/complete")
     await paid.becomes(order, captured=1000)
 
     order = await begin("cancelled", {"cup": 1}, "tok_ok")

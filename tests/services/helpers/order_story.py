@@ -66,7 +66,7 @@ class OrderStory(Transcript):
     """It also plays the provider, and the `IdempotentRequest` of a member of staff."""
 
     staff = _STAFF
-    method = replace(CARD, abilities=frozenset({Ability.CAPTURE_LATER, Ability.SEVERAL_CAPTURES}))
+    method = replace(CARD, abilities=frozenset({Ability.CAPTURE_LATER}))
 
     def __init__(self) -> None:
         super().__init__()

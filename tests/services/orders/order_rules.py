@@ -72,7 +72,7 @@ class OrderRules(RuleBasedStateMachine):
         self.shelf, self.bank = Shelf(), Bank()
         self.now_ms = 1
         self.captures_at_once = False
-        limits = {"PAYMENTS_MAX": 3, "REFUNDS_MAX": 3, "CAPTURES_MAX": 3}
+        limits = {"PAYMENTS_MAX": 3, "REFUNDS_MAX": 3}
         self.patches = [patch.object(payment_rules, name, value) for name, value in limits.items()]
         self.patches += [
             patch.object(fulfilment_rules, name, 3) for name in ("SHIPMENTS_MAX", "RETURNS_MAX", "OPEN_RETURNS_MAX")
@@ -205,7 +205,14 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(attempt=st.integers(1, 3), amount=st.none() | st.integers(1, 30))
     def capture(self, attempt: int, amount: int | None) -> None:
-        self.command(lambda draft: payment_rules.capture(draft, attempt, amount))
+        """With `amount`, write the record and the job with which version 1.0.0 began to capture a part."""
+
+        def capture(draft: Draft) -> None:
+            payment = payment_rules.capture(draft, attempt)
+            if amount is not None:
+                draft.put(payment, capture_amount=min(amount, payment.capture_amount))
+
+        self.command(capture)
 
     @rule(amount=st.none() | st.integers(1, 30))
     def refund(self, amount: int | None) -> None:

@@ -82,22 +82,6 @@ def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:
     assert refund(1) == "too_many_refunds"
 
 
-def test_a_capture_is_limited_to_the_held_and_owed_amount(rules: OrderRules) -> None:
-    rules.begin([3], [3], CaptureMode.MANUAL, 2)
-
-    def capture(amount: int) -> str:
-        return refusal(rules, lambda draft: payment_rules.capture(draft, 1, amount))
-
-    assert capture(10) == "amount_too_large"
-    assert capture(4) == ""
-    rules.work_off()
-    assert capture(6) == "amount_too_large"
-    assert capture(5) == ""
-    rules.work_off()
-    assert rules.order.captured == 9
-    assert refusal(rules, lambda draft: payment_rules.capture(draft, 2, 1)) == "not_found"
-
-
 def test_only_delivered_pieces_can_be_returned(rules: OrderRules) -> None:
     rules.begin([2], [3], CaptureMode.AUTOMATIC, 2)
 

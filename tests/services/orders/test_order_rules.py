@@ -16,7 +16,7 @@ from services.contracts.states import OrderState
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order.draft import Draft
 from services.orders.payments import payment_rules
-from services.orders.payments.refund_parts import taken_from
+from services.orders.payments.refund_parts import NO_PURPOSE, taken_from
 from tests.length import length
 from tests.services.orders.order_rules import ADDRESS, OrderRules
 
@@ -75,8 +75,8 @@ def test_an_answer_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRule
     rules.begin([2, 4], [1, 1], CaptureMode.MANUAL, 2)
     rules.capture(1, 3)
     rules.work_off()
-    for _ in range(3):
-        rules.refund(1)
+    for _ in range(3):  # as version 1.0.0 could
+        rules.command(lambda draft: payment_rules.give_back(draft, 1, "late", NO_PURPOSE))
     rules.capture(1, None)
     rules.cancel_line("pot", 2)
     rules.work_off()
@@ -165,7 +165,7 @@ def test_the_rest_of_a_partly_captured_payment_lapses(rules: OrderRules) -> None
     (payment,) = rules.full_order().payments.values()
     assert (payment.state, payment.authorised, payment.captured) == ("partially_captured", 7, 3)
     assert not rules.jobs()
-    assert not rules.command(lambda draft: payment_rules.capture(draft, 1, None))
+    assert not rules.command(lambda draft: payment_rules.capture(draft, 1))
 
 
 def test_two_cards_are_never_charged_at_once(rules: OrderRules) -> None:
@@ -373,7 +373,6 @@ def test_an_order_whose_refund_fails_is_not_cancelled(rules: OrderRules) -> None
 def test_only_the_price_of_the_remaining_goods_is_captured(rules: OrderRules) -> None:
     rules.begin([1, 1], [3, 4], CaptureMode.MANUAL, 2)
     rules.cancel_line("pot", 1)
-    rules.capture(1, 4)
     rules.capture(1, None)
     rules.work_off()
     assert rules.order.captured == 3

@@ -44,7 +44,7 @@ def story(monkeypatch: pytest.MonkeyPatch) -> OrderStory:
         monkeypatch.setattr(module, "now_ms", lambda: story.now_ms)
     monkeypatch.setattr(job_handlers, "traceparent", lambda: TRACE)
     monkeypatch.setattr(job_handlers, "_POLLS_MAX", 2)
-    for name, limit in {"CAPTURES_MAX": 3, "REFUNDS_MAX": 3, "PAYMENTS_MAX": 3}.items():
+    for name, limit in {"REFUNDS_MAX": 3, "PAYMENTS_MAX": 3}.items():
         monkeypatch.setattr(payment_rules, name, limit)
     for name, limit in {"SHIPMENTS_MAX": 3, "RETURNS_MAX": 3, "OPEN_RETURNS_MAX": 2}.items():
         monkeypatch.setattr(goods, name, limit)
@@ -94,7 +94,7 @@ async def test_authorisations(story: OrderStory) -> None:
     await work(charged(5, 5))
     await do(pay, "amex", AUTOMATIC)
     for taken in (5, TOTAL):
-        await story.begin("Somebody was faster with the capture, so only the rest is captured")
+        await story.begin("Somebody was faster with the capture, so the shop captures nothing")
         await do(pay, "visa", AUTOMATIC)
         await work(charged(taken))
 
@@ -166,20 +166,13 @@ async def test_voids_and_expiry(story: OrderStory) -> None:
 
 async def test_captures(story: OrderStory) -> None:
     do, work = story.do, story.work
-    await story.begin("Captures in parts", "authorised")
+    await story.begin("Somebody captures a part at the provider", "authorised")
+    await work(charged(TOTAL - 1))
     await do(refund, 1, "sorry")
-    await do(capture, 1, TOTAL + 1)
-    await do(capture, 1, TOTAL - 1)
-    await work(REFUSED, charged(TOTAL - 1))
+    await do(capture, 1)
     await do(goods.ship, pieces(cup=1), "DHL", "1Z")
-    await do(Draft.mark_attended)
-    await do(capture, 1)
-    await work(REFUSED, DECLINED)
-    await do(capture, 1)
-    await work(DECLINED)
-    await do(capture, 1)
-    await do(cancel, "no money")
-    await do(capture, 1)
+    await do(cancel_lines, pieces(pin=1), "not paid")
+    await do(goods.ship, pieces(cup=1), "DHL", "1Z")
 
     await story.begin("A line is cancelled during the capture", "authorised")
     await do(capture, 1)

@@ -101,7 +101,7 @@ class Crowd:
         commands: list[tuple[str, str, dict[str, Any] | None, bool, int]] = [
             ("pay", "/payments", payment := self._payment(), payment["capture"] == "manual", 8),
             ("complete", f"/payments/{number}/complete", None, False, 1),
-            ("capture", f"/payments/{number}/capture", amount, True, 3),
+            ("capture", f"/payments/{number}/capture", {}, True, 3),
             ("refund", "/refunds", {"reason": "goodwill", **amount}, True, 1),
             ("cancel", "/cancel", {"reason": "no"}, False, 1),
             ("cancel lines", "/cancel-lines", {**some, "reason": "gone"}, True, 2),

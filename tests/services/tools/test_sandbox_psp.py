@@ -154,7 +154,7 @@ async def test_operations_that_the_state_does_not_allow(tmp_path: Path) -> None:
         await refused(capture(1, 1001), "amount_too_large")
         await refused(capture(2, 1, "USD"), "currency_mismatch")
         await capture(3, 700)
-        await refused(capture(4, 301), "amount_too_large")
+        await refused(capture(4, 300), "charge_state")
         await refused(psp.provider.void(Void(key=of(payment, Operation.VOID), charge=charge.id)), "charge_state")
         await refused(refund(2, 701), "amount_too_large")
         await refused(refund(3, 1, "USD"), "currency_mismatch")

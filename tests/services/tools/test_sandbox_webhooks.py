@@ -23,8 +23,7 @@ async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
         thinking = a_payment("tok_requires_action")
         charge = await psp.authorised(payment)
         money: dict[str, Any] = {"charge": charge.id, "currency": "EUR"}
-        await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), amount=400, **money))
-        await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE, 2), amount=600, **money))
+        await psp.provider.capture(Capture(key=of(payment, Operation.CAPTURE), amount=600, **money))
         await psp.provider.refund(Refund(key=of(payment, Operation.REFUND), amount=600, **money))
         await psp.provider.authorise(declined)
         other = await psp.authorised(voided)
@@ -33,14 +32,13 @@ async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
         assert isinstance(action, RequiresAction)
         async with psp.session.post(action.url, data={"decision": "refuse"}):
             pass
-        await psp.settled(delivered=8)
+        await psp.settled(delivered=7)
         # Copies of requests send no further webhooks.
         await psp.provider.authorise(payment)
         assert Counter(psp.merchant.told) == Counter(
             {
                 ("charge.authorised", payment.key): 1,
-                ("charge.partially_captured", of(payment, Operation.CAPTURE)): 1,
-                ("charge.captured", of(payment, Operation.CAPTURE, 2)): 1,
+                ("charge.captured", of(payment, Operation.CAPTURE)): 1,
                 ("refund.succeeded", of(payment, Operation.REFUND)): 1,
                 ("charge.declined", declined.key): 1,
                 ("charge.authorised", voided.key): 1,
@@ -48,7 +46,7 @@ async def test_each_change_has_a_webhook(tmp_path: Path) -> None:
                 ("charge.declined", thinking.key): 1,
             }
         )
-        assert (await psp.counted("webhooks"))["delivered"] == 8
+        assert (await psp.counted("webhooks"))["delivered"] == 7
 
 
 async def test_a_refused_webhook_is_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

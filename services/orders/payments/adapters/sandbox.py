@@ -75,13 +75,12 @@ CARD: Final = Method(
     same_books=frozenset({"sandbox", "sandbox_page", "sandbox_qr"}),
     is_test=True,
 )
-# These two behave as most real providers do: they have a least amount, and fewer abilities.
+# These two behave as most real providers do: they have a least amount. A QR code cannot hold money.
 PAGE: Final = replace(
     CARD,
     name="sandbox_page",
     title="Test payment page",
     flow=PaymentFlow.REDIRECT,
-    abilities=CARD.abilities - {Ability.SEVERAL_CAPTURES},
     least={"": 50},
 )
 QR_CODE: Final = replace(

@@ -127,3 +127,14 @@ def test_the_refund_of_a_part_payment_gives_back_the_tax_of_its_invoice(rules: I
     rules.cancel(0)
     rules.work_off()
     assert (rules.order.refunded, rules.books) == (600, ())
+    assert rules.full_order().refunds[1].by_rate == rules.documents[0].summary.by_rate
+
+
+def test_a_part_payment_takes_no_refund_until_its_goods_are_known(rules: InvoicedRules) -> None:
+    rules.capture(1, 600)
+    rules.work_off()
+    for _ in range(2):
+        rules.refund(100)
+        rules.work_off()
+        rules.cancel_line("pot", 1)
+    assert rules.books == (Taxed(100_000, 250, 250, 500),)

@@ -66,5 +66,5 @@ async def test_a_forgotten_capture_counts_with_its_own_amount(paid: PaidShop) ->
     await paid.becomes(order, payment_status="authorised")
     (charge,) = await paid.charges()
     await paid.books.capture(Capture(key=f"{order['id']}:1:capture", amount=600, currency="EUR", charge=charge.id))
-    await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {"amount": 1000})
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/payments/1/capture", {})
     await paid.becomes(order, captured=600)

@@ -353,7 +353,7 @@ async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_lat
     await paid.stop_workers()
     rest, body = {
         "authorise": ("/payments", {"token": "tok_ok"}),
-        "capture": ("/payments/1/capture", {"amount": 300}),
+        "capture": ("/payments/1/capture", {}),
         "void": ("/cancel", {"reason": "x"}),
         "refund": ("/refunds", {"amount": 300, "reason": "x"}),
     }[operation]
@@ -363,7 +363,7 @@ async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_lat
     key, charge = f"{order['id']}:1:{operation}", found.payments[1].charge
     request = {
         "authorise": Authorise(key=key, amount=TOTAL, currency="EUR", token="tok_ok", reference="x", capture=True),
-        "capture": Capture(key=key, amount=300, currency="EUR", charge=charge),
+        "capture": Capture(key=key, amount=TOTAL, currency="EUR", charge=charge),
         "void": Void(key=key, charge=charge),
         "refund": Refund(key=key, amount=300, currency="EUR", charge=charge),
     }[operation]

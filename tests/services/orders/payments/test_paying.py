@@ -4,19 +4,24 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from services.orders.order.order_store import OrderStore
 from services.orders.order.records import attention_key
+from services.orders.payments import payment_rules
 from services.orders.payments.adapters.sandbox import SandboxProvider
 from services.orders.payments.provider import Capture, Operation, ProviderRefused, request_key
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
+from services.tools.sandbox_psp import rules as sandbox_rules
+from services.tools.sandbox_psp.records import ChargeStatus
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.job_runs import decode_job
@@ -171,19 +176,16 @@ async def test_a_customer_back_from_the_bank_has_paid_even_without_a_webhook(
         await paid.becomes(order, state="confirmed")
 
 
-async def test_staff_can_capture_a_payment_in_parts(paid: PaidShop) -> None:
+async def test_a_capture_takes_all_that_is_owed(paid: PaidShop) -> None:
     order = await paid.placed({"cup": 2})
     await paid.paid(order, capture="manual")
-    found = await paid.becomes(order, state="confirmed", payment_status="authorised")
+    await paid.becomes(order, state="confirmed", payment_status="authorised")
     path = f"/v1/orders/{order['id']}"
     shipping = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post", "tracking": "P"}
     await problem(await paid.say(paid.staff, f"{path}/shipments", shipping), 409, "not_paid")
-    await problem(await paid.say(paid.staff, f"{path}/payments/1/capture", {"amount": 2501}), 422, "amount_too_large")
-    await paid.did(paid.staff, f"{path}/payments/1/capture", {"amount": 1000})
-    await paid.becomes(order, payment_status="partially_paid", captured=1000)
+    await problem(await paid.say(paid.staff, f"{path}/payments/1/capture", {"amount": 1000}), 422, "invalid_body")
     await paid.did(paid.staff, f"{path}/payments/1/capture", {})
-    found = await paid.becomes(order, payment_status="paid")
-    assert found["captured"] == 2500
+    await paid.becomes(order, payment_status="paid", captured=2500)
     (charge,) = await paid.charges()
     assert charge.captured == 2500
 
@@ -622,3 +624,33 @@ async def test_an_order_with_a_refused_capture_needs_attention_and_can_be_cancel
     await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
     await paid.becomes(order, state="cancelled")
     assert await paid.stock_of("cup") == (10, 0, 0)
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+async def test_a_payment_of_which_1_0_0_captured_a_part_goes_on(paid: PaidShop, is_waiting: bool) -> None:
+    """With `is_waiting`, version 1.0.0 has also stored the job for a second part."""
+    order = await paid.placed({"cup": 2})
+    await paid.paid(order, capture="manual")
+    await paid.becomes(order, state="confirmed")
+    orders, path = OrderStore(paid.shop.store), f"/v1/orders/{order['id']}"
+
+    async def capture_a_part() -> None:
+        await orders.apply(order["id"], lambda draft: draft.put(payment_rules.capture(draft, 1), capture_amount=1000))
+
+    def hold_the_rest(charge: Any, amount: int, _: str) -> Any:
+        return sandbox_rules._next(charge, status=ChargeStatus.PARTIALLY_CAPTURED, captured=charge.captured + amount)
+
+    with patch.object(sandbox_rules, "capture", hold_the_rest):
+        await capture_a_part()
+        await paid.becomes(order, captured=1000)
+    if is_waiting:
+        await capture_a_part()
+        await paid.becomes(order, captured=2000)
+        await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"})
+        await paid.becomes(order, refunded=750)
+    else:
+        await paid.did(paid.staff, f"{path}/payments/1/capture", {})
+        await paid.becomes(order, payment_status="paid")
+    await paid.did(paid.staff, f"{path}/shipments", {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "Post"})
+    report = await audit(paid.shop.store, paid.books)
+    assert report.is_clean, report.violations

@@ -95,15 +95,13 @@ async def test_a_payment_from_authorisation_to_refunds(tmp_path: Path) -> None:
         assert charge == Charge(charge.id, "EUR", 1000, 0, 0)
         capture = Capture(key=of(payment, Operation.CAPTURE), charge=charge.id, amount=600, currency="EUR")
         assert await provider.capture(capture) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 0))
-        rest = Capture(key=of(payment, Operation.CAPTURE, 2), charge=charge.id, amount=400, currency="EUR")
-        assert await provider.capture(rest) == Succeeded(Charge(charge.id, "EUR", 1000, 1000, 0))
         for number, after in ((1, 300), (2, 600)):
             refund = Refund(key=of(payment, Operation.REFUND, number), charge=charge.id, amount=300, currency="EUR")
             refunded = await provider.refund(refund)
-            assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 1000, after), f"re_{number:010d}", 300)
+            assert refunded == Succeeded(Charge(charge.id, "EUR", 1000, 600, after), f"re_{number:010d}", 300)
             assert await provider.find(Lookup(refund.key)) == refunded
         # A look-up returns the present state, even for the first request.
-        assert await provider.find(Lookup(payment.key)) == Succeeded(Charge(charge.id, "EUR", 1000, 1000, 600))
+        assert await provider.find(Lookup(payment.key)) == Succeeded(Charge(charge.id, "EUR", 1000, 600, 600))
 
 
 async def test_a_void(tmp_path: Path) -> None:

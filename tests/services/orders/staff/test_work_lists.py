@@ -38,11 +38,10 @@ async def test_an_order_goes_from_list_to_list_until_it_has_arrived(paid: PaidSh
     assert await lists_of(paid, order) == set()
     await paid.paid(order, capture="manual")
     await paid.becomes(order, state="confirmed")
-    for captured, expected in ((1250, "capture"), (2500, "shipment")):
-        assert await lists_of(paid, order) == {"capture"}
-        await paid.did(paid.staff, f"{path}/payments/1/capture", {"amount": 1250})
-        await paid.becomes(order, captured=captured)
-        assert await lists_of(paid, order) == {expected}
+    assert await lists_of(paid, order) == {"capture"}
+    await paid.did(paid.staff, f"{path}/payments/1/capture", {})
+    await paid.becomes(order, captured=2500)
+    assert await lists_of(paid, order) == {"shipment"}
     assert await lists_of(paid, order, state="completed") == set()
     for tail, body, lists in (
         ("shipments", parcel(1), {"shipment", "delivery"}),
