@@ -46,6 +46,7 @@ ORDER_TYPES: Final = (
     *dict.fromkeys(f"{machine.noun}.{one.target}" for machine in _MACHINES for one in machine.transitions),
     *(f"{machine.noun}.updated" for machine in _MACHINES),
     *(f"order.{remark}" for remark in _REMARKS),
+    *(f"order.dispute_{news}" for news in ("opened", "won", "lost")),
     NOTE_ADDED,
     STOCK_CHANGED,
     PRODUCT_CREATED,

@@ -50,9 +50,13 @@ class DocumentKind(StrEnum):
     - `cancellation`: an order that was paid in parts is paid in full. This cancels the invoices of the parts, and one
       invoice for the goods follows. No money goes back.
     - `credit_note`: a refund has succeeded.
-    - `correction`: a refund has failed after its credit note.
-    - `loss`: money went back to the customer twice. `recovery`: such money came back. These two are for the shop's own
-      books. They have no tax, and customers do not see them.
+    - `correction`: the money of a credit note was not refunded after all.
+
+    The other kinds are entries for the shop's own books. They have no tax, and customers do not see them.
+
+    - `loss`: money was refunded twice. `recovery`: such money came back.
+    - `dispute_opened`: the customer's bank has taken money back. `dispute_won`: it has returned the money.
+      `dispute_lost`: it keeps the money. This last entry moves nothing.
     """
 
     INVOICE = "invoice"
@@ -61,15 +65,18 @@ class DocumentKind(StrEnum):
     CORRECTION = "correction"
     LOSS = "loss"
     RECOVERY = "recovery"
+    DISPUTE_OPENED = "dispute_opened"
+    DISPUTE_WON = "dispute_won"
+    DISPUTE_LOST = "dispute_lost"
 
     @property
     def sign(self) -> int:
-        """1 if the amount adds to the shop's sales, and -1 if it is taken off."""
-        return -1 if self in (DocumentKind.CANCELLATION, DocumentKind.CREDIT_NOTE, DocumentKind.LOSS) else 1
+        """1 if the amount adds to the shop's money, -1 if it is taken off, and 0 if no money moves."""
+        return {"cancellation": -1, "credit_note": -1, "loss": -1, "dispute_opened": -1, "dispute_lost": 0}.get(self, 1)
 
     @property
     def is_for_customer(self) -> bool:
-        return self not in (DocumentKind.LOSS, DocumentKind.RECOVERY)
+        return self in ("invoice", "cancellation", "credit_note", "correction")
 
 
 class Reference(Struct, frozen=True):

@@ -41,12 +41,31 @@ class CaptureMode(StrEnum):
 
 
 class RefundOrigin(StrEnum):
-    """The party that gave the money back: the shop, a person at the provider's own desk, or the customer's bank (a
-    chargeback)."""
+    """The party that gave the money back: the shop, or a person at the provider's own desk. Only version 1.0.0
+    recorded a `chargeback` as a refund, and only staff see those."""
 
     SHOP = "shop"
     PROVIDER = "provider"
     CHARGEBACK = "chargeback"
+
+
+class Disputes(Struct, frozen=True, omit_defaults=True, gc=False):
+    """The money that the customer has disputed at their bank (chargebacks), in minor units, by the state of the
+    dispute. The bank has taken what is `open` or `lost`, and has returned what the shop has `won`."""
+
+    open: int = 0
+    won: int = 0
+    lost: int = 0
+
+    @property
+    def taken(self) -> int:
+        return self.open + self.lost
+
+    def news_since(self, before: Disputes) -> list[tuple[str, int]]:
+        """Return what has happened since `before`, each with its amount: `[("dispute_opened", 2500)]`."""
+        won = self.won - before.won
+        news = {"opened": self.taken - before.taken + won, "won": won, "lost": self.lost - before.lost}
+        return [(f"dispute_{name}", amount) for name, amount in news.items() if amount > 0]
 
 
 class LineItem(Struct, frozen=True, gc=False):
@@ -316,8 +335,7 @@ class RefundLine(Struct, frozen=True, gc=False, rename={"is_cancelled": "cancell
 
 class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill": "goodwill"}):
     """Money that goes back to the customer. `payment` is the attempt that is refunded. `note` says how the money of a
-    failed refund was given back by other means. `origin` says who made it: the shop, somebody at the provider, or the
-    customer's bank (a chargeback).
+    failed refund was given back by other means. `origin` says who made it: the shop, or somebody at the provider.
 
     `lines` and `shipping` say what the money is for. `goodwill`: the shop made it, and named neither. `by_rate` splits
     the whole amount by tax rate. A refund that has succeeded can still fail, days later. `to_credit`: the customer
@@ -434,17 +452,19 @@ class ShippingHold(StrEnum):
 
     - `held`: the order is on hold, and its attention codes say why. Only staff see this.
     - `refunded`: the price of a line that is still to be shipped was refunded. The other lines can be shipped.
+    - `disputed`: the customer's bank has taken the money back.
     """
 
     HELD = "held"
     REFUNDED = "refunded"
+    DISPUTED = "disputed"
 
 
 class OverviewBody(Struct, frozen=True):
     """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
     moment. `owed_refunds` are the numbers of the refunds that staff have to pay themselves: those that have failed,
     and those of a bank transfer or of cash. Send `version` as `If-Match` with a command. Then the command is refused if
-    somebody has changed the order since."""
+    somebody has changed the order since. `disputes` is null for customers."""
 
     order: OrderBody
     payments: list[PaymentBody]
@@ -454,6 +474,7 @@ class OverviewBody(Struct, frozen=True):
     actions: list[ActionBody]
     shipping_hold: ShippingHold | None
     owed_refunds: tuple[int, ...]
+    disputes: Disputes | None
     has_documents: bool
     version: str
 

@@ -277,7 +277,7 @@ REFUND: Final = StateMachine(
     Transition(RefundState.PENDING, RefundEvent.SUCCEED, RefundState.SUCCEEDED),
     Transition(
         RefundState.SUCCEEDED, RefundEvent.REVERSE, RefundState.FAILED,
-        "the shop did not make it, and the money came back: a chargeback was won, for example",
+        "the shop did not make it, and the money came back",
         "the order needs attention",
     ),
     Transition(RefundState.PENDING, RefundEvent.FAIL, RefundState.FAILED, "", "the order needs attention"),

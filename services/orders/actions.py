@@ -53,12 +53,13 @@ def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBod
     return OverviewBody(
         order=order_of(found.order),
         payments=[payment_body(one) for one in found.payments.values()],
-        refunds=[body_of(RefundBody, one) for one in found.refunds.values()],
+        refunds=[body_of(RefundBody, one) for one in found.refunds.values() if one.is_for_customer or is_staff],
         shipments=[body_of(ShipmentBody, one) for one in found.shipments.values()],
         returns=[body_of(ReturnBody, one) for one in found.returns.values()],
         actions=actions,
         shipping_hold=_shipping_hold(trials, is_staff=is_staff),
         owed_refunds=owed,
+        disputes=found.order.disputes if is_staff else None,
         has_documents=found.order.documents > 0,
         version=found.order.version,
     )
@@ -131,7 +132,7 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
         yield ActionBody(
             OrderAction.REFUND,
             lines=pieces if is_paid else (),
-            amount=order.captured - order.refunded,
+            amount=order.refundable,
             shipping=refunded.shipping_left if is_paid else 0,
         )
 
@@ -183,5 +184,6 @@ def _shipping_hold(trials: _Trials, *, is_staff: bool) -> ShippingHold | None:
     order = trials.found.order
     if is_staff and order.holds:
         return ShippingHold.HELD
-    is_held = any(line.open and not trials.refunded.shippable(line) for line in order.lines)
-    return ShippingHold.REFUNDED if is_held else None
+    if not any(line.open and not trials.refunded.shippable(line) for line in order.lines):
+        return None
+    return ShippingHold.DISPUTED if order.disputes.taken and not order.refundable else ShippingHold.REFUNDED

@@ -184,7 +184,7 @@ class ExportEndpoints:
             order_of(order),
             contact_body(order.id, await self._personal.decode(ShipTo, address.value)) if address else None,
             [payment_body(one) for one in found.payments.values()],
-            [body_of(RefundBody, one) for one in found.refunds.values()],
+            [body_of(RefundBody, one) for one in found.refunds.values() if one.is_for_customer],
             [body_of(ShipmentBody, one) for one in found.shipments.values()],
             [body_of(ReturnBody, one) for one in found.returns.values()],
             [body_of(NoteExport, one) for one in notes],

@@ -26,7 +26,7 @@ from services.contracts.orders import (
 )
 from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
 from services.pages.visit import Visit
-from services.pages.wording import N_
+from services.pages.wording import EVENTS_FOR_STAFF, N_
 from services.shared.web.paging import Page
 
 _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
@@ -57,6 +57,12 @@ class OrderView(OverviewBody, frozen=True):
 
     def name_of(self, sku: str) -> str:
         return self.names.get(sku, sku)
+
+    def is_for_customer(self, event: EventBody) -> bool:
+        """Return whether the customer's history shows an event. It has none of a refund that they do not see."""
+        if event.type.startswith("refund."):
+            return any(one.number == event.data.get("number") for one in self.refunds)
+        return event.type not in EVENTS_FOR_STAFF
 
     def _is_by_hand(self, kind: str, number: int) -> bool:
         """Return whether a part is a payment or refund whose money no provider moves."""

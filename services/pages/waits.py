@@ -98,6 +98,8 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
         yield "customer", N_("The order needs a delivery address before it can be shipped."), {}
     elif to_ship and view.shipping_hold is ShippingHold.HELD:
         yield "shop", N_("The order is on hold. Release it, or cancel it."), {}
+    elif to_ship and view.shipping_hold is ShippingHold.DISPUTED:
+        yield "shop", N_("The payment was disputed at the bank, so the goods are not shipped."), {}
     elif to_ship and view.shipping_hold is ShippingHold.REFUNDED:
         yield "shop", N_("Refunded goods cannot be shipped. The shop has to cancel them."), {}
     elif to_ship and any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
@@ -108,6 +110,9 @@ def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[s
     if _waits_for_cash(order):  # staff need the amount before they ship, and the customer before the parcel comes
         cash: dict[str, object] = {"amount": reader.money(owed(order), order.currency)}
         yield "carrier", N_("The carrier collects %(amount)s on delivery, and hands it to the shop."), cash
+    if view.disputes and view.disputes.open:
+        disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, order.currency)}
+        yield "provider", N_("The bank has not decided the dispute about %(amount)s yet."), disputed
     for shipment in view.shipments:
         if shipment.state is ShipmentState.SHIPPED:
             values: dict[str, object] = {"carrier": shipment.carrier, "tracking": shipment.tracking}

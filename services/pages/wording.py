@@ -72,6 +72,9 @@ ORDER_EVENTS: Final = {
     "order.expired": N_("The time to pay is over"),
     "order.lines_cancelled": N_("Pieces were cancelled"),
     "order.lines_lost": N_("Pieces got lost"),
+    "order.dispute_opened": N_("The payment was disputed at the bank"),
+    "order.dispute_won": N_("The bank decided the dispute for the shop"),
+    "order.dispute_lost": N_("The bank decided the dispute for the customer"),
     "order.address_changed": N_("The delivery address was changed"),
     "order.needs_attention": N_("The order needs attention"),
     "order.attended": N_("Staff have handled the order"),
@@ -110,7 +113,9 @@ ATTENTION: Final = {
     "charged_back": N_("The customer's bank took the money back. Check that before you ship."),
     "given_twice": N_("The customer got the same money back twice. Ask the provider."),
     "held_by_staff": N_("Staff have put the order on hold. The notes may say why."),
-    "money_came_back": N_("Money that the customer got back has returned to the shop. Check the refunds."),
+    "money_came_back": N_("A refund that somebody made at the provider has failed. Check the refunds."),
+    "dispute_won": N_("You have won the dispute, and have the money again. Cancelled or returned goods are refunded."),
+    "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, and ask your accountant about the tax."),
     "address_erased": N_("The customer's address is erased. Cancel any unshipped pieces, and check the refunds."),
 }
 ALARMS: Final = {
@@ -399,7 +404,10 @@ DOCUMENTS: Final = {
     "invoice": (N_("Invoice"), N_("This amount is paid. Thank you.")),
     "cancellation": (N_("Cancellation of invoices"), N_("One new invoice replaces those for the part payments.")),
     "credit_note": (N_("Credit note"), N_("This amount was refunded.")),
-    "correction": (N_("Correction"), N_("The refund has failed, so its credit note is cancelled.")),
+    "correction": (N_("Correction"), N_("This cancels the credit note: the amount was not refunded.")),
     "loss": (N_("Loss"), N_("This amount went back to the customer twice.")),
     "recovery": (N_("Recovery"), N_("This amount had gone back to the customer twice, and has come back.")),
+    "dispute_opened": (N_("Dispute opened"), N_("The customer's bank has taken this amount back. It is not a refund.")),
+    "dispute_won": (N_("Dispute won"), N_("The customer's bank has returned this amount to the shop.")),
+    "dispute_lost": (N_("Dispute lost"), N_("The bank keeps this amount, which it took when the dispute was opened.")),
 }

@@ -87,7 +87,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
     for line, quantity in goods:
         if quantity > (most := refunded.shippable(line)):
             what_to_do = f"ship at most {most}, and cancel the rest" if most else "cancel it, and ship the other lines"
-            raise Problem("not_paid", f"The money for {line.sku} was refunded: {what_to_do}")
+            raise Problem("not_paid", f"The money for {line.sku} has gone back: {what_to_do}")
     changed = []
     for line, quantity in goods:
         held = min(quantity, line.held)

@@ -150,6 +150,9 @@ def causes(old: Books, new: Books) -> Iterator[Cause]:
             if one is not None and one.state in _GIVEN:
                 where = _way_of(one, new.payments[one.attempt])
                 yield Cause(kind, one.order_id, one.amount, *where, number, one.by_rate)
+    for news, amount in new.order.disputes.news_since(old.order.disputes):
+        payment = new.payments[new.order.live_payment]
+        yield Cause(DocumentKind(news), payment.order_id, amount, payment.provider, payment.charge)
 
 
 def _is_paid(order: Order) -> bool:

@@ -437,7 +437,8 @@ class Draft:
         if self.order.forget_by_ms and not self.needs_contact:
             self.forget_address()
         order, before = replace(self.order, updated_ms=self.now_ms), self._before.order
-        if self._actor or order.refunded != before.refunded or order.needs_attention != before.needs_attention:
+        has_gone_back = order.refunded != before.refunded or order.disputes is not before.disputes
+        if self._actor or has_gone_back or order.needs_attention != before.needs_attention:
             order = replace(order, changes=order.changes + 1)
         stock = {sku: changes for sku, changes in sorted(self._stock.items()) if any(changes)}
         for line in order.lines:
@@ -518,8 +519,8 @@ class Draft:
         for event in self._events:
             name = (event.type.partition(".")[0], event.data.get("attempt", event.data.get("number")))
             untold.pop(name, None)
-            lines = {"lines": event.data["lines"]} if "lines" in event.data else {}
-            happened.append(of_order(event.type, self.order, parts.get(name), **lines))
+            figures = {field: event.data[field] for field in ("lines", "amount") if field in event.data}
+            happened.append(of_order(event.type, self.order, parts.get(name), **figures))
         for (noun, _), part in untold.items():
             before = parts_of(self._before, type(part))[part.number]
             if part is not before and part_body(part) != part_body(replace(before, updated_ms=part.updated_ms)):
@@ -576,7 +577,7 @@ def settle(draft: Draft) -> None:
     if order.refunds_pending:
         return
     if order.state is OrderState.CANCELLING:
-        if (payment is None or taken) and order.captured == order.refunded:
+        if (payment is None or taken) and not order.refundable:
             draft.hold_stock_as(StockHeld.NONE)
             draft.advance(OrderEvent.SETTLE)
     elif order.state is OrderState.CONFIRMED:

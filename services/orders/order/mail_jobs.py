@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Final, Protocol
 
 import kvstore
-from services.contracts.orders import PaymentFlow, RefundOrigin
+from services.contracts.orders import PaymentFlow
 from services.contracts.states import OrderState, RefundState, ShipmentState
 from services.orders.order.records import Order, Payment, Refund, Shipment
 from services.shared.store.owners import Service
@@ -75,7 +75,7 @@ def _news(before: WithParts, after: WithParts) -> Iterator[tuple[OrderMail, int]
         if was is None or (shipment.state is ShipmentState.SHIPPED and shipment.tracking not in ("", was.tracking)):
             yield OrderMail.SHIPPED, number
     for number, refund in after.refunds.items():
-        if refund.origin is RefundOrigin.CHARGEBACK:  # the customer's bank tells of it
+        if not refund.is_for_customer:
             continue
         was_given_back = number in before.refunds and before.refunds[number].state in _GIVEN_BACK
         if was_given_back != (refund.state in _GIVEN_BACK):

@@ -71,4 +71,4 @@ def record_movement(before: Order, after: Order, given_twice: int, revision: int
 
 
 def _kept(order: Order) -> int:
-    return order.captured - order.refunded + order.refunds_pending
+    return order.captured - order.refunded + order.refunds_pending - order.disputes.taken

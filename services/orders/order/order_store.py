@@ -25,7 +25,7 @@ from kvstore import Again, JobRun
 from services.orders.catalogue.records import on_hand_key
 from services.orders.order.bodies import order_body, part_body
 from services.orders.order.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
-from services.orders.order.records import DECODERS, Order, Part, Payment, decode_order, order_key, part_key
+from services.orders.order.records import DECODERS, Order, Part, Payment, Refund, decode_order, order_key, part_key
 from services.orders.order.unpaid_counts import too_many_unpaid
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
@@ -89,9 +89,10 @@ class OrderStore:
         order, part = await read_keys(self._store, keys)
         if order is None or not may_see(caller, decode_order(order.value).user_id):
             raise no_order()
-        if part is None:
+        found = part and DECODERS[kind](part.value)
+        if not (part and found) or (isinstance(found, Refund) and not (found.is_for_customer or caller.is_staff)):
             raise Problem("not_found", f"The order has no such {kind.machine.noun}")
-        return encode(part_body(DECODERS[kind](part.value))), part.mod_revision
+        return encode(part_body(found)), part.mod_revision
 
     async def change(
         self,

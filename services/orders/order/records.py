@@ -39,7 +39,16 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.orders import CaptureMode, HoldReason, LineItem, PaymentFlow, RefundLine, RefundOrigin, without
+from services.contracts.orders import (
+    CaptureMode,
+    Disputes,
+    HoldReason,
+    LineItem,
+    PaymentFlow,
+    RefundLine,
+    RefundOrigin,
+    without,
+)
 from services.contracts.prices import Quote, Taxed, price_without
 from services.contracts.states import (
     PAYMENT,
@@ -144,6 +153,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
+    - `disputes`: the chargebacks of its live payment. They are not refunds, and do not count in `refunded`.
     - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with blanks between
       them. The reasons of a hold are among them.
     - `forget_by_ms`: 0, unless the customer is erased. Then the address is deleted as soon as the order is no
@@ -178,6 +188,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     captured: int = 0
     refunded: int = 0
     refunds_pending: int = 0
+    disputes: Disputes = Disputes()
     return_status: ReturnState | None = None
     needs_attention: str = ""
     cancel_reason: str = ""
@@ -218,11 +229,21 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return self.state is OrderState.PENDING_PAYMENT
 
     @property
+    def has_open_dispute(self) -> bool:
+        """Whether the customer has disputed the payment, and their bank has not decided yet."""
+        return self.disputes.open > 0
+
+    @property
+    def refundable(self) -> int:
+        """The money that the shop has and can still give back, in minor units."""
+        return max(0, self.captured - self.refunded - self.disputes.taken)
+
+    @property
     def owes_refund(self) -> bool:
         """Whether the shop may still have to reach the customer about money: a refund is pending, or has failed and
         staff have not dealt with that, or the order has ended without goods and the shop still has money of it."""
         if self.state in (OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED):
-            return self.captured > self.refunded - self.refunds_pending
+            return self.refundable > 0 or self.refunds_pending > 0
         return self.refunds_pending > 0 or "refund_failed" in self.attention_codes
 
     @property
@@ -287,8 +308,8 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
       taken the money before the other card was sent, it pays the order.
     - `failure`, `detail`: why the payment failed.
     - `poll_ms`: when the provider is asked again whether the customer has confirmed the payment.
-    - `given_twice`: money that went back to the customer twice. First it was refunded, and then the bank took it back,
-      or somebody refunded it at the provider. It does not count in `refunded`, which is never more than `captured`.
+    - `given_twice`: money that was refunded twice: by the shop in another way, and then by somebody at the provider.
+      It does not count in `refunded`, which is never more than `captured`.
     """
 
     machine: ClassVar[StateMachine[Any, Any]] = PAYMENT
@@ -370,6 +391,11 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
         """Whether the shop gave the money for something else than goods or shipping: a parcel came late, for example.
         The customer keeps it even if the goods are returned."""
         return self.origin is RefundOrigin.SHOP and not (self.lines or self.shipping)
+
+    @property
+    def is_for_customer(self) -> bool:
+        """Whether customers see it. Version 1.0.0 recorded a dispute as a refund, and they do not see that."""
+        return self.origin is not RefundOrigin.CHARGEBACK
 
 
 class Shipment(Struct, frozen=True, tag_field="v", tag=1):

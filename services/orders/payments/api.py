@@ -380,7 +380,8 @@ class PaymentEndpoints:
     async def list_refunds(self, call: Call, id: Id) -> web.Response:
         """List an order's refunds, the oldest first"""
         found = await self._orders.read_for(call.caller, id)
-        return json_response(encode(list(map(part_body, found.refunds.values()))))
+        shown = [one for one in found.refunds.values() if one.is_for_customer or call.caller.is_staff]
+        return json_response(encode(list(map(part_body, shown))))
 
     @get("/v1/orders/{id}/refunds/{number}", {200: RefundBody, 304: None}, access=Access.SIGNED_IN)
     async def read_refund(self, call: Call, id: Id, number: Number) -> web.Response:

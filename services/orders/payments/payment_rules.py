@@ -21,7 +21,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from services.contracts.currencies import amount_text
-from services.contracts.orders import CaptureMode, PaymentFlow, RefundLine, RefundOrigin, is_guest
+from services.contracts.orders import CaptureMode, HoldReason, PaymentFlow, RefundLine, RefundOrigin, is_guest
 from services.contracts.states import (
     IN_FLIGHT,
     PAYMENT,
@@ -224,7 +224,7 @@ def refund(
         purpose = _named(draft, lines, shipping)
         # After goodwill, less may be left than the pieces cost. An amount that staff have typed is never changed.
         is_typed = shipping or any(line.amount for line in lines)
-        amount = purpose.amount if is_typed else min(purpose.amount, order.captured - order.refunded)
+        amount = purpose.amount if is_typed else min(purpose.amount, order.refundable)
     elif amount is None:
         purpose = Refunded(draft).everything(is_cancelled=False)
     return give_back(draft, amount, reason, purpose)
@@ -288,12 +288,13 @@ def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, r
     cancellation cannot be refused. There is at most one for the capture and for each line, and one for the
     cancellation of the order."""
     order = draft.order
-    rests = {payment.attempt: payment.captured - payment.refunded for payment in draft.payments.values()}
+    rests = {one.attempt: min(one.captured - one.refunded, order.refundable) for one in draft.payments.values()}
     attempt = max((attempt for attempt, rest in rests.items() if rest >= (amount or 1)), default=0)
     if not attempt:
         if not order.captured:
             raise Problem("order_state", "Nothing was captured for this order")
-        raise _too_large(f"At most {amount_text(max(rests.values()), order.currency)} may be refunded")
+        why = ": the customer's bank has taken money back in a dispute" if order.disputes.taken else ""
+        raise _too_large(f"At most {amount_text(max(rests.values()), order.currency)} may be refunded{why}")
     amount = rests[attempt] if amount is None else amount
     if not amount:
         raise _too_large("Nothing is left to refund for these pieces")
@@ -342,8 +343,7 @@ def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
 def refund_due(draft: Draft, overpaid_before: int) -> int:
     """Return the amount to refund for pieces that were just cancelled or returned, in minor units: their price, less
     earlier refunds that count for them. `overpaid_before` is the result of `overpaid` before the change."""
-    order = draft.order
-    return min(overpaid(draft) - overpaid_before, order.captured - order.refunded)
+    return min(overpaid(draft) - overpaid_before, draft.order.refundable)
 
 
 def withdraw(draft: Draft, payment: Payment) -> None:
@@ -358,9 +358,8 @@ def withdraw(draft: Draft, payment: Payment) -> None:
         if payment.state is PaymentState.AUTHORISING:
             draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
         _send(draft, payment, is_unwanted=True)
-    elif payment.captured > payment.refunded:
-        everything = Refunded(draft).everything(is_cancelled=True)
-        give_back(draft, payment.captured - payment.refunded, REASON_CANCELLED, everything)
+    elif rest := min(payment.captured - payment.refunded, draft.order.refundable):
+        give_back(draft, rest, REASON_CANCELLED, Refunded(draft).everything(is_cancelled=True))
 
 
 def give_up_pending(draft: Draft, attempt: int, charge: str) -> None:
@@ -418,10 +417,10 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     if failed.origin is not RefundOrigin.SHOP:
         raise Problem("order_state", "The money of this refund came back to the shop: there is nothing to give back")
     payment = draft.payments[failed.attempt]
-    rest = payment.captured - payment.refunded
+    rest = draft.order.refundable
     if failed.amount > rest:
         left = amount_text(rest, failed.currency)
-        raise Problem("order_state", f"Only {left} of the payment are left: another refund gave the rest back")
+        raise Problem("order_state", f"Only {left} of the payment are left: a refund or a dispute gave the rest back")
     refunded, purpose = Refunded(draft), Purpose(failed.lines, sum(part.gross for part in failed.shipping))
     if not refunded.allows(purpose):
         raise Problem("order_state", "Another refund has given the money for the same goods back")
@@ -644,8 +643,16 @@ def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
     pending = draft.find(Refund, number)
     draft.move(pending, RefundEvent.SUCCEED, provider_id=provider_id)
     draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
+    hold_if_given_twice(draft)
     _reconcile_soon(draft, pending.attempt)
     settle(draft)
+
+
+def hold_if_given_twice(draft: Draft) -> None:
+    """Tell staff if the customer's bank has taken back money that was also refunded."""
+    order = draft.order
+    if order.refunded - order.refunds_pending + order.disputes.taken > order.captured:
+        draft.hold(HoldReason.GIVEN_TWICE)
 
 
 def refund_failed(draft: Draft, number: int, code: str) -> None:

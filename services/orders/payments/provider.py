@@ -252,6 +252,7 @@ class Charge(Struct, frozen=True):
     - `captured` ≥ `charged_back`: the amount that the customer's bank has taken back. A chargeback counts while it is
       open and when it is lost, but not when it is won. A bank may also take back money that was refunded before. So
       `refunded` and `charged_back` together may be more than `captured`.
+    - `charged_back` ≥ `lost`: the part of it that the bank keeps for good. The rest is in open disputes.
     - `is_voided`: the provider holds nothing any more, because the authorisation was voided or has lapsed. `authorised`
       keeps its value.
     """
@@ -263,10 +264,15 @@ class Charge(Struct, frozen=True):
     refunded: int
     is_voided: bool = False
     charged_back: int = 0
+    lost: int = 0
 
     def __post_init__(self) -> None:
         gone = self.refunded, self.charged_back
-        if min(gone) < 0 or not max(gone) <= self.captured <= self.authorised:
+        if (
+            self.refunded < 0
+            or not 0 <= self.lost <= self.charged_back
+            or not max(gone) <= self.captured <= self.authorised
+        ):
             # The numbers come from the provider, so this is not an assertion.
             raise ValueError(f"the amounts of this charge contradict each other: {self}")
 

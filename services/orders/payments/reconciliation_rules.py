@@ -4,7 +4,8 @@ Somebody refunds, voids or captures a charge at the provider's own desk, or the 
 chargeback). A worker compares the provider's charge with the payment's record: after a webhook, after each refund, and
 at regular times (`reconciliation_rounds.py`). `reconcile` records the differences.
 
-Money that went back becomes a refund with another `RefundOrigin`. So all sums stay right. Such an order is put on hold.
+A refund at the provider becomes a refund with another `RefundOrigin`. A chargeback is not a refund: it counts in the
+order's `disputes`, and the shop cannot refund that money while the bank has it. Both put the order on hold.
 
 While a refund of the shop is pending, nobody knows whether the charge includes it already. So only the amount that
 others have certainly given back is recorded. The end of the refund causes another comparison.
@@ -15,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from services.contracts.orders import HoldReason, RefundOrigin
+from services.contracts.orders import Disputes, HoldReason, RefundOrigin
 from services.contracts.states import LIVE, PAYMENT, OrderState, PaymentEvent, PaymentState, RefundEvent, RefundState
 from services.orders.order.draft import Draft, settle
 from services.orders.order.records import Payment, Refund
@@ -24,11 +25,6 @@ from services.orders.payments.provider import Charge
 from services.orders.payments.refund_parts import Refunded, overpaid
 
 MONEY_CAME_BACK: Final = "money_came_back"  # an attention code. docs/orders.md says what staff can do
-
-_CODES: Final = {
-    RefundOrigin.PROVIDER: HoldReason.REFUNDED_AT_PROVIDER,
-    RefundOrigin.CHARGEBACK: HoldReason.CHARGED_BACK,
-}
 
 
 def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
@@ -48,12 +44,15 @@ def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
     sure = sum(one.amount for one in ours if one.state is RefundState.SUCCEEDED)
     pending = sum(one.amount for one in ours if one.state is RefundState.PENDING)
     by_others = charge.refunded - sure
-    before, overpaid_before = draft.order.refunded, overpaid(draft)
-    _compare(draft, attempt, RefundOrigin.PROVIDER, by_others - pending, by_others)
-    _compare(draft, attempt, RefundOrigin.CHARGEBACK, charge.charged_back, charge.charged_back)
+    _convert_chargebacks(draft, charge)
+    before, overpaid_before = draft.order, overpaid(draft)
+    _compare_refunds(draft, attempt, by_others - pending, by_others)
+    _compare_disputes(draft, charge)
     if not pending:
         _count_twice(draft, attempt, charge)
-    if draft.order.refunded != before:
+    if draft.order.refunded > before.refunded or draft.order.disputes.taken > before.disputes.taken:
+        payment_rules.hold_if_given_twice(draft)
+    if (draft.order.refunded, draft.order.refundable) != (before.refunded, before.refundable):
         _pass_on(draft, attempt, overpaid_before)
     settle(draft)
 
@@ -85,9 +84,44 @@ def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
         payment_rules.give_back(draft, excess, MONEY_CAME_BACK, Refunded(draft).unpaid())
 
 
-def _compare(draft: Draft, attempt: int, origin: RefundOrigin, least: int, most: int) -> None:
-    """Record refunds of one origin. By the charge, between `least` and `most` minor units have gone back in this
-    way."""
+def _compare_disputes(draft: Draft, charge: Charge) -> None:
+    """Record the disputes that were opened, won or lost, and tell staff."""
+    news = _set_disputes(draft, charge.charged_back, charge.lost)
+    if "dispute_opened" in news:
+        draft.hold(HoldReason.CHARGED_BACK)
+    if "dispute_won" in news:
+        draft.want_attention("dispute_won")
+        if not charge.charged_back and not draft.order.is_under_way:  # otherwise a person decides on the shipment
+            draft.mark_attended(HoldReason.CHARGED_BACK)
+    if "dispute_lost" in news:
+        draft.want_attention("dispute_lost")
+
+
+def _set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
+    """Record that the bank has `taken` minor units, and keeps `lost` of them. Return the names of the news."""
+    before = draft.order.disputes
+    after = Disputes(taken - lost, before.won + max(0, before.taken - taken), lost)
+    if after != before:
+        draft.set(disputes=after)
+    news = dict(after.news_since(before))
+    for name, amount in news.items():
+        draft.add_event(f"order.{name}", amount=amount)
+    return list(news)
+
+
+def _convert_chargebacks(draft: Draft, charge: Charge) -> None:
+    """Make a dispute of each refund that version 1.0.0 recorded for a chargeback. So a correction cancels its credit
+    note. Staff know of it already, and the order's money stays the same."""
+    for one in list(draft.refunds.values()):
+        if one.origin is RefundOrigin.CHARGEBACK and one.state is RefundState.SUCCEEDED:
+            _reverse(draft, one, "now_a_dispute")
+            taken = draft.order.disputes.taken + one.amount
+            _set_disputes(draft, taken, min(taken, charge.lost))
+
+
+def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
+    """Record refunds that somebody made at the provider. By the charge, they are `least` to `most` minor units."""
+    origin, reason = RefundOrigin.PROVIDER, HoldReason.REFUNDED_AT_PROVIDER
     known = [
         one
         for one in draft.refunds.values()
@@ -97,32 +131,32 @@ def _compare(draft: Draft, attempt: int, origin: RefundOrigin, least: int, most:
     while total > most and known:
         newest = known.pop()
         total -= newest.amount
-        _came_back(draft, newest)
+        _reverse(draft, newest, MONEY_CAME_BACK)
+        draft.want_attention(MONEY_CAME_BACK)
     payment = draft.payments[attempt]
     # At most the amount that is left. The shop may have refunded the same money: `_count_twice` records that.
     amount = min(least - total, payment.captured - payment.refunded)
     if least > total and (amount > 0 or draft.order.refunds_pending):
-        draft.hold(_CODES[origin])
+        draft.hold(reason)
     if amount > 0:
-        payment_rules.add_refund(draft, RefundEvent.FIND, attempt, amount, _CODES[origin].value, origin=origin)
+        payment_rules.add_refund(draft, RefundEvent.FIND, attempt, amount, reason.value, origin=origin)
 
 
 def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
-    """Record the money that the customer got back twice: the shop refunded it, and it also went back at the provider.
+    """Record the money that the customer got back twice: the shop refunded it, and so did somebody at the provider.
     Tell staff only when the amount changes."""
     payment = draft.payments[attempt]
     known = (one for one in _of_charge(draft.refunds.values(), attempt) if one.state is RefundState.SUCCEEDED)
-    twice = max(0, charge.refunded + charge.charged_back - sum(one.amount for one in known))
+    twice = max(0, charge.refunded - sum(one.amount for one in known))
     if twice > payment.given_twice:
         draft.hold(HoldReason.GIVEN_TWICE)
-    elif twice < payment.given_twice:
+    elif twice < payment.given_twice and not charge.charged_back:  # version 1.0.0 counted chargebacks here too
         draft.want_attention(MONEY_CAME_BACK)
     if twice != payment.given_twice:
         draft.put(payment, given_twice=twice)
 
 
-def _came_back(draft: Draft, refund: Refund) -> None:
-    """Record that the money of a refund by others came back to the shop."""
-    draft.move(refund, RefundEvent.REVERSE, failure=MONEY_CAME_BACK)
+def _reverse(draft: Draft, refund: Refund, failure: str) -> None:
+    """Record that a refund by others does not count any more."""
+    draft.move(refund, RefundEvent.REVERSE, failure=failure)
     payment_rules.count_refunded(draft, refund.attempt, -refund.amount)
-    draft.want_attention(MONEY_CAME_BACK)

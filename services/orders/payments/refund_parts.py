@@ -72,6 +72,7 @@ class Refunded:
             self._pieces[one.sku] = max(0, self._pieces[one.sku] - one.refunded_cancelled)
         self._shipping = less(self._order.quote.shipping, (part for one in self._refunds for part in one.shipping))
         self._by_others = sum(one.amount for one in self._refunds if one.origin is not RefundOrigin.SHOP)
+        self._by_others += self._order.captured - self._order.refunded - self._order.refundable  # in disputes
 
     @property
     def shipping_left(self) -> int:
@@ -113,7 +114,7 @@ class Refunded:
         order = self._order
         if not line.total:
             return line.open
-        if self._by_others and order.refunded >= order.captured and self._by_others > self.unpaid().amount:
+        if self._by_others and not order.refundable and self._by_others > self.unpaid().amount:
             return 0
         is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
         if is_reduced_to_nothing or self._pieces[line.sku] + line.cancelled >= line.quantity:

@@ -367,12 +367,12 @@ class OrderIndex:
         marks = {order.id: sum(BITS[work] for work in _work_of(order)) for order in orders}
 
         for order in orders:
-            if order.refunds and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
+            if (order.refunds or order.disputes.taken) and marks[order.id] & BITS[WaitsFor.SHIPMENT]:
                 keys = [part_key("refund", order.id, number + 1) for number in range(order.refunds)]
                 refunds = await read_values(self._store, keys, decode_refund)
                 if is_held_by_refunds(order, refunds):
                     marks[order.id] -= BITS[WaitsFor.SHIPMENT]
-                if has_refunded_pieces(order, refunds):
+                if has_refunded_pieces(order, refunds) and not order.has_open_dispute:
                     marks[order.id] |= BITS[WaitsFor.CANCELLATION]
             if order.needs_attention and order.holds:
                 marks[order.id] &= ~BITS[WaitsFor.SHIPMENT]

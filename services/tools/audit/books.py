@@ -19,7 +19,8 @@ from typing import Final, Protocol, TypeVar
 from msgspec import Struct
 
 import kvstore
-from services.orders.order.records import Payment, Refund, decode_payment, decode_refund
+from services.contracts.orders import Disputes
+from services.orders.order.records import Payment, Refund, decode_order, decode_payment, decode_refund
 from services.orders.payments.provider import Books, Charge, ChargeEntry, RefundEntry
 from services.tools.audit.findings import Findings, declare
 from services.tools.audit.view import View, batches
@@ -65,6 +66,7 @@ class OrderMoney(Struct, frozen=True):
     revision: int
     payments: dict[int, Payment]
     refunds: dict[int, Refund]
+    disputes: Disputes
 
 
 class Entry(Protocol):
@@ -158,21 +160,23 @@ class BooksPass:
         for some in batches(ids, _ORDERS_AT_ONCE):
             ranges: list[kvstore.Range] = []
             for order_id in some:
-                ranges.append(kvstore.Range(b"orders/order/%d" % order_id, keys_only=True))
+                ranges.append(kvstore.Range(b"orders/order/%d" % order_id))
                 for prefix in (b"orders/payment/%d/" % order_id, b"orders/refund/%d/" % order_id):
                     ranges.append(kvstore.Range(prefix, kvstore.prefix_end(prefix)))
             records = await self._view.read(ranges)
             for at, order_id in enumerate(some):
                 orders, payments, refunds = records[3 * at : 3 * at + 3]
-                found[order_id] = self._money_of(orders[0].mod_revision, payments, refunds) if orders else None
+                found[order_id] = self._money_of(orders[0], payments, refunds) if orders else None
         return found
 
     def _money_of(
-        self, revision: int, payments: tuple[kvstore.Record, ...], refunds: tuple[kvstore.Record, ...]
+        self, stored: kvstore.Record, payments: tuple[kvstore.Record, ...], refunds: tuple[kvstore.Record, ...]
     ) -> OrderMoney:
         paid = [payment for record in payments if (payment := self._view.decode(decode_payment, record)) is not None]
         back = [refund for record in refunds if (refund := self._view.decode(decode_refund, record)) is not None]
-        return OrderMoney(revision, {one.attempt: one for one in paid}, {one.number: one for one in back})
+        order = self._view.decode(decode_order, stored)
+        parts = {one.attempt: one for one in paid}, {one.number: one for one in back}
+        return OrderMoney(stored.mod_revision, *parts, order.disputes if order else Disputes())
 
     async def _revisions(self, ids: list[int]) -> list[int]:
         found = await self._view.get([b"orders/order/%d" % order_id for order_id in ids], keys_only=True)
@@ -202,6 +206,7 @@ class BooksPass:
             return
         all_back = [one for one in order.refunds.values() if one.attempt == payment.attempt and not one.to_credit]
         charged_back = sum(one.amount for one in all_back if one.origin == "chargeback" and one.state == "succeeded")
+        charged_back += order.disputes.open + order.disputes.lost if payment.captured else 0
         back = [one for one in all_back if one.origin != "chargeback"]
         sure = sum(one.amount for one in back if one.state == "succeeded")
         pending = sum(one.amount for one in back if one.state == "pending")

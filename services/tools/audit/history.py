@@ -64,6 +64,9 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
 _REMARKS: Final = (
     "order.lines_cancelled",
     "order.lines_lost",
+    "order.dispute_opened",
+    "order.dispute_won",
+    "order.dispute_lost",
     "order.needs_attention",
     "order.attended",
     "order.address_changed",

@@ -36,11 +36,14 @@ CHANGED: Final = declare("document_changed", "A document was written once, and i
 SUMS: Final = declare(
     "document_sums",
     "Each document adds up. An order's invoices, less their cancellation, are its captured money, and have the tax of"
-    " its quote. Its credit notes, less their corrections, are its refunds.",
+    " its quote. Its credit notes, less their corrections, are its refunds. Its disputes have entries.",
 )
 FORGOTTEN: Final = declare("forgotten_document", "Documents that wait for a number have a job.")
 MOVEMENT_SUMS: Final = declare("movement_sums", "The money of the statistics is the money that the orders have kept.")
-_SIGNS: Final = {"invoice": 1, "cancellation": -1, "credit_note": -1, "correction": 1, "loss": -1, "recovery": 1}
+_SIGNS: Final = {
+    "invoice": 1, "cancellation": -1, "credit_note": -1, "correction": 1, "loss": -1, "recovery": 1,
+    "dispute_opened": -1, "dispute_won": 1, "dispute_lost": 0,
+}  # fmt: skip
 
 
 class DocumentPass:
@@ -70,6 +73,7 @@ class DocumentPass:
             view.findings.add(SUMS, *difference)
         is_soon = order.paid_ms and 0 <= order.paid_ms - order.created_ms < 60_000
         kept = order.captured - order.refunded + order.refunds_pending - sum(one.given_twice for one in case.payments)
+        kept -= order.disputes.open + order.disputes.lost
         self._kept[order.currency] += kept - (order.total if is_soon else 0)
 
     async def end(self) -> int:
@@ -129,13 +133,14 @@ def differences(case: Case, documents: Sequence[Document], waiting: Sequence[Cau
     if is_whole and not any(line.cancelled for line in order.lines) and invoiced != _by_rate(order.quote.by_rate):
         yield Difference(case.key, f"invoices for {order.quote.by_rate}", dict(invoiced))
     expected = Counter({"captured": order.captured, "given twice": -sum(one.given_twice for one in case.payments)})
+    expected["disputed"] = -order.disputes.open - order.disputes.lost
     for refund in case.refunds:
         expected[f"refund {refund.number}"] = -refund.amount * (refund.state in ("succeeded", "settled_outside"))
     found: Counter[str] = Counter()
     moved = [(one.summary.kind, one.summary.refund, one.summary.total) for one in documents]
     for kind, number, amount in (*moved, *((one.kind, one.refund, one.amount) for one in waiting)):
         name = "captured" if kind in ("invoice", "cancellation") else f"refund {number}" if number else "given twice"
-        found[name] += _SIGNS[kind] * amount
+        found["disputed" if kind.startswith("dispute") else name] += _SIGNS[kind] * amount
     for name in sorted(expected.keys() | found.keys()):
         if expected[name] != found[name]:
             yield Difference(case.key, f"documents for {expected[name]} ({name})", found[name])

@@ -6,6 +6,7 @@ found.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
@@ -163,6 +164,18 @@ def order_money(case: Case) -> Iterator[Difference]:
         yield Difference(case.key, "0 ≤ pending ≤ refunded ≤ captured ≤ authorised ≤ total", found)
 
 
+@ORDER_CHECKS("order_disputes")
+def order_disputes(case: Case) -> Iterator[Difference]:
+    """The bank has taken at most the captured money of an order. The order's events tell the same amounts."""
+    disputes, told = case.order.disputes, Counter[str]()
+    for event in case.events:
+        told[event.type] += event.data.get("amount", 0)
+    taken, won = told["order.dispute_opened"] - told["order.dispute_won"], told["order.dispute_won"]
+    is_sound = min(disputes.open, disputes.lost) >= 0 and taken <= case.order.captured
+    if not is_sound or (disputes.open + disputes.lost, disputes.won) != (taken, won):
+        yield Difference(case.key, f"{taken} open or lost, of {case.order.captured}, and {won} won", str(disputes))
+
+
 @ORDER_CHECKS("live_payment")
 def live_payment(case: Case) -> Iterator[Difference]:
     """An order has at most one payment that has not failed and is not voided, and names it. At most one later payment
@@ -209,18 +222,18 @@ def confirmed_paid(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("ended_settled")
 def ended_settled(case: Case) -> Iterator[Difference]:
-    """The shop keeps no money of a cancelled or expired order. All captured money is refunded, unless a refund failed,
-    and no payment holds money or is unfinished. A cancelled order has a pending refund only if a refund has failed,
-    or money came late."""
+    """The shop keeps no money of a cancelled or expired order. All captured money is refunded or charged back, unless a
+    refund failed, and no payment holds money or is unfinished. A cancelled order has a pending refund only if a refund
+    has failed, money came late, or a dispute was won."""
     order = case.order
     if order.state not in ("cancelled", "expired"):
         return
     failed = any(refund.state == "failed" for refund in case.refunds)
-    if order.captured != order.refunded and not failed:
+    if order.captured > order.refunded + order.disputes.open + order.disputes.lost and not failed:
         yield Difference(case.key, f"{order.captured} refunded", order.refunded)
     states = [event.type for event in case.events]
     came_late = "order.cancelled" in states and "payment.captured" in states[states.index("order.cancelled") :]
-    if order.state == "cancelled" and order.refunds_pending and not (failed or came_late):
+    if order.state == "cancelled" and order.refunds_pending and not (failed or came_late or order.disputes.won):
         yield Difference(case.key, "no refund pending", order.refunds_pending)
     for payment in case.payments:
         if payment.state in HOLDING:

@@ -40,7 +40,7 @@ async def check_staff_index(view: View) -> int:
         for order, address in zip(orders, addresses, strict=True):
             mark = marks.pop(order.id, None)
             expected = _facts(order, has_address=address is not None)
-            if order.refunds and "shipment" in expected:
+            if (order.refunds or order.disputes.taken) and "shipment" in expected:
                 refunds = [view.decode(decode_refund, one) async for one in view.scan(part_prefix("refund", order.id))]
                 if is_held_by_refunds(order, filter(None, refunds)):
                     expected.remove("shipment")

@@ -65,7 +65,7 @@ class OperationKind(StrEnum):
 
 class Charge(Struct, frozen=True, omit_defaults=True, gc=False):
     """A payment. Amounts are in the smallest unit of the currency. `refunded` includes pending refunds. `charged_back`
-    is the sum of chargebacks that are open or lost. `version` grows with each change. `action` is the secret part of
+    is the sum of chargebacks that are open or `lost`. `version` grows with each change. `action` is the secret part of
     the address where the customer approves the payment; answers contain the whole address."""
 
     id: str
@@ -84,6 +84,7 @@ class Charge(Struct, frozen=True, omit_defaults=True, gc=False):
     action: str = ""
     return_url: str = ""
     charged_back: int = 0
+    lost: int = 0
     captures_at_once: bool = False
     mode: Mode = Mode.TOKEN
 
@@ -163,6 +164,7 @@ class ChargeBody(Struct, frozen=True):
     decline_code: str
     action_url: str
     charged_back: int
+    lost: int
     mode: Mode
 
 

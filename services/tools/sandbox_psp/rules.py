@@ -123,9 +123,9 @@ def charge_back(charge: Charge, amount: int | None) -> Charge:
 
 def end_chargebacks(charge: Charge, *, is_won: bool) -> Charge:
     """End the chargebacks of a charge. If the merchant has won, the bank returns the money."""
-    if not charge.charged_back:
-        raise Refusal(409, "no_chargeback", "Nothing of this charge is charged back")
-    return _next(charge, charged_back=0 if is_won else charge.charged_back)
+    if charge.charged_back == charge.lost:
+        raise Refusal(409, "no_chargeback", "This charge has no open chargeback")
+    return _next(charge, charged_back=charge.lost) if is_won else _next(charge, lost=charge.charged_back)
 
 
 def _left(charge: Charge) -> int:

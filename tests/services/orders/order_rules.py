@@ -218,7 +218,7 @@ class OrderRules(RuleBasedStateMachine):
     def refund(self, amount: int | None) -> None:
         before = self.order
         if self.command(lambda draft: payment_rules.refund(draft, amount, "late")):
-            rest = before.captured - before.refunded
+            rest = before.captured - before.refunded - before.disputes.taken
             assert self.order.refunded - before.refunded == (rest if amount is None else amount) <= rest
 
     @rule(sku=st.sampled_from(SKUS), count=quantity, is_amount=st.booleans())
@@ -267,7 +267,7 @@ class OrderRules(RuleBasedStateMachine):
         assert 0 <= back <= price
         earlier = (one for one in before.refunds.values() if one.state != "failed")
         may_count = any(one.origin != "shop" or any(line.sku in gone for line in one.lines) for one in earlier)
-        if order.captured >= order.owed and not may_count:
+        if order.captured >= order.owed and not may_count and not order.disputes.taken:
             assert back == min(price, order.captured - order.refunded)
 
     @rule(sku=st.sampled_from(SKUS), count=quantity)
@@ -709,12 +709,12 @@ class OrderRules(RuleBasedStateMachine):
         settled = sum(one.amount for one in found.refunds.values() if one.state == "settled_outside")
         twice = sum(one.given_twice for one in found.payments.values())
         left = sum(one.left for one in self.bank.accounts.values())
-        assert order.captured - order.refunded == left - settled + twice
+        assert order.captured - order.refunded - order.disputes.taken == left - settled + twice
         assert order.state is not OrderState.PENDING_PAYMENT
         failed = [refund for refund in found.refunds.values() if refund.state == "failed"]
         if order.state is OrderState.CANCELLING:
             assert failed, "the order is being cancelled, but no job is left"
-            assert order.captured > order.refunded
+            assert order.refundable
         assert all(
             payment.state in ("authorised", "captured", "partially_captured", "voided", "failed")
             for payment in found.payments.values()
@@ -723,7 +723,7 @@ class OrderRules(RuleBasedStateMachine):
             assert not any(one.holds for one in self.bank.accounts.values()), "money is held, but nobody will take it"
         if order.state in (OrderState.CANCELLED, OrderState.EXPIRED):
             assert not any(one.holds for one in self.bank.accounts.values())
-            assert order.captured == order.refunded or failed
+            assert not order.refundable or failed
             away = Promised()  # from a parcel that was lost before the order was cancelled
             away.add(self.case())
             for line in order.lines:

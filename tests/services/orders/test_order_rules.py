@@ -393,7 +393,7 @@ def test_a_won_chargeback_does_not_pay_for_goods_that_are_gone(rules: OrderRules
         rules.receive(1, None, None, None)
     else:
         rules.cancel_line("cup", 1)
-    assert rules.order.refunded == 6
+    assert (rules.order.refunded, rules.order.disputes.open) == (0, 6)
     rules.money_moves_without_us(1, "win")
     rules.work_off()
     assert (rules.order.captured, rules.order.refunded, rules.order.refunds_pending) == (6, 3, 0)
@@ -406,10 +406,10 @@ def test_a_refund_by_transfer_and_a_chargeback_count_as_paid_back_twice(rules: O
     rules.work(0, "declined", 0, lost=False, twice=False)
     rules.settle_outside(1)
     rules.work_off()
-    for given_twice, how, code in ((4, "charge back", "given_twice"), (0, "win", "money_came_back")):
+    for disputed, how, code in ((6, "charge back", "given_twice"), (0, "win", "dispute_won")):
         rules.money_moves_without_us(6, how)
         rules.work_off()
-        assert rules.full_order().payments[1].given_twice == given_twice
+        assert (rules.order.refunded, rules.order.disputes.open) == (4, disputed)
         assert code in rules.order.attention_codes
         rules.attend()
         rules.money_moves_without_us(6, how)  # this look finds nothing new

@@ -106,6 +106,7 @@ class _Charge(Struct, frozen=True):
     decline_code: str
     action_url: str
     charged_back: int = 0
+    lost: int = 0
     mode: str = "token"
 
 
@@ -342,6 +343,7 @@ def _charge(charge: _Charge) -> Charge:
             charge.refunded,
             charge.status in ("voided", "expired"),
             charge.charged_back,
+            charge.lost,
         )
     except ValueError as error:
         raise ProviderUnknown("answer_invalid", str(error)) from None

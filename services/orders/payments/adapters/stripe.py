@@ -122,7 +122,8 @@ _REFUND_STATES: Final = {
     "failed": "failed",
     "canceled": "failed",
 }
-_DISPUTES_WITH_MONEY: Final = ("needs_response", "under_review", "lost")
+_DISPUTES_OPEN: Final = ("needs_response", "under_review")
+_DISPUTES_WITH_MONEY: Final = (*_DISPUTES_OPEN, "lost")
 _DISPUTES_WITHOUT: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
 
 log = structlog.get_logger("services.orders")
@@ -565,13 +566,15 @@ class StripeProvider:
         return Declined(DeclineCode.REFUND_FAILED, refund.status, intent_id)
 
     async def _charge(self, intent: _Intent) -> Charge:
-        refunded = disputed = 0
+        refunded = disputed = lost = 0
         if intent.latest_charge is not None and intent.amount_received:
             if intent.latest_charge.amount_refunded:  # Stripe does not say whether that sum includes failed refunds
                 refunded = sum(one.amount for one in await self._refunds_of(intent.id) if one.state != "failed")
             if intent.latest_charge.disputed:
                 pages = _each(self._api.v1.disputes.list_async, _Page[_Dispute], payment_intent=intent.id)
-                disputed = sum([one.amount async for page in pages for one in page if one.has_money])
+                taken = [one async for page in pages for one in page if one.has_money]
+                disputed = sum(one.amount for one in taken)
+                lost = sum(one.amount for one in taken if one.status not in _DISPUTES_OPEN)
         try:
             return Charge(
                 intent.id,
@@ -581,6 +584,7 @@ class StripeProvider:
                 refunded,
                 is_voided=intent.status == "canceled",
                 charged_back=min(disputed, intent.amount_received),  # a bank may take more, by a rate of exchange
+                lost=min(lost, intent.amount_received),
             )
         except ValueError as error:
             raise ProviderUnknown("answer_invalid", str(error)) from None

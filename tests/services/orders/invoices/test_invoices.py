@@ -197,7 +197,7 @@ async def test_money_that_comes_back_or_goes_twice_has_its_document(
         charge = Charge("=cmd()", "EUR", 2870, 2870, refunded, charged_back=charged_back)
         await orders.apply(order_id, lambda draft: reconciliation_rules.reconcile(draft, 1, charge))
 
-    for refunded, charged_back in ((0, 1000), (0, 0), (2870, 0), (2870, 500)):
+    for refunded, charged_back in ((1000, 0), (0, 0), (2870, 0), (2870, 500)):
         await provider_says(refunded, charged_back)
     with monkeypatch.context() as slow:
         slow.setattr(issuing, "BATCH", 1)
@@ -211,7 +211,7 @@ async def test_money_that_comes_back_or_goes_twice_has_its_document(
         ("credit_note", "000001", "-10.00", "'=cmd()"),
         ("correction", "000002", "10.00", "'=cmd()"),
         ("credit_note", "000001", "-28.70", "'=cmd()"),
-        ("loss", "", "-5.00", "'=cmd()"),
+        ("dispute_opened", "", "-5.00", "'=cmd()"),
     ]
     assert not (await audit(paid.shop.store)).violations
 

@@ -128,10 +128,11 @@ async def test_a_chargeback_is_noticed_and_so_is_its_end(paid: PaidShop, is_won:
     await _auditor_agrees(paid)
     await _at_the_desk(paid, "chargeback/end", {"won": is_won}, at="control")
     if is_won:
-        await _needs_attention(paid, order, "money_came_back")
+        await _needs_attention(paid, order, "dispute_won")
         await paid.did(paid.staff, f"{path}/release")
         await paid.did(paid.staff, f"{path}/shipments", SHIPMENT)
     else:
+        await _needs_attention(paid, order, "dispute_lost")
         await paid.did(paid.staff, f"{path}/release")
         await problem(await paid.say(paid.staff, f"{path}/shipments", SHIPMENT), 409, "not_paid")
         await paid.did(paid.staff, f"{path}/cancel", {"reason": "charged back"})
@@ -146,7 +147,7 @@ async def test_a_chargeback_that_is_won_after_the_order_was_cancelled_goes_to_th
     await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "no"})
     await paid.becomes(order, state="cancelled")
     await _at_the_desk(paid, "chargeback/end", {"won": True}, at="control")
-    await _needs_attention(paid, order, "money_came_back")
+    await _needs_attention(paid, order, "dispute_won")
     await paid.becomes(order, refunded=2500)
     (charge,) = await paid.charges()
     assert (charge.refunded, charge.charged_back) == (2500, 0)
@@ -164,7 +165,7 @@ async def test_the_auditor_accepts_a_chargeback_after_a_refund_by_transfer(paid:
     await _needs_attention(paid, order, "given_twice")
     await _auditor_agrees(paid)
     await _at_the_desk(paid, "chargeback/end", {"won": True}, at="control")
-    await _needs_attention(paid, order, "money_came_back")
+    await _needs_attention(paid, order, "dispute_won")
     await _auditor_agrees(paid)
 
 
@@ -175,10 +176,10 @@ async def test_a_refund_and_a_chargeback_count_as_paid_back_twice(paid: PaidShop
     await paid.becomes(order, refunded=700, payment_status="partially_refunded")
     await _at_the_desk(paid, "chargeback", {"amount": 2500}, at="control")
     await _needs_attention(paid, order, "given_twice")
-    await paid.becomes(order, refunded=2500)
+    await paid.becomes(order, refunded=700)
     await _auditor_agrees(paid)
     await _at_the_desk(paid, "chargeback/end", {"won": True}, at="control")
-    await _needs_attention(paid, order, "money_came_back")
+    await _needs_attention(paid, order, "dispute_won")
     await paid.becomes(order, refunded=700)
     await _auditor_agrees(paid)
 

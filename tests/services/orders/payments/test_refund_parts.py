@@ -115,6 +115,8 @@ def test_refunds_of_all_parts_in_any_order_give_back_exactly_what_was_paid(
                 case _:
                     rules.money_moves_without_us(amount, kind)
             rules.work_off()
+        rules.money_moves_without_us(1, "win")  # the bank must return what it has, before the shop can refund it
+        rules.work_off()
         if kinds is NAMED:
             left = Refunded(Draft(rules.full_order(), 0))
             for line in data.draw(st.permutations(rules.order.lines)):
@@ -215,12 +217,12 @@ def test_a_refund_does_not_count_for_a_parcel_that_left_later() -> None:
         assert rules.order.refunded == 2000
 
 
-def test_a_chargeback_gives_back_no_tax_of_goods_that_were_never_charged() -> None:
+def test_a_refund_at_the_provider_gives_back_no_tax_of_goods_that_were_never_charged() -> None:
     with sold(LAMP_AND_BULB, capture=CaptureMode.MANUAL) as rules:
         rules.cancel_line("pot", 1)
         rules.capture(1, None)
         rules.work_off()
-        rules.money_moves_without_us(10000, "charge back")
+        rules.money_moves_without_us(10000, "refund")
         rules.work_off()
         assert given_back(rules) == (whole_line(rules.order.lines[0]),)
 

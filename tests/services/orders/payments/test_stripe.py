@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,8 @@ from services.orders.payments.provider import (
 )
 from services.shared.store.ids import now_ms
 from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
 from tests.services.helpers.fake_stripe import (
     RETURN_URL,
     FakeStripe,
@@ -182,13 +185,19 @@ async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lo
         await paid.did(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
         await paid.becomes(cancelled, state="cancelled", refunded=2000)
         fake.page_size = 1
+
+        async def is_disputed(order: dict[str, Any]) -> bool:
+            return bool(
+                (await paid.get(f"/v1/orders/{order['id']}/overview", paid.staff))["disputes"] == {"open": 2000}
+            )
+
         for _, intent in disputed:
             fake.ledger.dispute(intent, 2100)
         monkeypatch.setattr(changes, "EVERY_MS", 20)
         fake.failures = [web.Response(status=503)]
         await changes.begin_changes(store, [paid.provider, fake.provider()])
         for order, _ in disputed:
-            await paid.becomes(order, refunded=2000)
+            await until(partial(is_disputed, order), PATIENCE_S, "a dispute", poll_s=0.02)
         await paid.stop_workers()
         fake.page_size = 100
         report = await audit(store, fake.provider())

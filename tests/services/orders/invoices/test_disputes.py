@@ -1,0 +1,85 @@
+"""A dispute is not a refund: what the customer, staff and the accountant see of it."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from services.contracts.orders import RefundOrigin
+from services.contracts.states import RefundEvent
+from services.orders.order.order_store import OrderStore
+from services.orders.payments import payment_rules, reconciliation_rules
+from services.orders.payments.provider import Charge
+from services.tools.audit.run import audit
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import problem
+from tests.services.orders.invoices.test_invoices import exported, paid, sold
+
+__all__ = ["paid"]
+
+
+async def bank_has(paid: PaidShop, order_id: int, charged_back: int, **more: Any) -> None:
+    charge = Charge("ch_1", "EUR", 2870, 2870, 0, charged_back=charged_back, **more)
+    await OrderStore(paid.shop.store).apply(order_id, lambda draft: reconciliation_rules.reconcile(draft, 1, charge))
+    assert not (await audit(paid.shop.store)).violations
+
+
+async def entries(paid: PaidShop) -> list[tuple[str, str, str]]:
+    return [(row["kind"], row["tax"], row["gross"]) for row in await exported(paid)]
+
+
+async def test_a_dispute_is_an_entry_for_staff_and_the_accountant(paid: PaidShop) -> None:
+    order_id = await sold(paid)
+    path = f"/v1/orders/{order_id}"
+    before = await paid.get(path)
+    await bank_has(paid, order_id, 2870)
+    assert [one["kind"] for one in await paid.get(f"{path}/documents")] == ["invoice"]
+    await problem(await paid.say(paid.staff, f"{path}/refunds", {"reason": "sorry"}), 422, "amount_too_large")
+    await bank_has(paid, order_id, 0)
+    assert await paid.get(path) == before
+    await bank_has(paid, order_id, 1000)
+    await bank_has(paid, order_id, 1000, lost=1000)
+
+    overview = await paid.get(f"{path}/overview")
+    assert (overview["order"], overview["refunds"], overview["disputes"]) == (before, [], None)
+    assert "refund" not in json.dumps(await paid.get(f"{path}/events"))
+    assert (await paid.get(f"{path}/overview", paid.staff))["disputes"] == {"won": 2870, "lost": 1000}
+    assert (await paid.did(paid.staff, f"{path}/refunds", {"reason": "the rest"}))["amount"] == 1870
+    assert await entries(paid) == [
+        ("invoice", "4.58", "28.70"),
+        ("dispute_opened", "0.00", "-28.70"),
+        ("dispute_won", "0.00", "28.70"),
+        ("dispute_opened", "0.00", "-10.00"),
+        ("dispute_lost", "0.00", "0.00"),
+    ]
+
+
+async def test_a_cancellation_refunds_the_disputed_money_only_when_the_dispute_is_won(paid: PaidShop) -> None:
+    order_id = await sold(paid)
+    path = f"/v1/orders/{order_id}"
+    await bank_has(paid, order_id, 2870)
+    assert (await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"}))["state"] == "cancelled"
+    assert await paid.get(f"{path}/refunds") == []
+    await bank_has(paid, order_id, 0)
+    assert [(one["state"], one["amount"]) for one in await paid.get(f"{path}/refunds")] == [("pending", 2870)]
+
+
+async def test_a_chargeback_of_version_1_becomes_a_dispute(paid: PaidShop) -> None:
+    order_id = await sold(paid)
+    path = f"/v1/orders/{order_id}"
+    await OrderStore(paid.shop.store).apply(
+        order_id,
+        lambda draft: payment_rules.add_refund(
+            draft, RefundEvent.FIND, 1, 2870, "charged_back", origin=RefundOrigin.CHARGEBACK
+        ),
+    )
+    await bank_has(paid, order_id, 2870)
+    assert await entries(paid) == [
+        ("invoice", "4.58", "28.70"),
+        ("credit_note", "-4.58", "-28.70"),
+        ("correction", "4.58", "28.70"),
+        ("dispute_opened", "0.00", "-28.70"),
+    ]
+    overview = await paid.get(f"{path}/overview")
+    assert (overview["order"]["payment_status"], overview["refunds"]) == ("paid", [])
+    assert (await paid.get(f"{path}/details", paid.staff))["attention_codes"] == []
