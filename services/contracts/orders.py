@@ -444,6 +444,9 @@ class HoldReason(StrEnum):
     REFUNDED_AT_PROVIDER = "refunded_at_provider"
     CHARGED_BACK = "charged_back"
     GIVEN_TWICE = "given_twice"
+    PAYMENT_RISKY = "payment_risky"
+    FRAUD_WARNING = "fraud_warning"
+    PAYMENT_INQUIRY = "payment_inquiry"
     HELD_BY_STAFF = "held_by_staff"
 
 

@@ -419,7 +419,10 @@ class WebhookEndpoints:
             raise Problem("provider_unavailable", "The event could not be checked now: send it again") from None
         for event in webhook.events:
             if not (event.news is News.ANSWER and now_ms() - event.created_ms < _ANSWER_FRESH_MS):
-                await self._inbox.take(provider, event)
+                try:
+                    await self._inbox.take(provider, event)
+                except kvstore.Again:
+                    raise Problem("contended", "Others kept changing the order: send the event again") from None
         if webhook.body:
             return web.Response(status=webhook.status, body=webhook.body, content_type="text/plain")
         return web.Response(status=webhook.status)

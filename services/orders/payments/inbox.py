@@ -7,6 +7,7 @@ from typing import Final
 import kvstore
 from services.contracts.states import IN_FLIGHT, LIVE, RefundState
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
+from services.orders.order.order_store import OrderStore
 from services.orders.order.records import InboxMark, decode_payment, decode_refund, inbox_key, part_key
 from services.orders.payments.provider import News, Operation, WebhookEvent, parts_of_key
 from services.shared.store.ids import now_ms
@@ -25,11 +26,14 @@ class Inbox:
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store
+        self._orders = OrderStore(store)
         self._lease = SharedLease(store, INBOX_KEPT_S, _INBOX_LEASE_FILLS_S)
 
     async def take(self, provider: str, event: WebhookEvent) -> None:
         """Have a worker ask the provider, unless the event has come before, or tells a result that is stored. After a
-        restore, the store may not know the event's request. Then the worker compares the charge with the payment."""
+        restore, the store may not know the event's request. Then the worker compares the charge with the payment.
+
+        A warning holds the order at once, also if the payment has no result yet. Raises `Again`."""
         order_id, attempt, name, count = parts_of_key(event.key)
         is_refund = name is Operation.REFUND
         number = count if is_refund else attempt
@@ -50,6 +54,8 @@ class Inbox:
             is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late
         if mark is not None or (is_stored and event.news is not News.CHANGE):
             return
+        if (warning := event.warning) is not None:  # before the mark, so that a crash cannot lose it
+            await self._orders.apply(order_id, lambda draft: draft.hold(warning))
         job = jobs.put(Service.ORDERS, kind, subject, once=True)
         received = kvstore.Put(key, encode(InboxMark(event.kind, event.key, now_ms())), lease=await self._lease.take())
         await self._store.txn(compare=[kvstore.absent(key)], success=[received, job])

@@ -499,6 +499,8 @@ def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
         captured(draft, attempt, charge)
         return
     payment = draft.find(Payment, attempt)
+    if charge.is_risky:
+        draft.hold(HoldReason.PAYMENT_RISKY)
     payment = draft.move(payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, **_NO_ACTION)
     order = draft.order
     draft.set(authorised=charge.authorised)
@@ -536,6 +538,8 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
     """Money was captured, by the shop or by somebody at the provider. If the order still waits for payment, it is paid,
     and no other card is charged. If the order has ended, the money is refunded."""
     payment = draft.find(Payment, attempt)
+    if charge.is_risky and not payment.authorised:  # otherwise `authorised` has held the order already
+        draft.hold(HoldReason.PAYMENT_RISKY)
     is_all = charge.captured >= charge.authorised
     overpaid_before = overpaid(draft)
     event = PaymentEvent.CAPTURE_ALL if is_all else PaymentEvent.CAPTURE_PART

@@ -14,6 +14,7 @@ Rules for callers
 5. `ProviderRefused` means that the request had no effect. An earlier copy of it may have had one.
 6. A webhook's event only tells you to look. Events may come twice, late, out of order, or never. The event names a key:
    call `find` with it, as you would without the webhook. `WebhookEvent.news` says when that is not needed.
+   Only its `warning` is believed as it is, because a hold is always safe.
 7. After a restore, a new request may get the key of a forgotten one. So believe the amounts of a result, and not those
    of the request. A result with another `refund_amount` belongs to another refund.
 
@@ -33,7 +34,7 @@ from typing import Final, Protocol, runtime_checkable
 
 from msgspec import Struct
 
-from services.contracts.orders import PaymentFlow
+from services.contracts.orders import HoldReason, PaymentFlow
 
 AMOUNT_MAX: Final = 2**53 - 1  # exact in JavaScript; the same limit as an order's total
 TOKEN_CHARS_MAX: Final = 200
@@ -255,6 +256,7 @@ class Charge(Struct, frozen=True):
     - `charged_back` ≥ `lost`: the part of it that the bank keeps for good. The rest is in open disputes.
     - `is_voided`: the provider holds nothing any more, because the authorisation was voided or has lapsed. `authorised`
       keeps its value.
+    - `is_risky`: the provider suspects fraud, but has let the payment through. The order is put on hold.
     """
 
     id: str
@@ -265,6 +267,7 @@ class Charge(Struct, frozen=True):
     is_voided: bool = False
     charged_back: int = 0
     lost: int = 0
+    is_risky: bool = False
 
     def __post_init__(self) -> None:
         gone = self.refunded, self.charged_back
@@ -372,6 +375,8 @@ class WebhookEvent(Struct, frozen=True):
     chargeback, or because an authorisation lapsed. Then `key` is the key of the authorisation. `id` is the same each
     time the event is delivered. `kind` is the provider's own word, for logs.
 
+    If the event is a sign of fraud, `warning` is the reason for which the order is put on hold, and `news` is `CHANGE`.
+
     Raises `InvalidWebhook` if the shop cannot store the event, whichever adapter makes it."""
 
     id: str
@@ -380,6 +385,7 @@ class WebhookEvent(Struct, frozen=True):
     charge_id: str
     created_ms: int
     news: News = News.CHANGE
+    warning: HoldReason | None = None
 
     def __post_init__(self) -> None:
         texts = (self.id, self.kind)

@@ -167,6 +167,12 @@ class Acquirer:
         charge = rules.end_chargebacks(self._books.charge(charge_id), is_won=is_won)
         return self._tell(f"charge.chargeback_{'won' if is_won else 'lost'}", charge)
 
+    def warn_of_fraud(self, charge_id: str) -> Charge:
+        """Let the customer's bank report that the card may be stolen. No money moves. Raises `Refusal`."""
+        charge = self._books.charge(charge_id)
+        self._commit(Change(event=self._event("charge.fraud_warning", charge.key, charge)))
+        return charge
+
     def fail_refund(self, refund: Refund) -> Refund:
         """Let a refund fail after it has succeeded. Raises `Refusal`."""
         charge, refund = rules.fail_refund(self._books.charge(refund.charge), refund)

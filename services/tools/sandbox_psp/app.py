@@ -18,6 +18,7 @@
 | `POST /control/forget-keys` | forget all idempotency keys, as after a day. Look-ups still find the requests |
 | `POST /control/charges/{id}/pay-late` | let the money of a voided payment page or QR code arrive |
 | `POST /control/charges/{id}/lapse` | let the authorisation expire, as after a week without a capture |
+| `POST /control/charges/{id}/fraud-warning` | the customer's bank reports that the card may be stolen |
 | `POST /control/charges/{id}/chargeback` | let the customer's bank take money back: `{amount}`, or `{}` for the rest |
 | `POST /control/charges/{id}/chargeback/end` | end the chargebacks: `{won}`. If true, the bank returns the money |
 
@@ -101,6 +102,7 @@ def create_app(
             web.post("/control/charges/{charge}/pay-late", control.pay_late),
             web.post("/control/refunds/{refund}/fail", control.fail_refund),
             web.post("/control/charges/{charge}/lapse", control.lapse),
+            web.post("/control/charges/{charge}/fraud-warning", control.warn_of_fraud),
             web.post("/control/charges/{charge}/chargeback", control.charge_back),
             web.post("/control/charges/{charge}/chargeback/end", control.end_chargebacks),
             web.get("/livez", _alive),

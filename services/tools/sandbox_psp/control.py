@@ -124,6 +124,9 @@ class Control:
         body = await read_body(request, VerdictBody)
         return self._charge(request, self._acquirer.end_chargebacks(request.match_info["charge"], is_won=body.won))
 
+    async def warn_of_fraud(self, request: web.Request) -> web.Response:
+        return self._charge(request, self._acquirer.warn_of_fraud(request.match_info["charge"]))
+
     async def fail_refund(self, request: web.Request) -> web.Response:
         return json_answer(encode(self._acquirer.fail_refund(_refund(request, self._books))))
 

@@ -145,6 +145,10 @@ class _Ledger:
         self._tell("charge.dispute.created", dispute)
         return dispute
 
+    def warn(self, event_type: str, intent_id: str) -> None:
+        """Tell of a review or an early fraud warning. They move no money."""
+        self._tell(event_type, _new(event_type.rpartition(".")[0], "prv", payment_intent=intent_id))
+
 
 class FakeStripe:
     """`fake_stripe()` starts it. `failures` are the answers to the next requests, which then have no effect."""

@@ -22,7 +22,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from services.contracts.orders import PaymentFlow
+from services.contracts.orders import HoldReason, PaymentFlow
 from services.orders.payments.provider import (
     LIST_MAX,
     Ability,
@@ -238,7 +238,8 @@ class SandboxProvider:
         news = News.CHANGE
         if key == event.key and (event.in_answer or event.type in _RESULTS):
             news = News.ANSWER if event.in_answer else News.RESULT
-        return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news),))
+        warning = HoldReason.FRAUD_WARNING if event.type == "charge.fraud_warning" else None
+        return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news, warning),))
 
     # --- lists for the auditor ----------------------------------------------------------------------------------------
 

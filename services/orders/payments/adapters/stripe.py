@@ -30,7 +30,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.orders import PaymentFlow
+from services.contracts.orders import HoldReason, PaymentFlow
 from services.orders.payments.provider import (
     LIST_MAX,
     Ability,
@@ -80,6 +80,12 @@ EVENTS: Final = {
     "charge.dispute.closed": News.CHANGE,
     "charge.dispute.funds_withdrawn": News.CHANGE,
     "charge.dispute.funds_reinstated": News.CHANGE,
+    "review.opened": News.CHANGE,
+    "radar.early_fraud_warning.created": News.CHANGE,
+}
+_WARNINGS: Final = {
+    "review.opened": HoldReason.PAYMENT_RISKY,
+    "radar.early_fraud_warning.created": HoldReason.FRAUD_WARNING,
 }
 # Stripe's least amounts. In these currencies its unit is the minor unit of ISO 4217. In some others (ISK, UGX, MGA) it
 # is not, and a customer would pay a hundredth of the price, or a hundred times the price.
@@ -143,10 +149,15 @@ class _Object(Struct, frozen=True, kw_only=True):
         return key if is_request_key(key) else ""
 
 
+class _Outcome(Struct, frozen=True):
+    risk_level: str | None = None
+
+
 class _Charge(Struct, frozen=True):
     status: str
     amount_refunded: int
     disputed: bool
+    outcome: _Outcome | None = None
 
 
 class _Intent(_Object, frozen=True, kw_only=True):
@@ -155,6 +166,12 @@ class _Intent(_Object, frozen=True, kw_only=True):
     amount: int
     amount_received: int
     latest_charge: _Charge | None = None
+    review: str | None = None
+
+    @property
+    def is_risky(self) -> bool:
+        outcome = self.latest_charge.outcome if self.latest_charge is not None else None
+        return self.review is not None or (outcome is not None and outcome.risk_level in ("elevated", "highest"))
 
     @property
     def was_authorised(self) -> bool:
@@ -204,6 +221,7 @@ class _Subject(_Object, frozen=True, kw_only=True):
     """The object of an event. These fields are the same in all versions of the API."""
 
     id: str = ""
+    status: str | None = None
     payment_intent: str | None = None
 
 
@@ -215,6 +233,13 @@ class _Event(_Object, frozen=True, kw_only=True):
     type: str
     created: int
     data: _Data
+
+    @property
+    def warning(self) -> HoldReason | None:
+        """The sign of fraud that the event is. A dispute that takes money shows in the charge instead."""
+        if self.type == "charge.dispute.created" and self.data.object.status in _DISPUTES_WITHOUT:
+            return HoldReason.PAYMENT_INQUIRY
+        return _WARNINGS.get(self.type)
 
 
 T = TypeVar("T")
@@ -502,12 +527,13 @@ class StripeProvider:
             return ()
         subject = event.data.object
         key = subject.key
-        if not key and subject.payment_intent:  # a dispute, or a refund that somebody made in Stripe's dashboard
+        if not key and subject.payment_intent:  # a dispute, a warning, or a refund from Stripe's dashboard
             key = (await self._intent(subject.payment_intent)).key
         if not key:
             return ()
         charge_id = subject.payment_intent or subject.id
-        return (WebhookEvent(event.id, event.type, key, charge_id, event.created * 1000, EVENTS[event.type]),)
+        news = EVENTS[event.type]
+        return (WebhookEvent(event.id, event.type, key, charge_id, event.created * 1000, news, event.warning),)
 
     # --- lists for the auditor ----------------------------------------------------------------------------------------
 
@@ -585,6 +611,7 @@ class StripeProvider:
                 is_voided=intent.status == "canceled",
                 charged_back=min(disputed, intent.amount_received),  # a bank may take more, by a rate of exchange
                 lost=min(lost, intent.amount_received),
+                is_risky=intent.is_risky,
             )
         except ValueError as error:
             raise ProviderUnknown("answer_invalid", str(error)) from None

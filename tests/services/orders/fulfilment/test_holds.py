@@ -1,0 +1,111 @@
+"""Each sign of fraud puts an order on hold, and only a person releases it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import kvstore
+from services.orders.payments import changes
+from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.fake_stripe import RETURN_URL, fake_stripe, signed
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.psp import API_KEY
+from tests.services.helpers.shop import Person, problem
+
+SALE: dict[str, Any] = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
+
+
+async def sold(paid: PaidShop, buyer: Person) -> dict[str, Any]:
+    return await paid.did(buyer, "/v1/orders?wait=10", SALE)
+
+
+async def codes_of(paid: PaidShop, order: dict[str, Any]) -> list[str]:
+    return list((await paid.get(f"/v1/orders/{order['id']}/details", paid.staff))["attention_codes"])
+
+
+async def to_pack(paid: PaidShop) -> list[int]:
+    page = await paid.get("/v1/staff-orders?waits_for=shipment&oldest_first=true", paid.staff)
+    assert page["counts"]["shipment"] == len(page["data"])
+    return [one["order"]["id"] for one in page["data"]]
+
+
+async def is_held(paid: PaidShop, order: dict[str, Any], reason: str) -> None:
+    """Wait for the hold, and check that the order cannot leave."""
+
+    async def has_reason() -> bool:
+        return await codes_of(paid, order) == [reason]
+
+    await until(has_reason, PATIENCE_S, f"a hold for {reason}", poll_s=0.02)
+    assert order["id"] not in await to_pack(paid)
+    assert (await paid.get(f"/v1/packing-slips?orders={order['id']}", paid.staff))[0]["lines"] == []
+    await problem(await paid.say(paid.staff, f"/v1/orders/{order['id']}/shipments", {}), 409, "order_held")
+
+
+async def test_only_a_release_by_somebody_else_ends_a_hold(paid: PaidShop) -> None:
+    clerk = await paid.shop.staff()
+    order, other = await sold(paid, clerk), await sold(paid, paid.buyer)
+    path = f"/v1/orders/{order['id']}"
+    seen = (await paid.get(f"{path}/overview", paid.staff))["version"]
+    await paid.did(paid.staff, f"{path}/hold")
+    await paid.did(paid.staff, f"{path}/attended")
+    await problem(await paid.say(paid.staff, f"{path}/attended/held_by_staff"), 409, "order_state")
+    await problem(await paid.say(clerk, f"{path}/release"), 403, "forbidden")
+    unseen = await paid.shop.orders.post(f"{path}/release", headers=paid.staff.once() | {"If-Match": seen})
+    await problem(unseen, 412, "precondition_failed")
+    await is_held(paid, order, "held_by_staff")
+    await paid.did(paid.staff, f"{path}/release")
+    assert await to_pack(paid) == [order["id"], other["id"]]
+    [entry] = (await paid.get("/v1/audit?action=release_order", await paid.shop.admin()))["data"]
+    assert "held_by_staff" in str(entry)
+
+    url = paid.psp.make_url(f"/control/charges/{(await paid.charges())[-1].id}/fraud-warning")
+    async with paid.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
+        assert response.status == 200
+    await is_held(paid, other, "fraud_warning")
+    for part in ("/overview", "/events"):
+        shown = str(await paid.get(f"/v1/orders/{other['id']}{part}"))
+        assert "fraud" not in shown
+        assert "held" not in shown
+    assert (await audit(paid.shop.store, paid.books)).violations == []
+
+
+async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client, tmp_path: Path) -> None:
+    async def send(event: dict[str, Any]) -> None:
+        headers, body = signed(event)
+        assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
+
+    async def paid_at_stripe() -> tuple[dict[str, Any], str, dict[str, Any]]:
+        order = await paid.placed()
+        await paid.did(
+            paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "stripe", "return_url": RETURN_URL}
+        )
+        intent = await fake.pay((await paid.payment_becomes(order, "requires_action"))["action_url"])
+        return order, intent, fake.events[-1]
+
+    async with fake_stripe() as fake, PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        order, intent, result = await paid_at_stripe()
+        fake.ledger.warn("review.opened", intent)
+        await send(fake.events[-1])  # before the result of the payment
+        await send(result)
+        await paid.becomes(order, state="confirmed")
+        await is_held(paid, order, "payment_risky")
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/release")
+
+        fake.ledger.dispute(intent, 2500, "warning_needs_response")
+        await send(fake.events[-1])
+        await is_held(paid, order, "payment_inquiry")
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/release")
+
+        fake.ledger.warn("radar.early_fraud_warning.created", intent)
+        await changes.begin_changes(store, [fake.provider()])  # the list also has the two that were released
+        await is_held(paid, order, "fraud_warning")
+
+        order, intent, result = await paid_at_stripe()
+        fake.ledger.objects["payment_intents"][intent]["latest_charge"]["outcome"] = {"risk_level": "elevated"}
+        await send(result)
+        await paid.becomes(order, state="confirmed")
+        await is_held(paid, order, "payment_risky")
