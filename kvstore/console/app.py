@@ -104,6 +104,8 @@ class _Console:
         named = _HOST.fullmatch(host)
         if named is None or not self._is_own(named[1] or named[2]):
             return web.Response(status=421, text="This is not a name of the console. If it is, pass --allow-host.\n")
+        if request.headers.get("Origin") == f"http://{host}" and not is_loopback(named[1] or named[2]):
+            return web.Response(status=403, text="Plain http is not safe. Open this with https, or at 127.0.0.1.\n")
         origins = (f"https://{host}",) if self._has_tls else (f"https://{host}", f"http://{host}")
         is_foreign = request.headers.get("Sec-Fetch-Site") in ("same-site", "cross-site")
         is_link = request.headers.get("Sec-Fetch-Dest") == "document"

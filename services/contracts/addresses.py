@@ -2,7 +2,7 @@
 
 Addresses differ between countries. Many countries have no postal codes, and many houses have no number. So only a name,
 one line, a city and a country are required everywhere. `checked_address` checks the rest, and returns the address as it
-is stored: the postal code in ASCII, the phone number with its country code.
+is stored: the postal code as the post writes it, the phone number with its country code.
 
 The rules of each country come from `google-i18n-address`: whether it needs a postal code and a region, and the form of
 the code. Its lists of cities are not used. They have gaps, and a gap would turn a customer away.
@@ -11,7 +11,6 @@ the code. Its lists of cities are not used. They have gaps, and a gap would turn
 from __future__ import annotations
 
 import re
-import unicodedata
 from functools import cache
 from typing import Annotated, Final, NamedTuple
 
@@ -21,6 +20,7 @@ import phonenumbers
 from babel import Locale
 from msgspec import Meta, Struct
 
+from services.contracts.postal_codes import PostalCodes, cleaned
 from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
 from services.shared.web.bodies import Name, RequestBody
@@ -33,9 +33,6 @@ COUNTRIES: Final = frozenset(filter(re.compile(r"[A-Z]{2}").fullmatch, Locale("e
 # The characters that `Name` allows, or an empty text.
 _OPTIONAL: Final = r"\A[^\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]*\Z"
 _Optional = Annotated[str, Meta(max_length=200, pattern=_OPTIONAL)]
-_POSTAL_CODE: Final = re.compile(r"[A-Za-z0-9 -]*")
-# Copied texts have dashes for a hyphen. Japanese keyboards type a minus, or the mark of a long vowel.
-_HYPHENS: Final = str.maketrans(dict.fromkeys("\u2010\u2012\u2013\u2014\u2015\u2212\u30fc", "-"))
 # These countries have few regions, and their names do not change. Elsewhere people spell them in too many ways.
 _REGIONS_CHECKED: Final = frozenset({"US", "CA", "AU"})
 # Here a postal code tells the region. Many codes of Australia reach across a border.
@@ -75,7 +72,7 @@ class AddressInput(RequestBody, frozen=True):
         Meta(
             max_length=20,
             pattern=_OPTIONAL,
-            description="Letters, digits, spaces and hyphens. Required if the country's post needs it.",
+            description="In any usual form. Required if the country's post needs it.",
             examples=["WC2A 2JR"],
         ),
     ] = ""
@@ -98,14 +95,7 @@ def checked_address(given: AddressInput, pointer: str = "") -> AddressInput:
         raise field_problem(f"{pointer}/country", "invalid_value", "This is not a country of ISO 3166-1")
     country, rules = given.country, _rules_of(given.country)
     phone = given.phone and _phone(given.phone, country, f"{pointer}/phone")
-    code = given.postal_code
-    if not (rules.form and rules.form.fullmatch(code)):  # most codes are typed as they are stored
-        code = _postal_code(code, f"{pointer}/postal_code")
-        if rules.needs_code and not code:
-            raise unusable_value(f"{pointer}/postal_code", "missing", f"An address in {country} needs a postal code")
-        if code and rules.form and not rules.form.fullmatch(code):
-            detail = f"A postal code of {country} looks like {rules.example}"
-            raise field_problem(f"{pointer}/postal_code", "invalid_postal_code", detail)
+    code = _postal_code(given.postal_code, country, f"{pointer}/postal_code")
     if rules.needs_region and not given.region.strip():
         raise unusable_value(f"{pointer}/region", "missing", f"An address in {country} needs a state or province")
     region = given.region.strip().casefold()
@@ -121,12 +111,11 @@ def checked_address(given: AddressInput, pointer: str = "") -> AddressInput:
 
 
 class _Rules(NamedTuple):
-    """The rules of one country. `form` is that of its postal codes. If `regions` is empty, any region is taken.
+    """The rules of one country. `codes` is None if it has no postal codes. If `regions` is empty, any region is taken.
     Otherwise it has each name of a region, with the beginning of its postal codes, or None if any code is taken."""
 
     needs_code: bool
-    form: re.Pattern[str] | None
-    example: str
+    codes: PostalCodes | None
     needs_region: bool
     regions: dict[str, re.Pattern[str] | None]
 
@@ -136,13 +125,12 @@ def _rules_of(country: str) -> _Rules:
     try:
         rules = i18naddress.get_validation_rules({"country_code": country})
     except ValueError:  # the library does not know the country
-        return _Rules(False, None, "", False, {})
-    forms = [re.compile(one.pattern, re.ASCII | re.IGNORECASE) for one in rules.postal_code_matchers]
+        return _Rules(False, None, False, {})
+    forms = rules.postal_code_matchers
     regions = rules.country_area_choices if country in _REGIONS_CHECKED else ()
     return _Rules(
         "postal_code" in rules.required_fields,
-        next(iter(forms), None),
-        next(iter(rules.postal_code_examples), ""),
+        PostalCodes(country, forms[0].pattern, rules.postal_code_examples) if forms else None,
         "country_area" in rules.required_fields,
         {name.casefold(): _codes_of(country, names[0]) for names in regions for name in names},
     )
@@ -158,12 +146,15 @@ def _data_of(country: str) -> dict[str, dict[str, str]]:
     return dict(i18naddress.load_validation_data(country.lower()))
 
 
-def _postal_code(text: str, pointer: str) -> str:
-    # People also type full-width digits, and 〒 before a Japanese code.
-    code = unicodedata.normalize("NFKC", text).replace("〒", "").translate(_HYPHENS).strip()
-    code = "".join(str(unicodedata.decimal(sign, sign)) for sign in code)
-    if not _POSTAL_CODE.fullmatch(code):
-        raise field_problem(pointer, "invalid_postal_code", "A postal code has letters, digits, spaces and hyphens")
+def _postal_code(text: str, country: str, pointer: str) -> str:
+    rules, code = _rules_of(country), cleaned(text)
+    if code == "" and rules.needs_code:
+        raise unusable_value(pointer, "missing", f"An address in {country} needs a postal code")
+    if code and rules.codes:
+        code = rules.codes.canonical(code)
+    if code is None:
+        form = f"of {country} looks like {rules.codes.example}" if rules.codes else "has only letters and digits"
+        raise field_problem(pointer, "invalid_postal_code", f"A postal code {form}")
     return code
 
 

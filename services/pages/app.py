@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from functools import partial
+from urllib.parse import urlsplit
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import aiohttp
@@ -30,7 +31,7 @@ from services.shared.web.app import plain_app
 from services.shared.web.connections import outgoing
 from services.shared.web.limits import Limit
 from services.shared.web.logs import AccessLog
-from services.shared.web.serve import CannotServe, check_service_url
+from services.shared.web.serve import CannotServe, check_service_url, is_loopback
 
 _SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it without limit
 _ASK_AGAIN_S = 1.0  # the pages may start before the order service, and should soon show the shop's name
@@ -73,6 +74,9 @@ def checked_site(
     for option, url in (("--public-url", public_url), ("--console-url", console_url)):
         if url:
             check_service_url(option, url, insecure=True)
+    if public_url.startswith("http:") and not is_loopback(urlsplit(public_url).hostname or ""):
+        why = "browsers on other machines get the cookies only over https. See docs/pages.md, In production"
+        raise CannotServe("startup_failed", f"--public-url (SHOP_URL of `make shop`) must begin with https: {why}")
     try:
         zone = ZoneInfo(time_zone) if time_zone else None
     except (ZoneInfoNotFoundError, ValueError, OSError):

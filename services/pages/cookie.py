@@ -32,6 +32,7 @@ from msgspec import Struct, field
 from services.contracts.catalogue import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, escaped
 from services.contracts.orders import LINES_MAX
 from services.shared.private_files import Renewed, newest
+from services.shared.web.serve import is_loopback
 from services.shared.web.tokens import Role
 
 KEPT_S: Final = 30 * 24 * 3600  # as long as a refresh token
@@ -40,6 +41,9 @@ _CART_COOKIES: Final = 5  # room for the most lines, if their SKUs have up to 64
 _CART_LINE: Final = re.compile(r"([A-Za-z0-9._~%-]+):([1-9][0-9]{0,6})")
 HEADER_BYTES_MAX: Final = 4096 * (1 + _CART_COOKIES)  # a browser sends all cookies in one header
 _OURS: Final = re.compile(r'(?:^|;) ?((?:__Host-)?shop[-a-z0-9]*)="?([^";]*)')
+
+_HOST: Final = re.compile(r"(?:\[([^]]+)\]|([^:]+))(?::[0-9]+)?")
+_PROXY_HEADERS: Final = ("X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Host", "X-Real-IP", "Forwarded", "Via")
 
 
 class SignedIn(Struct, frozen=True):
@@ -91,33 +95,64 @@ class Cookies:
     def __init__(self, secret: Renewed[str]) -> None:
         self._secret = secret
 
-    def read(self, request: web.Request, *, is_https: bool) -> Memory | None:
+    def read(self, request: web.Request, *, is_secure: bool) -> Memory | None:
         """Return the content of the request's cookies. Returns None if the main one is missing, expired, or not
         ours."""
         sent = sent_cookies(request)
-        sealed = sent.get(_name(is_https), "").encode(errors="replace")
+        sealed = sent.get(_name(is_secure), "").encode(errors="replace")
         try:
             memory = msgspec.msgpack.decode(cipher(self._secret).decrypt(sealed, KEPT_S), type=Memory)
         except (InvalidToken, msgspec.DecodeError):
             return None
-        texts = (sent.get(_cart_name(number, is_https), "")[:_CART_BYTES_EACH] for number in range(_CART_COOKIES))
+        texts = (sent.get(_cart_name(number, is_secure), "")[:_CART_BYTES_EACH] for number in range(_CART_COOKIES))
         lines = "|".join(filter(None, texts)).split("|", LINES_MAX)[:LINES_MAX]
         for line in filter(None, map(_CART_LINE.fullmatch, lines)):
             if re.fullmatch(SKU_PATTERN, sku := unquote(line[1])) and len(sku) <= SKU_CHARS_MAX:
                 memory.guest_cart[sku] = min(int(line[2]), QUANTITY_MAX)
         return memory
 
-    def write(self, response: web.StreamResponse, memory: Memory, *, is_https: bool, sent: Container[str] = ()) -> None:
+    def write(
+        self, response: web.StreamResponse, memory: Memory, *, is_secure: bool, sent: Container[str] = ()
+    ) -> None:
         """Add the cookies to a response. `sent` are the names of the browser's cookies: those that the cart no longer
         needs are deleted. All are `Lax`, because customers come back from their bank's site."""
-        put = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_https)
+        put = partial(response.set_cookie, httponly=True, samesite="Lax", secure=is_secure)
         main = msgspec.msgpack.encode(msgspec.structs.replace(memory, guest_cart={}))
-        put(_name(is_https), cipher(self._secret).encrypt(main).decode(), max_age=KEPT_S)
+        put(_name(is_secure), cipher(self._secret).encrypt(main).decode(), max_age=KEPT_S)
         texts = _cart_texts(memory.guest_cart)
         for number in range(_CART_COOKIES):
-            name, text = _cart_name(number, is_https), texts[number] if number < len(texts) else ""
+            name, text = _cart_name(number, is_secure), texts[number] if number < len(texts) else ""
             if text or name in sent:
                 put(name, text, max_age=KEPT_S if text else 0)
+
+
+def needs_secure(request: web.Request, public_url: str) -> bool:
+    """Return whether the cookies are `Secure`. They are, unless everything says that the browser is on this machine.
+    A proxy may pass on `Host: 127.0.0.1`, and anybody can send that. So no header can switch `Secure` off."""
+    is_here = is_own_host(request) and is_loopback(request.remote or "")
+    return request.secure or public_url.startswith("https:") or _has_proxy(request) or not is_here
+
+
+def is_plain_http(request: web.Request) -> bool:
+    """Return whether the browser seems to use plain http with another machine, so it drops `Secure` cookies.
+
+    Browsers send `Sec-Fetch-Site` only with https, and to their own machine. Behind a proxy that says nothing about it,
+    only the `Origin` of a form tells."""
+    headers = request.headers
+    if request.secure or "Sec-Fetch-Site" in headers or is_own_host(request):
+        return False
+    scheme = headers.get("Origin", "").partition(":")[0] or headers.get("X-Forwarded-Proto")
+    return scheme == "http" if scheme else not _has_proxy(request)
+
+
+def is_own_host(request: web.Request) -> bool:
+    """Return whether the request names this machine as its host."""
+    named = _HOST.fullmatch(request.headers.get("Host", "").lower())
+    return named is not None and is_loopback(named[1] or named[2])
+
+
+def _has_proxy(request: web.Request) -> bool:
+    return any(name in request.headers for name in _PROXY_HEADERS)
 
 
 def cart_fits(cart: dict[str, int]) -> bool:
@@ -153,9 +188,9 @@ def _fernet(secret: str) -> MultiFernet:
     return MultiFernet([Fernet(base64.urlsafe_b64encode(each)) for each in hashes])
 
 
-def _name(is_https: bool) -> str:
-    return "__Host-shop" if is_https else "shop"  # with this prefix, a neighbouring domain cannot set the cookie
+def _name(is_secure: bool) -> str:
+    return "__Host-shop" if is_secure else "shop"  # with this prefix, a neighbouring domain cannot set the cookie
 
 
-def _cart_name(number: int, is_https: bool) -> str:
-    return f"{_name(is_https)}-cart-{number}"
+def _cart_name(number: int, is_secure: bool) -> str:
+    return f"{_name(is_secure)}-cart-{number}"

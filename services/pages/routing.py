@@ -44,7 +44,7 @@ from msgspec import Struct
 from services.contracts.catalogue import PICTURE_BYTES_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.pages.backend import Refusal
-from services.pages.cookie import Cookies, Memory, sent_cookies
+from services.pages.cookie import Cookies, Memory, is_own_host, needs_secure, sent_cookies
 from services.pages.held_forms import held_form, hold
 from services.pages.live import Streams
 from services.pages.reader import LANGUAGES
@@ -58,7 +58,6 @@ from services.shared.web.client_addresses import HEADER as FORWARDED_FOR
 from services.shared.web.client_addresses import counted_client
 from services.shared.web.in_flight import read_body
 from services.shared.web.limits import Limit
-from services.shared.web.serve import is_loopback
 
 Show = Callable[[Visit], Awaitable[View | web.Response]]
 Action = Callable[[Visit], Awaitable[str | web.Response | None]]
@@ -124,8 +123,8 @@ class Router:
         return routes
 
     async def _serve(self, page: Page, request: web.Request) -> web.StreamResponse:
-        is_https = request.secure or self._site.public_url.startswith("https:")
-        memory = self._cookies.read(request, is_https=is_https)
+        is_secure = needs_secure(request, self._site.public_url)
+        memory = self._cookies.read(request, is_secure=is_secure)
         before = msgspec.msgpack.encode(memory)
         visit = Visit(request, self._site, self._backends, memory or Memory())
 
@@ -133,7 +132,7 @@ class Router:
             # After a form from another site, the browser has not sent its cookie. A new one would sign the user out.
             may_write = not page.is_file and (memory is not None or request.method != "POST" or _is_from_us(visit))
             if may_write and msgspec.msgpack.encode(visit.memory) != before:
-                self._cookies.write(response, visit.memory, is_https=is_https, sent=sent_cookies(request))
+                self._cookies.write(response, visit.memory, is_secure=is_secure, sent=sent_cookies(request))
 
         response: web.StreamResponse
         try:
@@ -160,7 +159,7 @@ class Router:
         if request.method not in ("GET", "HEAD", "POST"):
             raise Refusal("method_not_allowed", 405)
         # A stranger's site can give its own name the address 127.0.0.1. Then its scripts could press the buttons.
-        if self._site.is_demo and not is_loopback(request.host.rpartition(":")[0].strip("[]") or request.host):
+        if self._site.is_demo and not is_own_host(request):
             raise Refusal("wrong_host", 421)
         # Through a proxy, anybody can send such a name. The demo's mails have links that give accounts and orders away.
         if self._site.is_demo and request.path.startswith("/demo") and FORWARDED_FOR in request.headers:
@@ -215,7 +214,8 @@ class Router:
             if not (_is_from_us(visit) or hmac.compare_digest(browser.encode(), visit.memory.browser.encode())):
                 visit.form = {}
                 raise Refusal("foreign_form", 403)
-            visit.refusal = Refusal("stale_form" if sent_cookies(request) else "no_cookie", 403)
+            why_no_cookie = "needs_https" if visit.is_plain_http else "no_cookie"
+            visit.refusal = Refusal("stale_form" if sent_cookies(request) else why_no_cookie, 403)
         if "held" in visit.form and (held := held_form(visit)) is not None:
             visit.form, visit.refusal = held, Refusal("held_form", 200)
 

@@ -18,7 +18,7 @@ from msgspec import Struct
 from services.contracts.shop import KnownShop, ShopBody, ask_for_shop
 from services.contracts.users import SessionBody
 from services.pages.backend import Backend, Refusal, Reply, Service, ServiceName, wrong_field
-from services.pages.cookie import Memory, SignedIn
+from services.pages.cookie import Memory, SignedIn, is_plain_http
 from services.pages.reader import Reader
 from services.pages.renewals import Renewals
 from services.shared.private_files import Renewed
@@ -38,7 +38,7 @@ _WHOLE_NUMBER: Final = re.compile(r"[+-]?[0-9]{1,16}")  # ids have 16 digits
 _ORDER_PATH: Final = re.compile(r"/v1/orders/([0-9]+)")
 _ORDER_TOKENS_MAX: Final = 5  # each takes 120 of the 4,096 bytes of the cookie
 _CHOICES: Final = ("address", "way", "then")  # their values mean nothing to people
-_UNANSWERED: Final = ("stale_form", "no_cookie", "held_form")
+_UNANSWERED: Final = ("stale_form", "no_cookie", "needs_https", "held_form")
 ADDRESS_FIELDS: Final = ("name", "line1", "line2", "postal_code", "city", "region", "country", "phone")
 
 
@@ -213,6 +213,11 @@ class Visit:
     def origin(self) -> str:
         """The scheme and the host at which the browser reaches the pages."""
         return self.site.public_url or f"{self.request.scheme}://{self.request.host}"
+
+    @property
+    def is_plain_http(self) -> bool:
+        """Whether the browser drops the cookies, because it does not use https."""
+        return is_plain_http(self.request)
 
     def part(self, name: str) -> str:
         """Return a part of the path."""

@@ -200,6 +200,10 @@ REFUSALS: Final = {
         "Nothing was done, because you have signed in or out meanwhile. Check the form, and send it again."
     ),
     "no_cookie": N_("Nothing was done, because your browser sent no cookie. Allow cookies, and send the form again."),
+    "needs_https": N_(
+        "This address is not encrypted, so you cannot sign in or order here. Open the shop with https://, or at"
+        " 127.0.0.1 on its own computer."
+    ),
     "held_form": N_("Here is what you have typed. Check it, choose any files again, and send the form."),
     "wrong_host": N_("The demo answers only at 127.0.0.1 or localhost."),
     "outdated_form": _OUTDATED,

@@ -214,7 +214,7 @@ async def test_a_forged_cookie_gives_no_account(pages: Pages) -> None:
         expires_s=time.time() + 600,
     )  # fmt: skip
     forged = web.Response()
-    Cookies(SECRET).write(forged, Memory(user=user), is_https=False)
+    Cookies(SECRET).write(forged, Memory(user=user), is_secure=False)
     for path in ("/account/settings", f"/staff/customers/{admin.id}"):
         browser = await pages.guest()
         browser.session.cookie_jar.update_cookies(forged.cookies, browser.url)

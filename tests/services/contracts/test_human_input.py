@@ -3,10 +3,13 @@ do not expect."""
 
 from __future__ import annotations
 
+import re
+
+import i18naddress
 import pytest
 
 import kvstore
-from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.addresses import COUNTRIES, AddressInput, checked_address
 from services.contracts.currencies import amount_text
 from services.contracts.emails import checked_email, index_name, normalise_email
 from services.orders.catalogue.records import Product, Variant
@@ -172,9 +175,65 @@ def test_an_address_must_follow_the_rules_of_its_country(fields: dict[str, str],
     assert [(one.pointer, one.code) for one in refused.value.errors] == [(pointer, code)]
 
 
-def test_small_letters_and_the_long_name_of_a_state_are_taken() -> None:
-    for given in (address(country="US", region="new york"), address(country="GB", postal_code="wc2a2jr")):
-        assert checked_address(given) == given
+def test_the_long_name_of_a_state_is_taken() -> None:
+    given = address(country="US", region="new york")
+    assert checked_address(given) == given
+
+
+def stored_code(country: str, typed: str, region: str = "Somewhere") -> str:
+    return checked_address(address(country=country, postal_code=typed, region=region)).postal_code
+
+
+@pytest.mark.parametrize(
+    ("country", "typed", "stored"),
+    [
+        ("BR", "01.310-100", "01310-100"),
+        ("BR", "CEP: 01310100", "01310-100"),
+        ("DE", "D-10115", "10115"),
+        ("DE", "\u200e10115\u00a0", "10115"),
+        ("GB", "m25bq", "M2 5BQ"),
+        ("FR", "F - 75 001", "75001"),
+        ("LI", "FL-9490", "9490"),
+        ("LV", "1073", "LV-1073"),
+        ("AR", "b1000", "B1000"),
+        ("IE", "d6wxy12", "D6W XY12"),
+        ("IR", "۱۱۹۳۶۱۲۳۴۵", "11936-12345"),
+        ("HK", "-", ""),
+    ],
+)
+def test_a_postal_code_is_stored_as_the_post_writes_it(country: str, typed: str, stored: str) -> None:
+    assert stored_code(country, typed) == stored
+
+
+@pytest.mark.parametrize(
+    ("country", "typed"),
+    [("CH", "A-1010"), ("DE", "1067"), ("DE", "1O115"), ("DE", "10115/7"), ("IE", "Dublin 4"), ("BM", "12")],
+)
+def test_a_postal_code_is_never_guessed(country: str, typed: str) -> None:
+    with pytest.raises(Problem, match="looks like"):
+        stored_code(country, typed)
+
+
+def test_the_example_codes_of_all_countries_can_be_typed_in_many_ways() -> None:
+    wide = {sign: sign + 0xFEE0 for sign in range(0x21, 0x7F)} | {0x20: 0x3000}
+    tried = 0
+    for country in sorted(COUNTRIES):
+        data = i18naddress.load_validation_data(country.lower())
+        places = [one for key, one in data.items() if key.count("/") == (country in ("US", "CA", "AU"))]
+        for place in places:
+            for example in re.findall(r"[^,:]+", place.get("zipex", "")):
+                signs, region = re.sub("[ -]", "", example), place["key"]
+                if not re.fullmatch(data[country]["zip"], example):  # some regions only give the beginning
+                    continue
+                stored = stored_code(country, example, region)
+                assert re.sub("[ -]", "", stored) == signs
+                assert stored == example or signs == example, "only a missing separator is added"
+                typings = [signs.lower(), example.translate(wide), f" 〒{example} ", f"{country}-{example}"]
+                typings += [signs[:at] + gap + signs[at:] for at in (2, -3) for gap in (" ", "-", ".", " - ")]
+                for typed in typings:
+                    assert stored_code(country, typed, region) == stored, (country, typed)
+                tried += 1
+    assert tried > 400
 
 
 def test_an_irish_address_needs_no_postcode_and_no_house_number() -> None:

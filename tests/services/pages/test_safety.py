@@ -9,17 +9,20 @@ from types import SimpleNamespace
 import aiohttp
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer
+from aiohttp.test_utils import TestServer, make_mocked_request
 from yarl import URL
 
 from services.pages import visit
+from services.pages.app import checked_site
+from services.pages.cookie import needs_secure
 from services.pages.demo.controls import Node, Sale
+from services.shared.web.serve import CannotServe
 from services.shared.web.tokens import Role
 from services.users.service import rotate_keys
 from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
-from tests.services.pages.visitor import ADDRESS
+from tests.services.pages.visitor import ADDRESS, Visitor
 
 SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
 
@@ -125,6 +128,46 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
     await pages.serve(public_url="https://shop.example.com")
     async with aiohttp.request("GET", pages.server.make_url("/")) as answer:
         assert answer.cookies["__Host-shop"]["secure"]
+
+
+@pytest.mark.parametrize(
+    ("headers", "is_secure", "is_warned"),
+    [
+        ({}, False, False),
+        ({"Host": "[::1]:8000"}, False, False),
+        ({"Host": "192.168.1.5:8000"}, True, True),
+        ({"Host": "localhost.example.com"}, True, True),
+        ({"Host": "shop.example", "Sec-Fetch-Site": "none"}, True, False),
+        ({"Host": "shop.example", "X-Forwarded-For": "192.0.2.1"}, True, False),
+        ({"Host": "shop.example", "X-Forwarded-Proto": "http"}, True, True),
+        ({"Host": "127.0.0.1:8000", "X-Forwarded-For": "192.0.2.1"}, True, False),
+    ],
+)
+async def test_cookies_are_secure_unless_the_browser_is_on_this_machine(
+    pages: Pages, headers: dict[str, str], is_secure: bool, is_warned: bool
+) -> None:
+    await pages.serve(public_url="http://127.0.0.1:8000")
+    url = pages.server.make_url("/products/cup")
+    async with aiohttp.ClientSession(headers=headers, cookie_jar=aiohttp.DummyCookieJar()) as session:
+        browser = await Visitor(session, url).open()
+        assert browser.headers is not None
+        assert ("not encrypted" in browser.text()) == is_warned
+        cookie = {"Cookie": browser.headers["Set-Cookie"].partition(";")[0]}
+        async with session.post(url, data=browser.fields("add"), headers=cookie, allow_redirects=False) as added:
+            assert [bool(one["secure"]) for one in added.cookies.values()] == [is_secure] * 2, "also that of the cart"
+        if is_warned:
+            origin = {"Origin": f"http://{headers['Host']}"}
+            await pages.serve()
+            await browser.request("POST", pages.server.make_url(url.path), data=browser.fields("add"), headers=origin)
+            assert (browser.status, "not encrypted" in browser.text("#refusal")) == (403, True)
+
+
+def test_a_stranger_who_names_this_machine_gets_secure_cookies_and_a_public_url_needs_https() -> None:
+    request = make_mocked_request("GET", "/", {"Host": "localhost"})
+    assert not needs_secure(request.clone(remote="127.0.0.1"), "")
+    assert needs_secure(request.clone(remote="192.168.1.7"), "")
+    with pytest.raises(CannotServe, match="must begin with https"):
+        checked_site("http://127.0.0.1:1", "http://127.0.0.1:2", "http://192.168.1.5:8000", "", "", is_demo=False)
 
 
 async def test_strange_addresses_and_forms_get_a_page_and_no_internal_error(pages: Pages) -> None:

@@ -65,13 +65,13 @@ async def test_the_provider_gets_the_new_key_and_the_old_webhook_secret_ends() -
 def test_the_secret_of_the_pages_is_replaced_without_signing_out() -> None:
     cookies = Cookies(checked_site("http://u", "http://o", "", "", "", is_demo=False).secret)
     response = web.Response()
-    cookies.write(response, Memory(), is_https=False)
+    cookies.write(response, Memory(), is_secure=False)
     request = make_mocked_request("GET", "/", {"Cookie": f"shop={response.cookies['shop'].value}"})
     for text in (f"{NEW}\n{OLD}", "too short", ""):  # after a mistake, the last good one stays
         write("PAGES_SECRET", text)
-        assert cookies.read(request, is_https=False) is not None
+        assert cookies.read(request, is_secure=False) is not None
     secret_file("PAGES_SECRET").unlink()
-    assert cookies.read(request, is_https=False) is not None
+    assert cookies.read(request, is_secure=False) is not None
     assert not secret_file("PAGES_SECRET").exists()
     write("PAGES_SECRET", NEW)
-    assert cookies.read(request, is_https=False) is None
+    assert cookies.read(request, is_secure=False) is None
