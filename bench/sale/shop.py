@@ -163,7 +163,7 @@ class Shop:
         wait_until(server.name, lambda: accepts(port) or None, [server])
 
     def _check_mails(self) -> None:
-        """Raise BenchError unless the mail server has got two mails for each order with a contact."""
+        """Raise BenchError unless the mail server has got a mail for each order with a contact."""
 
         async def count_mailed() -> int:
             async with kvstore.connect(self._url(ADMIN)) as store:
@@ -171,7 +171,7 @@ class Shop:
 
         with smtplib.SMTP("127.0.0.1", self._mail_port, "bench") as server:
             mails, orders = int(server.noop()[1]), asyncio.run(count_mailed())
-        if not 0 < 2 * orders <= mails:
+        if not 0 < orders <= mails:
             raise BenchError(f"the mail server has got {mails:,} mails for {orders:,} orders")
 
     async def _put_invoicing(self) -> None:

@@ -174,3 +174,26 @@ def _phone(text: str, country: str, pointer: str) -> str:
     if reason == phonenumbers.ValidationResult.IS_POSSIBLE_LOCAL_ONLY:
         raise field_problem(pointer, "invalid_phone", "This phone number lacks its area code")
     return phonenumbers.format_number(number, phonenumbers.PhoneNumberFormat.INTERNATIONAL)
+
+
+def address_lines(address: PostalAddress, country: str, *, is_latin: bool) -> list[str]:
+    """Return the lines of an address without its phone, in the order of its country. `country` is the name of that."""
+    layout = _layout(address.country, is_latin=is_latin)
+    street = f"{address.line1}\n{address.line2}"
+    parts = {"%N": address.name, "%A": street, "%C": address.city, "%S": address.region, "%Z": address.postal_code}
+    # A line of the layout may also have fixed signs, such as 〒. They belong to its fields.
+    rows = [row for row in layout.split("%n") if any(parts.get(code) for code in re.findall("%.", row))]
+    rows += [code for code in parts if code not in layout]
+    filled = re.sub("%.", lambda code: parts.get(code[0], ""), "\n".join(rows))
+    lines = [" ".join(line.split()).strip(", ") for line in filled.split("\n")]
+    return [line for line in (*lines, country) if line]
+
+
+@cache
+def _layout(country: str, *, is_latin: bool) -> str:
+    """Return how a country writes addresses: `%N%n%A%n%Z %C`. `%n` begins a line, and the others are fields."""
+    try:
+        rules = i18naddress.get_validation_rules({"country_code": country})
+    except ValueError:  # the library does not know this country
+        rules = i18naddress.get_validation_rules({})
+    return str(rules.address_latin_format if is_latin else rules.address_format)

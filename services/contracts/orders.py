@@ -463,6 +463,49 @@ class ShippingHold(StrEnum):
     DISPUTED = "disputed"
 
 
+class Party(StrEnum):
+    CUSTOMER = "customer"
+    SHOP = "shop"
+    PROVIDER = "provider"
+    CARRIER = "carrier"
+
+
+class Step(StrEnum):
+    """Something that has to happen to an order."""
+
+    PAY = "pay"
+    TRANSFER = "transfer"
+    GIVE_ADDRESS = "give_address"
+    SEND_GOODS_BACK = "send_goods_back"
+    CAPTURE = "capture"
+    SHIP = "ship"
+    DECIDE_RETURN = "decide_return"
+    SEND_REFUND = "send_refund"
+    PROCESS_PAYMENT = "process_payment"
+    PROCESS_REFUND = "process_refund"
+    DELIVER = "deliver"
+    COLLECT_CASH = "collect_cash"
+
+    @property
+    def party(self) -> Party:
+        """The one who has to take this step."""
+        return _PARTIES.get(self, Party.SHOP)
+
+
+_PARTIES: Final = {
+    **dict.fromkeys((Step.PAY, Step.TRANSFER, Step.GIVE_ADDRESS, Step.SEND_GOODS_BACK), Party.CUSTOMER),
+    **dict.fromkeys((Step.PROCESS_PAYMENT, Step.PROCESS_REFUND), Party.PROVIDER),
+    **dict.fromkeys((Step.DELIVER, Step.COLLECT_CASH), Party.CARRIER),
+}
+
+
+class Turn(Struct, frozen=True):
+    """A step that an order waits for. `number` is the payment, shipment, return or refund that it is about, or 0."""
+
+    step: Step
+    number: int = 0
+
+
 class OverviewBody(Struct, frozen=True):
     """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
     moment. `owed_refunds` are the numbers of the refunds that staff have to pay themselves: those that have failed,
@@ -475,6 +518,7 @@ class OverviewBody(Struct, frozen=True):
     shipments: list[ShipmentBody]
     returns: list[ReturnBody]
     actions: list[ActionBody]
+    turns: list[Turn]
     shipping_hold: ShippingHold | None
     owed_refunds: tuple[int, ...]
     disputes: Disputes | None

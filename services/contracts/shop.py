@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from services.shared.mail.writing import SHOP_NAME
 from services.shared.store.ids import Timestamp
+from services.shared.store.sealing import Personal
 from services.shared.web.connections import outgoing
 
 NAME_CHARS_MAX: Final = 60  # it fits into the head of a page on a phone, in two lines
@@ -79,6 +80,24 @@ class TestMailBody(Struct, frozen=True):
     failure: str
 
 
+class OwnerMailKind(StrEnum):
+    """The things of which the owner can be told. `attention` includes holds, chargebacks and refunds by hand."""
+
+    ORDERS = "orders"
+    CANCELLATIONS = "cancellations"
+    RETURNS = "returns"
+    ATTENTION = "attention"
+    ALARMS = "alarms"
+
+
+class OwnerMailsBody(Struct, frozen=True):
+    """The address of the emails to the owner, their language, and their kinds. Without an `email`, there are none."""
+
+    email: Personal[str] = ""
+    language: str = "en"
+    kinds: tuple[OwnerMailKind, ...] = tuple(OwnerMailKind)
+
+
 class Alarm(StrEnum):
     """Something about the whole shop that its owner must learn."""
 
@@ -113,6 +132,7 @@ class SetupBody(Struct, frozen=True):
     test_providers: tuple[str, ...]
     mail: MailDelivery
     test_mail: TestMailBody | None
+    has_owner_email: bool
     shop_url: str
     texts: tuple[TextName, ...]
 

@@ -29,6 +29,7 @@ from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
 from services.orders.order.bodies import order_of, payment_body
 from services.orders.order.draft import Draft, FullOrder
+from services.orders.order.turns import turns_of
 from services.orders.payments import payment_rules
 from services.orders.payments.provider import Ability, Method
 from services.orders.payments.refund_parts import Refunded
@@ -57,6 +58,7 @@ def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBod
         shipments=[body_of(ShipmentBody, one) for one in found.shipments.values()],
         returns=[body_of(ReturnBody, one) for one in found.returns.values()],
         actions=actions,
+        turns=list(turns_of(found)),
         shipping_hold=_shipping_hold(trials, is_staff=is_staff),
         owed_refunds=owed,
         disputes=found.order.disputes if is_staff else None,

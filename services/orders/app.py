@@ -33,6 +33,7 @@ from services.orders.event_stream import EventFeed
 from services.orders.export import ExportEndpoints
 from services.orders.fulfilment.api import FulfilmentEndpoints
 from services.orders.invoices.api import InvoiceApi
+from services.orders.mails.owner import keep_summing_up
 from services.orders.mails.sending import OrderMails
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
@@ -160,5 +161,6 @@ def create_app(
     if settings.mailer is not None:
         mails = OrderMails(store, settings.mailer, settings.templates, known)
         app.cleanup_ctx.append(beside(mails.worker.keep_running, drains_with=app))
+        app.cleanup_ctx.append(beside(partial(keep_summing_up, store)))
     app.on_shutdown.append(results.close)
     return app

@@ -10,11 +10,11 @@ from zoneinfo import ZoneInfo
 
 from aiohttp import web
 
-from services.contracts.invoices import DocumentBody, Invoicing, Summary, number_text
+from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, Summary, number_text
 from services.pages.backend import Refusal, Reply, wrong_field
 from services.pages.order_view import order_path
 from services.pages.rendering import View
-from services.pages.routing import Page, Who
+from services.pages.routing import Page, Who, redirect
 from services.pages.shop.cart import read_countries
 from services.pages.shop.orders import ID
 from services.pages.visit import Visit
@@ -29,6 +29,16 @@ _DOCUMENT: Final = rf"/orders/{ID}/documents/{{number:[1-9][0-9]{{0,15}}}}"
 async def show_document(visit: Visit) -> View:
     document = await visit.orders.get(order_path(visit, f"/documents/{visit.part('number')}"), DocumentBody)
     return View("document.html", document=document)
+
+
+async def find_document(visit: Visit) -> web.Response:
+    """Lead from an email to the newest invoice, or to the document of a refund. Without one, lead to the order."""
+    documents = await visit.orders.get(order_path(visit, "/documents"), list[Summary])
+    refund = visit.parameter("refund")
+    kind = DocumentKind.CREDIT_NOTE if refund else DocumentKind.INVOICE
+    wanted = [one.number for one in documents if one.kind is kind and str(one.refund or "") == refund]
+    order = f"/orders/{visit.part('id')}"
+    return redirect(f"{order}/documents/{max(wanted)}" if wanted else order)
 
 
 async def download_xml(visit: Visit) -> web.Response:
@@ -99,6 +109,7 @@ def _file(reply: Reply, content_type: str, name: str) -> web.Response:
 
 
 PAGES: Final = [
+    Page(f"/orders/{ID}/documents", find_document, Who.BUYER),
     Page(_DOCUMENT, show_document, Who.BUYER),
     Page(f"{_DOCUMENT}/xml", download_xml, Who.BUYER),
     Page("/staff/invoices", show_documents, Who.STAFF, {"save": save_settings, "export": export}),

@@ -21,7 +21,7 @@ import i18naddress
 from babel import Locale, UnknownLocaleError, dates, numbers, units
 from babel.messages import mofile, pofile
 
-from services.contracts.addresses import COUNTRIES, PostalAddress
+from services.contracts.addresses import COUNTRIES, PostalAddress, address_lines
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import rate_text
 
@@ -157,15 +157,8 @@ class Reader:
 
     def address(self, address: PostalAddress) -> list[str]:
         """Return the lines of an address, in the order of its country. No part is left out."""
-        layout = _layout(address.country, is_latin=not self.writes_name_last)
-        street = f"{address.line1}\n{address.line2}"
-        parts = {"%N": address.name, "%A": street, "%C": address.city, "%S": address.region, "%Z": address.postal_code}
-        # A line of the layout may also have fixed signs, such as 〒. They belong to its fields.
-        rows = [row for row in layout.split("%n") if any(parts.get(code) for code in re.findall("%.", row))]
-        rows += [code for code in parts if code not in layout]
-        filled = re.sub("%.", lambda code: parts.get(code[0], ""), "\n".join(rows))
-        lines = [" ".join(line.split()).strip(", ") for line in filled.split("\n")]
-        return [line for line in (*lines, self.country_name(address.country), address.phone) if line]
+        lines = address_lines(address, self.country_name(address.country), is_latin=not self.writes_name_last)
+        return [*lines, address.phone] if address.phone else lines
 
 
 @cache
@@ -251,13 +244,3 @@ def _address_form(country: str, *, is_latin: bool) -> AddressForm:
         needs_region,
         (("", ""), *sorted(names.items(), key=lambda region: region[1])) if names else (),
     )
-
-
-@cache
-def _layout(country: str, *, is_latin: bool) -> str:
-    """Return how a country writes addresses: `%N%n%A%n%Z %C`. `%n` begins a line, and the others are fields."""
-    try:
-        rules = i18naddress.get_validation_rules({"country_code": country})
-    except ValueError:  # the library does not know this country
-        rules = i18naddress.get_validation_rules({})
-    return str(rules.address_latin_format if is_latin else rules.address_format)

@@ -177,8 +177,9 @@ class Router:
         if visit.request.method != "POST" and visit.parameter("lang") in LANGUAGES:
             visit.memory.language = visit.parameter("lang")
             return redirect(visit.link(lang=None))
-        # Only the order's own page: a provider may add a `token` of its own when it sends the customer back.
-        is_link = page.who is Who.BUYER and visit.request.path == f"/orders/{visit.part('id')}"
+        # Only the pages that emails link to: a provider may add a `token` of its own when it sends the customer back.
+        path = visit.request.path.removesuffix("/documents")
+        is_link = page.who is Who.BUYER and path == f"/orders/{visit.part('id')}"
         if visit.request.method != "POST" and is_link and visit.parameter("token"):
             await _take_link(visit)
             return redirect(visit.link(token=None))

@@ -1,20 +1,18 @@
-"""Says what an order waits for, and whose turn it is."""
+"""The words for what an order waits for. The order service says whose turn it is."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Literal
 
 from msgspec import Struct
 
-from services.contracts.orders import OrderBody, PaymentFlow, PaymentStatus, ShippingHold
+from services.contracts.orders import OrderBody, Party, PaymentFlow, PaymentStatus, ShippingHold, Step, Turn
 from services.contracts.prices import price_without
 from services.contracts.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
 from services.pages.order_view import OrderView
 from services.pages.reader import Reader
 from services.pages.wording import N_
 
-Party = Literal["customer", "shop", "provider", "carrier"]
 _WAITS_FOR_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)
 # By whether the carrier is known, and whether the tracking number is.
 _ON_ITS_WAY = {
@@ -76,61 +74,65 @@ def in_full(view: OrderView, reader: Reader) -> list[Wait]:
 
 
 def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
-    order, payment, to_ship = view.order, view.payment, _to_ship(view.order)
-    until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
-    if payment is not None and payment.state is PaymentState.UNKNOWN:
-        yield "provider", N_("The payment provider has not answered. We keep asking, and never charge twice."), {}
-    elif payment is not None and payment.state is PaymentState.VOIDING:
-        yield "provider", N_("The payment provider is releasing the money that it holds."), {}
-    elif view.is_paying:
-        yield "provider", N_("The payment provider is working on the payment. This usually takes a moment."), {}
-    elif order.expires_at and payment is not None and payment.instructions and payment.flow is PaymentFlow.TRANSFER:
-        yield "customer", N_("The bank transfer has not arrived yet. The goods are reserved until %(time)s."), until
-    elif order.expires_at and view.waiting_flow is PaymentFlow.TOKEN:
-        yield "customer", N_("The bank needs a confirmation. The goods are reserved until %(time)s."), until
-    elif order.expires_at:
-        yield "customer", N_("The order is not paid yet. The goods are reserved until %(time)s."), until
-    elif _waits_for_capture(order) and order.captured:
-        yield "shop", N_("The order is paid only in part. The shop has to settle that before it ships."), {}
-    elif _waits_for_capture(order):
-        yield "shop", N_("The bank holds the money. The shop has to capture it before it ships."), {}
-    elif to_ship and view.ship_to is None:
-        yield "customer", N_("The order needs a delivery address before it can be shipped."), {}
-    elif to_ship and view.shipping_hold is ShippingHold.HELD:
-        yield "shop", N_("The order is on hold. Release it, or cancel it."), {}
-    elif to_ship and view.shipping_hold is ShippingHold.DISPUTED:
-        yield "shop", N_("The payment was disputed at the bank, so the goods are not shipped."), {}
-    elif to_ship and view.shipping_hold is ShippingHold.REFUNDED:
-        yield "shop", N_("Refunded goods cannot be shipped. The shop has to cancel them."), {}
-    elif to_ship and any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
-        count: dict[str, object] = {"count": to_ship}
-        yield "shop", N_("Pieces to ship: %(count)s. If a lost piece is out of stock, the shop cancels it."), count
-    elif to_ship:
-        yield "shop", N_("The goods have to be packed and shipped."), {}
-    if _waits_for_cash(order):  # staff need the amount before they ship, and the customer before the parcel comes
-        cash: dict[str, object] = {"amount": reader.money(owed(order), order.currency)}
-        yield "carrier", N_("The carrier collects %(amount)s on delivery, and hands it to the shop."), cash
+    for turn in view.turns:
+        yield turn.step.party, *_words(view, reader, turn)
     if view.disputes and view.disputes.open:
-        disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, order.currency)}
-        yield "provider", N_("The bank has not decided the dispute about %(amount)s yet."), disputed
-    for shipment in view.shipments:
-        if shipment.state is ShipmentState.SHIPPED:
-            values: dict[str, object] = {"carrier": shipment.carrier, "tracking": shipment.tracking}
-            yield "carrier", _ON_ITS_WAY[bool(shipment.carrier), bool(shipment.tracking)], values
-    for one in view.returns:
-        if one.state is ReturnState.REQUESTED:
-            yield "shop", N_("The shop has to approve or reject a request (return %(number)s)."), {"number": one.number}
-        elif one.state in _WAITS_FOR_GOODS:
-            yield (
-                "customer",
-                N_("The goods have to be sent back to the shop (return %(number)s)."),
-                {"number": one.number},
-            )
+        disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, view.order.currency)}
+        yield Party.PROVIDER, N_("The bank has not decided the dispute about %(amount)s yet."), disputed
     for refund in view.refunds:
-        amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
-        if refund.state is RefundState.PENDING and refund.number in view.owed_refunds:
-            yield "shop", N_("The shop has to send %(amount)s back."), amount
-        elif refund.state is RefundState.PENDING:
-            yield "provider", N_("%(amount)s is being sent back through the payment provider."), amount
-        elif refund.number in view.owed_refunds:
-            yield "shop", N_("A refund of %(amount)s has failed. The shop has to pay it in another way."), amount
+        if refund.state is RefundState.FAILED and refund.number in view.owed_refunds:
+            amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
+            yield Party.SHOP, N_("A refund of %(amount)s has failed. The shop has to pay it in another way."), amount
+
+
+def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, object]]:
+    """Return the message for a turn, and its values."""
+    order, state = view.order, view.payment.state if view.payment else None
+    until: dict[str, object] = {"time": reader.deadline(order.expires_at) if order.expires_at else ""}
+    match turn.step:
+        case Step.PROCESS_PAYMENT if state is PaymentState.UNKNOWN:
+            return N_("The payment provider has not answered. We keep asking, and never charge twice."), {}
+        case Step.PROCESS_PAYMENT if state is PaymentState.VOIDING:
+            return N_("The payment provider is releasing the money that it holds."), {}
+        case Step.PROCESS_PAYMENT:
+            return N_("The payment provider is working on the payment. This usually takes a moment."), {}
+        case Step.TRANSFER:
+            return N_("The bank transfer has not arrived yet. The goods are reserved until %(time)s."), until
+        case Step.PAY if view.waiting_flow is PaymentFlow.TOKEN:
+            return N_("The bank needs a confirmation. The goods are reserved until %(time)s."), until
+        case Step.PAY:
+            return N_("The order is not paid yet. The goods are reserved until %(time)s."), until
+        case Step.CAPTURE if order.captured:
+            return N_("The order is paid only in part. The shop has to settle that before it ships."), {}
+        case Step.CAPTURE:
+            return N_("The bank holds the money. The shop has to capture it before it ships."), {}
+        case Step.GIVE_ADDRESS:
+            return N_("The order needs a delivery address before it can be shipped."), {}
+        case Step.SHIP if view.shipping_hold is ShippingHold.HELD:
+            return N_("The order is on hold. Release it, or cancel it."), {}
+        case Step.SHIP if view.shipping_hold is ShippingHold.DISPUTED:
+            return N_("The payment was disputed at the bank, so the goods are not shipped."), {}
+        case Step.SHIP if view.shipping_hold is ShippingHold.REFUNDED:
+            return N_("Refunded goods cannot be shipped. The shop has to cancel them."), {}
+        case Step.SHIP if any(one.missing or one.state is ShipmentState.LOST for one in view.shipments):
+            count: dict[str, object] = {"count": _to_ship(order)}
+            return N_("Pieces to ship: %(count)s. If a lost piece is out of stock, the shop cancels it."), count
+        case Step.SHIP:
+            return N_("The goods have to be packed and shipped."), {}
+        case Step.COLLECT_CASH:
+            cash: dict[str, object] = {"amount": reader.money(owed(order), order.currency)}
+            return N_("The carrier collects %(amount)s on delivery, and hands it to the shop."), cash
+        case Step.DELIVER:
+            parcel = next(one for one in view.shipments if one.number == turn.number)
+            values: dict[str, object] = {"carrier": parcel.carrier, "tracking": parcel.tracking}
+            return _ON_ITS_WAY[bool(parcel.carrier), bool(parcel.tracking)], values
+        case Step.DECIDE_RETURN:
+            return N_("The shop has to approve or reject a request (return %(number)s)."), {"number": turn.number}
+        case Step.SEND_GOODS_BACK:
+            return N_("The goods have to be sent back to the shop (return %(number)s)."), {"number": turn.number}
+        case Step.SEND_REFUND | Step.PROCESS_REFUND:
+            refund = next(one for one in view.refunds if one.number == turn.number)
+            amount: dict[str, object] = {"amount": reader.money(refund.amount, refund.currency)}
+            if turn.step is Step.SEND_REFUND:
+                return N_("The shop has to send %(amount)s back."), amount
+            return N_("%(amount)s is being sent back through the payment provider."), amount

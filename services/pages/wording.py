@@ -121,6 +121,13 @@ ATTENTION: Final = {
     "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, and ask your accountant about the tax."),
     "address_erased": N_("The customer's address is erased. Cancel any unshipped pieces, and check the refunds."),
 }
+OWNER_MAILS: Final = {
+    "orders": N_("New orders"),
+    "cancellations": N_("Cancelled orders"),
+    "returns": N_("Returns to decide"),
+    "attention": N_("Chargebacks, holds, and other orders that need attention"),
+    "alarms": N_("Alarms about the whole shop"),
+}
 ALARMS: Final = {
     "unpaid_orders": N_(
         "There were too many unpaid orders, so the shop refused further ones. Cancel those that look false."

@@ -28,7 +28,7 @@ async def lost_mails(store: kvstore.Client, server: MailServer) -> tuple[int, li
         if found is None or not found.has_address:
             continue
         refunds = [one for one in found.refunds.values() if one.origin is RefundOrigin.SHOP]
-        wanted[order.number, OrderMail.RECEIVED] = 1
+        wanted[order.number, OrderMail.RECEIVED] = int(not order.with_payment)
         wanted[order.number, OrderMail.PAID] = int(bool(order.captured and order.shipments))
         wanted[order.number, OrderMail.SHIPPED] = order.shipments
         wanted[order.number, OrderMail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)

@@ -1,1 +1,1 @@
-"""The mails about an order: received, how to pay, paid, shipped, refunded."""
+"""The emails about orders: to the customer, and summaries to the owner."""

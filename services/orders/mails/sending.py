@@ -26,14 +26,19 @@ from kvstore import JobRun
 from services.contracts.emails import inbox_of
 from services.contracts.orders import is_guest
 from services.contracts.shop import KnownShop
-from services.orders.mails.contents import LINKS, values_of
+from services.orders.mails.contents import CONFIRMATIONS, LINKS, OWNER_SUMMARY, values_of
+from services.orders.mails.owner import summary_values
+from services.orders.mails.seller import KnownPapers
 from services.orders.order.contacts import signed_token
 from services.orders.order.draft import full_order
-from services.orders.order.mail_jobs import OrderMail, is_outdated
+from services.orders.order.mail_jobs import Notice, OrderMail, is_outdated
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Order, ShipTo, address_key, decode_order, order_key
 from services.orders.order.texts import open_text
-from services.shared.mail.mailers import Mailer, NotSent, job_failure
+from services.orders.payments.payment_rules import REASON_CANCELLED
+from services.orders.payments.reconciliation_rules import MONEY_CAME_BACK
+from services.orders.shop.records import read_owner
+from services.shared.mail.mailers import Attachment, Mailer, NotSent, job_failure
 from services.shared.mail.writing import Templates
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
@@ -48,6 +53,7 @@ COLLECT_MS: Final = 1800_000  # 48 mails a day, as for the links of an account
 LINKS_MAX: Final = 200  # in one mail. Its HTML stays below the 100 KB at which Gmail cuts it off
 _BEFORE_PAYING: Final = (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE)
 _WITHOUT_PARTS: Final = (OrderMail.RECEIVED, OrderMail.PAID)
+_OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
 _DAY_S: Final = 24 * 3600
 # Requests that reach the store together share a round of Raft, and cost a fraction of single ones. So many jobs run at
 # once, and they call the store only at multiples of `_TICK_S`. The mailer limits its connections by itself.
@@ -67,6 +73,7 @@ class OrderMails:
         self._mailer = mailer
         self._templates = templates
         self._known = known
+        self._papers = KnownPapers(store)
         self._lease = SharedLease(store, _DAY_S, 3600.0)
         queue = jobs.queue_of(Service.ORDERS, jobs.MAIL_JOB)
         self.worker = Worker(store, queue, {jobs.MAIL_JOB: self._handle}, at_once=_AT_ONCE)
@@ -74,8 +81,9 @@ class OrderMails:
     async def _handle(self, run: JobRun) -> None:
         job = run.job
         await _next_tick()
+        send = {LINKS: self._send_links, OWNER_SUMMARY: self._send_summary}.get(job.arguments["mail"], self._send)
         try:
-            writes = await (self._send_links(job) if job.arguments["mail"] == LINKS else self._send(job))
+            writes = await send(job)
         except (NotSent, OSError) as error:
             log.error("mail failed", mail=job.subject, attempt=job.attempt, why=str(error))
             raise job_failure(error) from None
@@ -99,15 +107,29 @@ class OrderMails:
                 return [collected, _links_job(mailbox, (now_ms() // COLLECT_MS + 1) * COLLECT_MS)]
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
         found = found or full_order(order, record.mod_revision, {}, has_address=True)
-        if is_outdated(found, kind, job.arguments["number"]):
+        notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
+        if is_outdated(found, notice):
             return []
         language, link = contact.language.replace("_", "-"), await self._link(order)
         if kind is OrderMail.SHIPPED:
-            parcel = found.shipments[job.arguments["number"]]
+            parcel = found.shipments[notice.number]
             carrier, tracking = [await open_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
             found = replace(found, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
-        values = values_of(found, kind, job.arguments["number"], language, link)
-        await self._deliver(job.subject, kind, contact.email, language, values)
+        papers = await self._papers.recent(self._templates.language_of(kind, language).partition("-")[0])
+        values = values_of(found, notice, language, link, contact, papers, job.arguments.get("message", ""))
+        if values.get("message"):
+            message = await open_text(self._store, values["message"])
+            values["message"] = "" if message in _OUR_REASONS else message
+        files = papers.attachments if kind in CONFIRMATIONS else ()
+        await self._deliver(job.subject, kind, contact.email, language, values, files)
+        return []
+
+    async def _send_summary(self, job: kvstore.Job) -> list[kvstore.Operation]:
+        """Send a summary, if the owner still has an address. Raises `NotSent`."""
+        owner = await read_owner(self._store)
+        if owner.email:
+            values = await summary_values(self._store, job, owner.language, self._templates.shop_url)
+            await self._deliver(job.subject, OWNER_SUMMARY, owner.email, owner.language, values)
         return []
 
     async def _send_links(self, job: kvstore.Job) -> list[kvstore.Operation]:
@@ -130,9 +152,12 @@ class OrderMails:
         sent = [kvstore.Delete(record.key) for record in page.records]
         return [*sent, _links_job(mailbox, now_ms())] if page.more else [*sent]
 
-    async def _deliver(self, id_: str, kind: str, to: str, language: str, values: dict[str, Any]) -> None:
+    async def _deliver(
+        self, id_: str, kind: str, to: str, language: str, values: dict[str, Any], files: tuple[Attachment, ...] = ()
+    ) -> None:
         of_shop = (await self._known.recent()).in_mails(self._templates.shop_url)
-        await self._mailer.send(self._templates.write(id_, kind, to, language, values | of_shop))
+        mail = self._templates.write(id_, kind, to, language, values | of_shop)
+        await self._mailer.send(replace(mail, attachments=files))
 
     async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
         """Return the contact in the address record of an order, or None if it was erased."""

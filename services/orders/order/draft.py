@@ -17,7 +17,7 @@ Every draft does this:
 - It tells other services of these events, of other changes that they can see, and of stock (`public_events.py`).
 - It keeps the indexes right: by state, of orders that need attention, and of open returns.
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
-- It writes the jobs of the mails about the change, if the order gets mails (`mail_jobs.py`).
+- It tells the customer and the shop of each turn of theirs, and of each outcome (`mail_jobs.py`).
 - It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
 - It gives the coupon back when the order expires, or is cancelled without any captured money.
 - It counts the orders that wait for cash on delivery or a transfer (`unpaid_counts.py`).
@@ -46,9 +46,9 @@ from services.orders.catalogue.records import allocated_key, on_hand_key, reserv
 from services.orders.invoices.records import WAITING, buyer_key, causes, issue_job
 from services.orders.order.bodies import order_of, part_body
 from services.orders.order.declined_cards import OPEN, record_decline
-from services.orders.order.mail_jobs import OrderMail, mail_job, mail_jobs
+from services.orders.order.mail_jobs import mail_job, news_for_customer, news_for_shop
 from services.orders.order.movements import record_movement
-from services.orders.order.public_events import EVENT_LOG, of_order, placed, stock_of_order
+from services.orders.order.public_events import EVENT_LOG, of_order, placed, shop_news, stock_of_order
 from services.orders.order.records import (
     DECODERS,
     EventRecord,
@@ -104,6 +104,7 @@ ATTENTION_CODES_MAX: Final = 60
 # larger copy would cost the store more than the read that it saves.
 _COPY_BYTES_MAX: Final = 4096
 _COPY: Final = "_order"
+_CANCELLATIONS: Final = ("order.cancelling", "order.lines_cancelled")
 
 
 class FullOrder(Struct, frozen=True):
@@ -482,13 +483,19 @@ class Draft:
                 writes += recount(counted, counts_of(order, self.payments.values()))
                 break
         if order.is_mailed:
-            writes += mail_jobs(self._before, self)
+            writes += [mail_job(self.order, one, self._message()) for one in news_for_customer(self._before, self)]
         happened = self._order_events()
         if stock:
             happened.append(stock_of_order(order.id, stock))
         if happened:
-            writes.append(EVENT_LOG.append(*happened))
+            writes.append(EVENT_LOG.append(*happened, *shop_news(order.id, news_for_shop(self._before, self))))
         return [*writes, *self._writes.values()]
+
+    def _message(self) -> str:
+        """Return the reason that staff have given for a cancellation in this change. A customer's own is not mailed."""
+        if self._actor in (0, self.order.user_id):
+            return ""
+        return next((one.data["reason"] for one in self._events if one.type in _CANCELLATIONS), "")
 
     def _documents(self) -> list[kvstore.Append]:
         """Return a write for each invoice or credit note that the change needs. A job gives them their numbers."""
@@ -540,11 +547,13 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     if payment is not None:
         order = replace(order, with_payment=True, payments=1, live_payment=1, events=2)
     stored = encode(order)
+    # With a payment it is the provider's turn, so nobody is told yet.
+    new = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), b""),
-        EVENT_LOG.append(placed(order)),
+        EVENT_LOG.append(placed(order), *(shop_news(order.id, news_for_shop(None, new)) if new else ())),
     ]
     if payment is not None:
         writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))
@@ -555,8 +564,8 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
-    if order.is_mailed:
-        writes.append(mail_job(order, OrderMail.RECEIVED))
+    if new and order.is_mailed:
+        writes += [mail_job(order, notice) for notice in news_for_customer(None, new)]
     return writes
 
 

@@ -9,12 +9,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
+import kvstore
 from services.contracts import events
 from services.orders.order.records import Order, Part, Payment, Refund
 from services.shared.events.log import EventLog, Happened
 from services.shared.store.owners import Service
 
 _STOCK_OF_ORDER: Final = "stock"  # the type of a short form. No reader sees it
+_SHOP_NEWS: Final = "shop-news"  # the same. It stands for no event
 
 
 def placed(order: Order) -> Happened:
@@ -50,6 +52,17 @@ def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> Happened:
     return _STOCK_OF_ORDER, "", {"of": (order_id, changes)}
 
 
+def shop_news(order_id: int, names: list[str]) -> list[Happened]:
+    """Return the shop's new notices of an order (`mail_jobs.py`), to be appended after the events of their cause."""
+    return [(_SHOP_NEWS, "", {"of": (order_id, names)})] if names else []
+
+
+def shop_news_in(record: kvstore.Record) -> list[tuple[int, str]]:
+    """Return the shop's notices in a record of the log, each as the order's id and a name. A damaged one has none."""
+    found = [data["of"] for type_, _, data in EVENT_LOG.happened_in(record, expands=False) or () if type_ == _SHOP_NEWS]
+    return [(order_id, name) for order_id, names in found for name in names]
+
+
 def of_product(product_id: int, skus: list[str], *, is_new: bool) -> Happened:
     """Return the event that a product was written. `skus` are the variants whose items have changed."""
     type_ = events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED
@@ -58,6 +71,8 @@ def of_product(product_id: int, skus: list[str], *, is_new: bool) -> Happened:
 
 def _expand(stored: Happened) -> Iterator[Happened]:
     type_, _, data = stored
+    if type_ == _SHOP_NEWS:
+        return
     if type_ == _STOCK_OF_ORDER:
         order_id, changes = data["of"]
         yield from (stock_changed(sku, *amounts, order_id=order_id) for sku, amounts in changes.items())

@@ -3,7 +3,8 @@
     await raise_alarm(store, Alarm.UNPAID_ORDERS)
 
 An alarm is logged, and the back office shows it for `SHOWN_MS`. The owner gets an email, at most once a day for each
-kind. To add a kind, add it to `Alarm`, and add its words to `ALARMS` in `services/pages/wording.py`.
+kind (`mails/owner.py`). A new kind needs words in `ALARMS` of `services/pages/wording.py`. The email has a general
+sentence for it, unless the template `owner-summary` has a better one.
 """
 
 from __future__ import annotations

@@ -25,6 +25,8 @@ from services.contracts.shop import (
     AlarmBody,
     KnownShop,
     MailDelivery,
+    OwnerMailKind,
+    OwnerMailsBody,
     SetupBody,
     ShopBody,
     TestMailBody,
@@ -42,13 +44,18 @@ from services.orders.shop.alarms import recent_alarms
 from services.orders.shop.records import (
     IDENTITY_KEY,
     LOGO_KEY,
+    OWNER_KEY,
     TEST_MAIL_KEY,
     TEXTS,
+    StoredOwner,
     StoredShop,
     StoredTestMail,
     StoredText,
     decode_test_mail,
     decode_text,
+    owner_write,
+    read_owner,
+    read_text,
     shop_in,
     texts_of,
 )
@@ -59,7 +66,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, difference
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
-from services.shared.store.records import encode, read_keys, read_ranges, revision_of
+from services.shared.store.records import body_of, encode, read_keys, read_ranges, revision_of
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import ANY_LINES, PRINTABLE, RequestBody
 from services.shared.web.endpoints import Access, Call, Condition, delete, get, post, put
@@ -93,6 +100,14 @@ class TestMailInput(RequestBody, frozen=True):
         str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
     ]
     language: Language = "en"
+
+
+class OwnerMailsInput(RequestBody, frozen=True):
+    """Without an `email`, the owner gets no emails."""
+
+    email: Annotated[str, Meta(max_length=254, examples=["owner@example.com"], extra_json_schema=EMAIL_SCHEMA)] | None
+    language: Language = "en"
+    kinds: Annotated[tuple[OwnerMailKind, ...], Meta(max_length=len(OwnerMailKind))] = tuple(OwnerMailKind)
 
 
 class ShopApi:
@@ -163,14 +178,10 @@ class ShopApi:
 
         If the shop does not have it in this language, the answer has it in another one, and its ETag is "0".
         """
-        start = texts_of(name)
-        reads = [kvstore.Range(start + language.encode()), kvstore.Range(start, kvstore.prefix_end(start), 1)]
-        own, other = (found.records for found in (await self._store.txn(success=reads)).ranges)
-        if not other:
+        found = await read_text(self._store, name, language)
+        if found is None:
             raise Problem("not_found", "The shop has not published this text")
-        record = (own or other)[0]
-        body = TextBody(record.key.removeprefix(start).decode(), decode_text(record.value).text)
-        return json_response(encode(body), headers={"ETag": etag(record.mod_revision if own else 0)})
+        return json_response(encode(found[0]), headers={"ETag": etag(found[1])})
 
     @put("/v1/shop/texts/{name}/{language}", {200: TextBody}, access=Access.ADMIN, condition=Condition.OFFERED)
     async def put_text(self, call: Call, name: TextName, language: Language, body: TextInput) -> web.Response:
@@ -202,6 +213,23 @@ class ShopApi:
         await self._store.put(TEST_MAIL_KEY, encode(result))
         return json_response(encode(_test_mail_body(result)))
 
+    @get("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)
+    async def read_owner_mails(self, call: Call) -> web.Response:
+        """Read which emails the owner gets, and where"""
+        return json_response(encode(body_of(OwnerMailsBody, await read_owner(self._store))))
+
+    @put("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)
+    async def put_owner_mails(self, call: Call, body: OwnerMailsInput) -> web.Response:
+        """Choose which emails the owner gets, and where
+
+        The audit log gets the kinds, and not the address.
+        """
+        new = StoredOwner("" if body.email is None else checked_email(body.email), body.language, body.kinds)
+        change = Change(target="shop/owner-mails", after={"kinds": " ".join(new.kinds if new.email else ())})
+        write = await owner_write(self._store, new)
+        await self._write(call, OWNER_KEY, lambda _: (change, [write]))
+        return json_response(encode(body_of(OwnerMailsBody, new)))
+
     @get("/v1/shop/setup", {200: SetupBody}, access=Access.STAFF)
     async def read_setup(self, call: Call) -> web.Response:
         """Read what the shop still needs before it opens
@@ -225,6 +253,7 @@ class ShopApi:
             test_providers=tuple(name for name, one in providers.items() if one.method.is_test),
             mail=MailDelivery.SMTP if self._route else MailDelivery.FILES if self._mailer else MailDelivery.OFF,
             test_mail=_test_mail_body(test) if test and test.route == self._route else None,
+            has_owner_email=await self._store.get(OWNER_KEY) is not None,
             shop_url=self._templates.shop_url,
             texts=tuple(name for name in TextName if any(one.key.startswith(texts_of(name)) for one in texts)),
         )

@@ -6,6 +6,8 @@
 | `logo` | a PNG file. It changes together with `identity`, which has its hash |
 | `text/{name}/{language}` | `StoredText` |
 | `test-mail` | `StoredTestMail` |
+| `owner` | `StoredOwner`. It exists only with an email |
+| `unsent` | `Unsent`: see `mails/owner.py` |
 | `alarm/{kind}` | `StoredAlarm` |
 """
 
@@ -17,12 +19,16 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.contracts.shop import Alarm, ShopBody, TextName
+from services.contracts.shop import Alarm, OwnerMailsBody, ShopBody, TextBody, TextName
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
 
 IDENTITY_KEY: Final = b"orders/shop/identity"
 LOGO_KEY: Final = b"orders/shop/logo"
 TEXTS: Final = b"orders/shop/text/"
 TEST_MAIL_KEY: Final = b"orders/shop/test-mail"
+OWNER_KEY: Final = b"orders/shop/owner"
+UNSENT_KEY: Final = b"orders/shop/unsent"
 
 
 class StoredShop(ShopBody, frozen=True, tag_field="v", tag=1):
@@ -39,6 +45,10 @@ class StoredTestMail(Struct, frozen=True, tag_field="v", tag=1):
     route: str
     sent_ms: int
     failure: str
+
+
+class StoredOwner(OwnerMailsBody, frozen=True, tag_field="v", tag=1):
+    pass
 
 
 class StoredAlarm(Struct, frozen=True, tag_field="v", tag=1):
@@ -62,6 +72,32 @@ def texts_of(name: TextName) -> bytes:
 def shop_in(record: kvstore.Record | None) -> ShopBody:
     stored = StoredShop() if record is None else decode_shop(record.value)
     return ShopBody(stored.name, stored.logo)
+
+
+async def read_text(store: kvstore.Client, name: TextName, language: str) -> tuple[TextBody, int] | None:
+    """Return a legal text and its revision. If the shop has it only in another language, return that one and 0. Return
+    None if it has none. Raises `KvError`."""
+    start = texts_of(name)
+    reads = [kvstore.Range(start + language.encode()), kvstore.Range(start, kvstore.prefix_end(start), 1)]
+    own, other = (found.records for found in (await store.txn(success=reads)).ranges)
+    if not other:
+        return None
+    record = (own or other)[0]
+    body = TextBody(record.key.removeprefix(start).decode(), decode_text(record.value).text)
+    return body, record.mod_revision if own else 0
+
+
+async def read_owner(store: kvstore.Client) -> StoredOwner:
+    """Return the settings of the emails to the owner. Raises `KvError`."""
+    record = await store.get(OWNER_KEY)
+    return await personal_data(store, Service.ORDERS).decode(StoredOwner, record.value) if record else StoredOwner()
+
+
+async def owner_write(store: kvstore.Client, owner: StoredOwner) -> kvstore.Operation:
+    """Return the write of these settings. Raises `KvError`."""
+    if not owner.email:
+        return kvstore.Delete(OWNER_KEY)
+    return kvstore.Put(OWNER_KEY, await personal_data(store, Service.ORDERS).encode(owner, SHOP))
 
 
 async def read_shop(store: kvstore.Client) -> ShopBody:

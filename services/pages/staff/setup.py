@@ -10,6 +10,8 @@ from services.contracts.shop import (
     NAME_CHARS_MAX,
     TEXT_CHARS_MAX,
     MailDelivery,
+    OwnerMailKind,
+    OwnerMailsBody,
     SetupBody,
     ShopBody,
     TestMailBody,
@@ -53,6 +55,7 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
         Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),
         Step("payment", N_("Payment"), "/staff/setup#step-payment", takes_money),
         Step("mail", N_("Mail"), "/staff/setup#step-mail", has_mail),
+        Step("owner", N_("Emails to the owner"), "/staff/setup#step-owner", setup.has_owner_email),
         Step("texts", N_("Legal pages"), "/staff/setup#step-texts", len(setup.texts) == len(TextName)),
     )
     return setup, {step.name: step for step in steps}
@@ -61,7 +64,8 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
 async def show_setup(visit: Visit) -> View:
     (setup, steps), shop = await asyncio.gather(read_steps(visit), visit.orders.get(_SHOP, ShopBody))
     visit.known_shop.take(shop)
-    return View("staff/setup.html", setup=setup, steps=steps, name_chars_max=NAME_CHARS_MAX)
+    owner = await visit.orders.get(f"{_SHOP}/owner-mails", OwnerMailsBody) if visit.is_admin else None
+    return View("staff/setup.html", owner=owner, setup=setup, steps=steps, name_chars_max=NAME_CHARS_MAX)
 
 
 async def save_name(visit: Visit) -> None:
@@ -83,6 +87,13 @@ async def send_test_mail(visit: Visit) -> str:
         return "/staff/setup#step-mail"
     visit.say(N_("The test mail is sent. Check that it arrives."))
     return "/staff/setup"
+
+
+async def save_owner_mails(visit: Visit) -> None:
+    kinds = [kind for kind in OwnerMailKind if kind in visit.form]
+    body = {"email": visit.text("email") or None, "language": visit.reader.language, "kinds": kinds}
+    await visit.orders.send("PUT", f"{_SHOP}/owner-mails", body)
+    visit.say(N_("Your changes are saved."))
 
 
 def _text_path(visit: Visit) -> str:
@@ -112,7 +123,8 @@ async def save_text(visit: Visit) -> str:
 
 
 _TEXT_PAGE: Final = f"/staff/setup/{{name:{'|'.join(TextName)}}}/{{language:{'|'.join(LANGUAGES)}}}"
+_ACTIONS: Final = {"name": save_name, "no-logo": remove_logo, "mail": send_test_mail, "owner": save_owner_mails}
 PAGES: Final = [
-    Page("/staff/setup", show_setup, Who.STAFF, {"name": save_name, "no-logo": remove_logo, "mail": send_test_mail}),
+    Page("/staff/setup", show_setup, Who.STAFF, _ACTIONS),
     Page(_TEXT_PAGE, show_text, Who.STAFF, {"save": save_text}),
 ]

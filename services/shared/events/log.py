@@ -114,11 +114,12 @@ class EventLog:
             for n, (type_, subject, data) in enumerate(happened)
         ]
 
-    def happened_in(self, record: kvstore.Record) -> list[Happened] | None:
+    def happened_in(self, record: kvstore.Record, *, expands: bool = True) -> list[Happened] | None:
         """Return only what has happened in a record of the log, which is faster than `events_of`. Return None if the
-        record is damaged."""
+        record is damaged. Without `expands`, return the short forms."""
         try:
-            return [one for short in _decode(record.value).events for one in self._expand(short)]
+            stored = _decode(record.value).events
+            return [one for short in stored for one in self._expand(short)] if expands else stored
         except _DAMAGED:
             return None
 

@@ -26,12 +26,19 @@ MAIL_REFUSED: Final = "mail_refused"
 TEMPLATE_FAILED: Final = "mail_template"
 
 
+class Attachment(Struct, frozen=True):
+    """A text file in a mail. `name` has only letters of ASCII and dots."""
+
+    name: str
+    text: str
+
+
 class Mail(Struct, frozen=True):
-    """A mail to a customer. `kind` is the name of its template, and `to` is a bare address. `token` is the secret in
+    """A mail. `kind` is the name of its template, and `to` is a bare address. `token` is the secret in
     the link of a mail about an account, or empty.
 
-    A mail has nothing that a customer has written, not even a name. Somebody may give another person's email, and
-    choose a name such as "You won, call 0900 123456". The shop must not send that."""
+    Until an order is paid or its mailbox is proved, a mail has nothing that a customer has written. Somebody may give
+    another person's email, and choose a name such as "You won, call 0900 123456". The shop must not send that."""
 
     id: str
     kind: str
@@ -40,6 +47,7 @@ class Mail(Struct, frozen=True):
     subject: str
     text: str
     html: str = ""
+    attachments: tuple[Attachment, ...] = ()
 
 
 class NotSent(Exception):

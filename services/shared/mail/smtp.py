@@ -29,7 +29,7 @@ import aiosmtplib
 import idna
 
 from services.shared.authorities import trusting_context
-from services.shared.mail.mailers import MAIL_REFUSED, MAILER_FAILED, Mail, NotSent
+from services.shared.mail.mailers import MAIL_REFUSED, MAILER_FAILED, Attachment, Mail, NotSent
 from services.shared.web.serve import CannotServe, is_loopback
 
 _SEND_TIMEOUT_S: Final = 30.0  # a mail server that takes longer is down
@@ -47,6 +47,8 @@ _PART: Final = b"Content-Type: text/%b; charset=utf-8\r\nContent-Transfer-Encodi
 _BOTH: Final = (
     b'Content-Type: multipart/alternative; boundary="=_part"\r\n\r\n--=_part\r\n%b\r\n--=_part\r\n%b\r\n--=_part--\r\n'
 )
+_MIXED: Final = b'Content-Type: multipart/mixed; boundary="=_file"\r\n\r\n--=_file\r\n%b\r\n%b--=_file--\r\n'
+_FILE: Final = b'--=_file\r\nContent-Disposition: attachment; filename="%b"\r\n%b\r\n'
 
 
 class SmtpMailer:
@@ -175,7 +177,13 @@ class SmtpMailer:
             "MIME-Version: 1.0\r\n"
         )
         text = _part(b"plain", mail.text)
-        return head.encode() + (_BOTH % (text, _part(b"html", mail.html)) if mail.html else text)
+        body = _BOTH % (text, _part(b"html", mail.html)) if mail.html else text
+        return head.encode() + (_MIXED % (body, _files(mail.attachments)) if mail.attachments else body)
+
+
+@lru_cache(8)  # all confirmations in one language have the same files
+def _files(attachments: tuple[Attachment, ...]) -> bytes:
+    return b"".join(_FILE % (one.name.encode(), _part(b"plain", one.text)) for one in attachments)
 
 
 def _part(subtype: bytes, content: str) -> bytes:

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from services.orders.invoices.records import BUYERS, Buyer
 from services.orders.order.records import ADDRESSES, NOTES, Note, ShipTo
+from services.orders.shop.records import OWNER_KEY, StoredOwner
 from services.orders.staff.index import BLOCKS, Block
 from services.shared.events.records import Subscription, subscriptions_of
 from services.shared.store.audit_log import EntryOrigin, origins_of
@@ -40,6 +41,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     BUYERS: Buyer,
     NOTES: Note,
     BLOCKS: Block,
+    OWNER_KEY: StoredOwner,
     **dict.fromkeys(map(origins_of, Service), EntryOrigin),
     **dict.fromkeys(map(subscriptions_of, Service), Subscription),
 }

@@ -4,6 +4,7 @@ account, and says when the shop answers."""
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import signal
 import sys
@@ -26,19 +27,24 @@ _POLL_S: Final = 0.1
 
 
 async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, *service_urls: str) -> None:
-    """Prepare the shop, and print where it is. With an `email`, make this admin, and write the file `first_admin`."""
+    """Prepare the shop, and print where it is. With an `email`, make this admin, who also gets the emails to the
+    owner, and write the file `first_admin`."""
     store = LocalStore(FIRST.directory, endpoints)
     await _until("the store", partial(give_access, store.url(ADMIN), (), store.access))
     async with aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(2.0)) as session:
         for url in (*service_urls, pages_url):
             await _until(url, partial(session.head, f"{url}/readyz"))
     if email:
+        from services.orders.shop.records import StoredOwner, owner_write
         from services.users.service import create_staff
 
         password = secrets.token_urlsafe(12)
         async with kvstore.connect(store.url("users")) as client:
             # The account may exist: an earlier start may have ended before it showed the password.
             await create_staff(client, email, password, "Owner", 0, Role.ADMIN, replace=True)
+        async with kvstore.connect(store.url("orders")) as client:
+            owner = StoredOwner(email, os.environ.get("SHOP_LANGUAGE", "en")[:2])
+            await client.txn(success=[await owner_write(client, owner)])
         print(f"\nSign in as {email} with the password {password}")
         print("It is shown only this once. You can change it under Account.", flush=True)
         new_file(Path(first_admin)).close()

@@ -5,7 +5,9 @@ from __future__ import annotations
 import aiohttp
 
 import kvstore
+from services.contracts.shop import Alarm
 from services.orders.app import Settings
+from services.orders.shop.alarms import raise_alarm
 from services.shared.mail.smtp import SmtpMailer
 from services.shared.web.tokens import Role
 from services.tools.audit.run import audit
@@ -41,6 +43,17 @@ async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) 
     assert admin.text("#step-texts .badge") == "To do"
     answer = await pages.paid.shop.orders.put("/v1/shop", json={"name": "Mine"}, headers=pages.paid.staff.headers)
     await problem(answer, 403, "forbidden")
+
+
+async def test_an_admin_chooses_the_emails_to_the_owner(pages: Pages) -> None:
+    admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup")
+    assert admin.text("#step-owner .badge") == "To do"
+    await admin.submit("owner", {"email": "owner@example.com", "orders": None})
+    assert admin.text("#step-owner .badge") == "Done"
+    assert "orders" not in [box["name"] for box in admin.page.select("#step-owner [checked]")]
+    assert (await audit(pages.store)).is_clean
+    await raise_alarm(pages.store, Alarm.UNPAID_ORDERS)
+    assert "unpaid orders" in (await admin.open("/staff")).text("#attention")
 
 
 async def test_a_test_mail_counts_only_for_the_server_that_took_it(store: kvstore.Client) -> None:

@@ -119,6 +119,7 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
             expect(invoice).to_contain_text(words)
         expect(customer.page.locator(".brand img")).not_to_have_js_property("naturalWidth", 0)
         block_until(lambda: any("DHL" in str(mail) for _, mail in mails.mails))
+        block_until(lambda: any(to == [OWNER] and "order" in mail["Subject"].lower() for to, mail in mails.mails))
         assert "A test mail from Tea & Linen" in [mail["Subject"] for _, mail in mails.mails]
         assert list(faults_in(window(browser, url), seen)) == []
 

@@ -13,11 +13,12 @@ import kvstore
 from services.contracts.emails import inbox_of
 from services.contracts.states import RefundState
 from services.orders.mails import sending
-from services.orders.mails.contents import EXAMPLES, values_of
-from services.orders.order.mail_jobs import OrderMail, is_outdated, mail_job, mail_jobs
+from services.orders.order.mail_jobs import Notice, OrderMail, is_outdated, mail_job, news_for_customer
 from services.orders.order.order_store import OrderStore
+from services.orders.order.records import decode_order, order_key
 from services.shared.mail.mailers import Mail, NotSent
 from services.shared.store.owners import Service
+from services.shared.store.records import encode
 from services.shared.work.jobs import MAIL_JOB, queue_of
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
@@ -50,7 +51,6 @@ async def test_only_a_changed_tracking_is_mailed_again(store: kvstore.Client, tm
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
         path = f"/v1/orders/{(await ordered(paid, payment=CARD))['order']['id']}/shipments"
-        await outbox.next("order-received")
         await outbox.next("order-paid")
         await paid.did(paid.staff, path, {"tracking": "1Z 98"})
         first = await outbox.next("order-shipped")
@@ -69,29 +69,26 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
         await paid.shop.stock(paid.staff, "cup", 1)
         placed = await ordered(paid, language="zh-CN", payment=CARD)
         order = placed["order"]
-        mails = [await outbox.next("order-received"), await outbox.next("order-paid")]
+        mails = [await outbox.next("order-paid")]
         parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "UPS", "tracking": "1Z 99"}
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
         mails += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
         await count_becomes(store, QUEUE.jobs_prefix, 0)
-    assert (outbox.mails, mails[1].subject) == ([], f"订单 {order['number']} 已付款")
-    assert 'href="https://www.ups.com/track?tracknum=1Z99"' in mails[2].html
-    assert ("合计：€12.50\n\n" in mails[1].text, "€5.00" in mails[3].text) == (True, True)
+    assert (outbox.mails, mails[0].subject) == ([], f"订单 {order['number']} 已付款")
+    assert 'href="https://www.ups.com/track?tracknum=1Z99"' in mails[1].html
+    assert ("合计：€12.50\n\n" in mails[0].text, "€5.00" in mails[2].text, "late" in mails[2].text) == (True,) * 3
     for mail in mails:
         assert f'/orders/{order["id"]}?token={placed["token"]}"' in mail.html
-        assert "Jackpot" not in mail.text + mail.html
+        assert ("Jackpot" in mail.text) is (mail.kind == "order-paid")
 
     found = await OrderStore(store).read(order["id"])
     assert found is not None
-    for kind in OrderMail:  # the templates are tried with the values that they will get
-        assert values_of(found, kind, 1, "xx", "").keys() == EXAMPLES[kind].keys()
     failed = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
-    (job,) = mail_jobs(found, failed)
-    assert job.key.endswith(b"order-refund-failed-1")
+    assert news_for_customer(found, failed) == [Notice(OrderMail.REFUND_FAILED, 1)]
     # Mails may be late, and overtake each other. The last one that the customer gets must be true.
-    assert [is_outdated(one, OrderMail.REFUNDED, 1) for one in (found, failed)] == [False, True]
-    assert [is_outdated(one, OrderMail.REFUND_FAILED, 1) for one in (found, failed)] == [True, False]
+    assert [is_outdated(one, Notice(OrderMail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
+    assert [is_outdated(one, Notice(OrderMail.REFUND_FAILED, 1)) for one in (found, failed)] == [True, False]
 
 
 async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.Client, tmp_path: Path) -> None:
@@ -99,11 +96,13 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
         placed = await ordered(paid, payment={"provider": "bank_transfer"})
-        assert "IBAN" in (await outbox.next("order-payment-due")).text
+        due = (await outbox.next("order-payment-due")).text
+        assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, False)
         await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
+        await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
-        await store.txn(success=[mail_job(cancelled.order, OrderMail.PAYMENT_DUE, 1)])  # it is late: nothing is due
+        await store.txn(success=[mail_job(cancelled.order, Notice(OrderMail.PAYMENT_DUE, 1))])  # nothing is due now
         body = {
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "bob@example.com"},
             "payment": {"provider": "cash_on_delivery"},
@@ -111,7 +110,7 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         order = await paid.did(paid.buyer, "/v1/orders", body)
         await paid.becomes(order, state="confirmed")
         await count_becomes(store, QUEUE.jobs_prefix, 0)
-        assert [mail.kind for mail in outbox.mails] == ["order-received"] * 2
+        assert [(mail.kind, "to the carrier" in mail.text) for mail in outbox.mails] == [("order-received", True)]
         await paid.did(
             paid.staff,
             f"/v1/orders/{order['id']}/payments/1/mark-paid",
@@ -136,13 +135,12 @@ async def test_a_server_that_fails_loses_no_mail_and_delays_no_payment(
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
         await ordered(paid, payment=CARD)
-        await count_becomes(store, QUEUE.jobs_prefix, 2)  # the second one says that the order is paid
+        await count_becomes(store, QUEUE.jobs_prefix, 1)  # it says that the order is paid
         outbox.code = "mail_refused"
-        await count_becomes(store, QUEUE.parked_prefix, 2)
+        await count_becomes(store, QUEUE.parked_prefix, 1)
         outbox.code = ""
         for job in (await paid.get("/v1/parked-jobs", paid.staff))["data"]:
             await paid.did(paid.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
-        await outbox.next("order-received")
         await outbox.next("order-paid")
 
 
@@ -177,3 +175,42 @@ async def test_a_stranger_cannot_flood_a_mailbox(
 def test_links_of_two_people_never_share_a_mail() -> None:
     people = ("ada@example.com", "a.da@example.com", "ada@straße.example", "ada@strasse.example")
     assert tuple(map(inbox_of, people)) == people
+
+
+async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 3)
+        placed = [await ordered(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}) for name in "abc"]
+        for one in placed:
+            await outbox.next("order-payment-due")
+            await prove(store, one["order"])
+        first, second = (f"/v1/orders/{one['order']['id']}/cancel" for one in placed[:2])
+        await paid.did(paid.staff, first, {"reason": "Sold out"})
+        text = (await outbox.next("order-cancelled")).text
+        assert ("do not pay" in text, "Sold out" in text, "IBAN" in text) == (True, True, False)
+        headers = {"Authorization": f"Bearer {placed[1]['token']}", "Idempotency-Key": secrets.token_hex(16)}
+        await paid.shop.orders.post(second, json={"reason": "Jackpot"}, headers=headers)
+        assert "Jackpot" not in (await outbox.next("order-cancelled")).text
+        await paid.end_time_to_pay(placed[2]["order"])
+        assert (await outbox.next("order-expired")).to == "c@example.com"
+
+
+async def prove(store: kvstore.Client, order: dict[str, Any]) -> None:
+    record = await store.get(order_key(order["id"]))
+    assert record is not None
+    await store.put(record.key, encode(replace(decode_order(record.value), is_proved=True)))
+
+
+async def test_a_waiting_job_of_1_0_0_is_done(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        order_id = (await ordered(paid, payment=CARD))["order"]["id"]
+        await outbox.next("order-paid")
+        await store.txn(
+            success=[QUEUE.put(MAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]
+        )
+        await outbox.next("order-received")
