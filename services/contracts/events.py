@@ -18,6 +18,7 @@ ACCOUNT_CREATED: Final = "account.created"
 ACCOUNT_UPDATED: Final = "account.updated"
 ACCOUNT_ERASED: Final = "account.erased"
 GUEST_ERASED: Final = "guest.erased"
+CONTACT_ERASED: Final = "contact.erased"
 ROLE_CHANGED: Final = "account.role_changed"
 ACCOUNT_BLOCKED: Final = "account.blocked"
 ACCOUNT_UNBLOCKED: Final = "account.unblocked"
@@ -29,7 +30,7 @@ ALL_SESSIONS_ENDED: Final = "session.all_ended"
 
 USER_TYPES: Final = (
     ACCOUNT_CREATED, ACCOUNT_UPDATED, ACCOUNT_ERASED, ROLE_CHANGED, ACCOUNT_BLOCKED, ACCOUNT_UNBLOCKED, ADDRESS_ADDED,
-    ADDRESS_CHANGED, ADDRESS_DELETED, SESSION_ENDED, ALL_SESSIONS_ENDED, GUEST_ERASED,
+    ADDRESS_CHANGED, ADDRESS_DELETED, SESSION_ENDED, ALL_SESSIONS_ENDED, GUEST_ERASED, CONTACT_ERASED,
 )  # fmt: skip
 
 ORDER_PLACED: Final = "order.placed"
@@ -87,6 +88,12 @@ class GuestErased(Struct, frozen=True):
 
     order_id: Id
     addresses_until_ms: _Moment
+
+
+class ContactErased(Struct, frozen=True):
+    """The data of `contact.erased`: this order has lost its contact in an erasure, and must never show it again."""
+
+    order_id: Id
 
 
 def account(user_id: int) -> str:

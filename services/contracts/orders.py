@@ -132,9 +132,17 @@ class OrderLineBody(Struct, frozen=True):
     tax: int
 
 
+# How long a customer can dispute a payment, from the delivery. Card networks allow 120 days, and PayPal 180.
+CLAIM_DAYS: Final = 180
+CLAIM_MS: Final = CLAIM_DAYS * 24 * 3600 * 1000
+
+
 class OrderBody(Struct, frozen=True):
     """An order. Amounts are in minor units of `currency`. `refunded` does not include pending refunds. `return_status`
-    is the state of the newest return."""
+    is the state of the newest return.
+
+    If the customer is erased, a paid order keeps its contact and tracking numbers hidden, as a proof against claims.
+    They are deleted at `proof_kept_until`. If a payment is disputed at that time, they go when the dispute ends."""
 
     id: int
     number: str
@@ -154,6 +162,7 @@ class OrderBody(Struct, frozen=True):
     cancel_reason: str | None
     cart_id: int | None
     quote: Quote
+    proof_kept_until: Timestamp | None = None
 
 
 class GuestOrderBody(Struct, frozen=True):
@@ -524,6 +533,14 @@ class OverviewBody(Struct, frozen=True):
     disputes: Disputes | None
     has_documents: bool
     version: str
+
+
+class ProofBody(Struct, frozen=True):
+    """The hidden data of an erased customer's order, with which the shop answers a dispute."""
+
+    order: OrderBody
+    contact: ContactBody
+    shipments: list[ShipmentBody]
 
 
 class NoteBody(Struct, frozen=True):

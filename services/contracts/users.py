@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from services.contracts.addresses import PostalAddress
-from services.shared.store.ids import Timestamp
+from services.shared.store.ids import Id, Timestamp
 from services.shared.web.tokens import Role
 
 
@@ -90,11 +90,19 @@ class SessionList(Struct, frozen=True):
 
 # The most orders in one erasure of a guest. Each needs two writes, and a transaction may have 1,024.
 GUEST_ORDERS_MAX: Final = 100
+ERASED_CONTACTS_PATH: Final = "/v1/erased-contacts"
+
+
+class ErasedContacts(Struct, frozen=True, forbid_unknown_fields=True):
+    """The order service reports that these orders have lost their contact in an erasure."""
+
+    order_ids: Annotated[list[Id], Meta(max_length=GUEST_ORDERS_MAX)]
 
 
 class ErasureBody(Struct, frozen=True):
-    """The account is erased. By `free_by` all copies of it are gone, also in backups. Only unfinished orders may keep a
-    delivery address for longer. By `orders_free_by` these addresses are gone as well.
+    """The account is erased. By `free_by` all copies of it are gone, also in backups. Only orders may keep an
+    address for longer: unfinished ones, and paid ones as a hidden proof for 180 days. By `orders_free_by` these
+    addresses are gone as well, unless a payment is disputed at that time.
 
     The erasure is complete only when `orders_acknowledged` is true: then the order service knows of it."""
 

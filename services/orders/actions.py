@@ -164,7 +164,8 @@ def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
 def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
     for number, shipment in trials.found.shipments.items():
         goods = shipment.goods
-        yield ActionBody(OrderAction.CHANGE_TRACKING, number)
+        if trials.allows(fulfilment_rules.change_tracking, number, shipment.carrier, shipment.tracking):
+            yield ActionBody(OrderAction.CHANGE_TRACKING, number)
         if trials.allows(fulfilment_rules.deliver, number):
             yield ActionBody(OrderAction.DELIVER, number)
         if trials.allows(fulfilment_rules.lose, number, goods[:1], ""):

@@ -24,6 +24,8 @@ from services.contracts.orders import (
     OrderBody,
     OrderTotalBody,
     OverviewBody,
+    ProofBody,
+    ShipmentBody,
     StaffOrderBody,
     StatisticsBody,
     is_guest,
@@ -32,6 +34,7 @@ from services.contracts.states import AT_THE_PROVIDER
 from services.orders.actions import overview_of
 from services.orders.checkout.placement import GuestOrderInput, LineItemInput, OrderInput, OrderPlacement
 from services.orders.erasure import forget_guest
+from services.orders.erasure_reports import ErasureReports
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.invoices.buyers import keep_buyer
@@ -48,12 +51,15 @@ from services.orders.order.records import (
     address_key,
     decode_event,
     decode_order,
+    decode_proof,
     event_key,
     events_of,
     first_events,
     order_key,
     part_key,
+    proof_key,
 )
+from services.orders.order.texts import open_texts
 from services.orders.payments.api import WaitQuery
 from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.payment_rules import attend
@@ -129,7 +135,9 @@ class OrderEndpoints:
         results: PaymentResults,
         methods: PaymentMethods,
         search: OrderSearch,
+        reports: ErasureReports,
     ) -> None:
+        self._reports = reports
         self._methods = methods
         self._store = store
         self._personal = personal_data(store, Service.ORDERS)
@@ -431,17 +439,37 @@ class OrderEndpoints:
 
         This is possible when the order is completed, cancelled or expired, and owes no refund. The notes of staff and
         all typed texts go too, and it gets no more mails. The orders of an account are erased with the account.
-        Invoices keep the buyer for as long as `GET /v1/invoicing` says.
+
+        A paid order keeps a hidden proof until `proof_kept_until`. Invoices keep the buyer for as long as
+        `GET /v1/invoicing` says. A restore does not undo the erasure.
         """
         await self._keep_buyer(call, id)
         answer = await self._orders.change(call.command, call.caller, id, forget_guest)
         if answer.status == 200:  # also for a repeated request, whose first copy may have ended here
             await forget_notes(self._store, [id])
+            await self._reports.send([id])
         return answer
 
     async def _keep_buyer(self, call: Call, order_id: int) -> None:
         if (await self._orders.read_for(call.caller, order_id)).order.is_invoiced:
             await keep_buyer(self._store, order_id)
+
+    @get("/v1/orders/{id}/proof", {200: ProofBody}, access=Access.ADMIN)
+    async def read_proof(self, call: Call, id: Id) -> web.Response:
+        """Read the hidden proof of an erased customer's order
+
+        Use it only to answer a dispute or another claim. The audit log records the read. If the order has no
+        `proof_kept_until`, the response is 404.
+        """
+        found, record = await self._orders.read_for(call.caller, id), await self._store.get(proof_key(id))
+        if record is None:
+            raise Problem("not_found", "The order has no hidden proof")
+        await self._audit.record_view(call.staff, found.order.user_id)
+        proof = decode_proof(record.value)
+        contact = contact_body(id, await self._personal.decode(ShipTo, proof.ship_to))
+        shipments = [body_of(ShipmentBody, one) for one in found.shipments.values()]
+        body = encode(ProofBody(order_of(found.order), contact, shipments))
+        return json_response(await open_texts(self._store, body, proof.text_key))
 
     @post(
         "/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True, condition=Condition.OFFERED

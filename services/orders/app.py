@@ -29,6 +29,7 @@ from services.orders.checkout.api import CartApi
 from services.orders.checkout.bodies import Quotes
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
+from services.orders.erasure_reports import ErasureReports
 from services.orders.event_stream import EventFeed
 from services.orders.export import ExportEndpoints
 from services.orders.fulfilment.api import FulfilmentEndpoints
@@ -86,6 +87,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     users_url: str = ""
     users_secrets: Callable[[], Sequence[str]] = tuple
     providers: Sequence[OpenProvider] = (open_sandbox,)
+    return_origins: Sequence[str] = ()  # where a `return_url` may lead, besides the shop's own pages
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()
     mailer: Mailer | None = None  # without one, new orders get no mails
@@ -104,7 +106,8 @@ def create_app(
 ) -> web.Application:
     settings = settings or Settings()
     catalogue, carts, orders = Catalogue(store), Carts(store), OrderStore(store)
-    methods, pricing = PaymentMethods(settings.providers), Pricing(store)
+    methods = PaymentMethods(settings.providers, (settings.templates.shop_url, *settings.return_origins))
+    pricing = Pricing(store)
     pay_within_ms = int(settings.pay_within_s * 1000)
     placement = OrderPlacement(
         store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, has_mails=settings.mailer is not None
@@ -135,7 +138,8 @@ def create_app(
     api.add(CartApi(store, carts, catalogue, Quotes(store, pricing, settings.limits)), tag="Carts")
     audit, index, feed = AuditLog(store, Service.ORDERS), OrderIndex(store), EventFeed(store, tokens, streams)
     order_search = OrderSearch(store, audit, index)
-    api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search), tag="Orders")
+    reports = ErasureReports(store, settings.users_url, settings.users_secrets)
+    api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search, reports), tag="Orders")
     api.add(ExportEndpoints(store, orders), tag="Orders")
     api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
@@ -154,6 +158,7 @@ def create_app(
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(beside(keys.run))
+    app.cleanup_ctx.append(beside(reports.run))
     app.cleanup_ctx.append(beside(index.keep_reading))
     app.cleanup_ctx.append(beside(search.run))
     app.cleanup_ctx.append(methods.running)

@@ -61,6 +61,11 @@ def provider_options(command: F) -> F:
 )  # fmt: skip
 @provider_options
 @click.option(
+    "--return-origin", "return_origins", envvar="RETURN_ORIGINS", multiple=True,
+    help="A site such as https://app.example, to which customers may come back after a payment. That of --shop-url is"
+    " always allowed. Repeat it for several.",
+)  # fmt: skip
+@click.option(
     "--pay-within-minutes",
     type=click.FloatRange(0.01, 7 * 24 * 60),
     default=30.0,
@@ -95,6 +100,7 @@ def main(
     language: str,
     providers: tuple[str, ...],
     psp_url: str,
+    return_origins: tuple[str, ...],
     pay_within_minutes: float,
     order_pieces: int,
     unpaid_orders: int,
@@ -138,6 +144,7 @@ def main(
         language=language,
         users_secrets=users_secrets(),
         providers=load_providers(providers, psp_url),
+        return_origins=return_origins,
         pay_within_s=pay_within_minutes * 60,
         limits=limits,
         declined_cards=declined_cards,

@@ -9,6 +9,12 @@ the money should go. It gets a mark (`forget_by_ms`). The change that ends this 
 same transaction (`draft.py`). The user was told a last date for this (`Retention` in the user service). On that date
 the same job runs again, and deletes the remaining addresses. Staff have to look at such an order: it cannot be shipped.
 
+A customer can dispute a payment after the erasure. So a paid order does not delete its address and tracking numbers at
+once, but moves them into a `Proof`, which only admins can read. `FORGET_ORDER` deletes that when claims have ended.
+
+Each order that loses its address is reported to the user service, which tells us again after a restore
+(`erasure_reports.py`).
+
 Invoices keep the buyer's name and billing address, for as long as the shop must keep them (`invoices/issuing.py`).
 
 An order keeps the user's id, which names nobody any more. The texts that people typed about it become unreadable when
@@ -32,7 +38,7 @@ from services.contracts.states import OrderState
 from services.orders.checkout.carts import active_carts_of, cart_key, carts_of
 from services.orders.invoices.buyers import keep_buyer
 from services.orders.invoices.issuing import FORGET_BUYER, summaries_of
-from services.orders.order.draft import Draft
+from services.orders.order.draft import FORGET_ORDER, Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
 from services.orders.order.records import Order, address_key, decode_order, order_key, user_orders_of
@@ -45,9 +51,9 @@ from services.shared.web.audit_api import AuditPages
 from services.shared.work import jobs
 
 # The subject of this job is the id of the user. An order that is still under way keeps its address until it ends, or
-# until the moment `by_ms` (an argument) at the latest.
+# until the moment `by_ms` (an argument) at the latest. The job runs again at `tokens_gone_ms`, because until then an
+# access token may still store a cart.
 FORGET_CUSTOMER: Final = "forget-customer"
-FORGET_GUEST: Final = "forget-guest"  # the same, but the subject is the id of an order
 
 # Each order or cart needs at most three writes, so this is well within the 1,024 operations of a transaction. The
 # largest orders have some 270 KB, so a batch takes at most 27 MB of memory.
@@ -66,23 +72,25 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
     await _forget_carts(store, user_id)
     await AuditPages(store, Service.ORDERS).forget_origins(user_id)
     some_left = await _forget_orders(store, orders, user_id, by_ms, is_last=is_last)
-    if some_left and not is_last:
-        await run.finish(success=[jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=by_ms, by_ms=by_ms)])
-    else:
-        await run.finish()
+    again_ms = int(run.job.arguments.get("tokens_gone_ms", by_ms if some_left and not is_last else 0))
+    again = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(user_id), due_ms=again_ms, by_ms=by_ms)
+    await run.finish(success=[again] if again_ms else [])
 
 
-async def forget_guests_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """The handler of `FORGET_GUEST`. It may safely run twice. It does nothing to the order of an account, because the
-    user service cannot check the ids that it is given."""
-    by_ms = int(run.job.arguments["by_ms"])
+async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
+    """The handler of `FORGET_ORDER`, whose subject is the id of an order. It may safely run twice.
+
+    With the argument `by_ms`, an admin has erased a guest. Then it does nothing to the order of an account, because the
+    user service cannot check the ids that it is given. Without it, the order has lost its address before. If a restore
+    has brought that back, it goes at once, even if the order seems to be under way."""
+    by_ms = int(run.job.arguments.get("by_ms", now_ms()))
     is_last = now_ms() >= by_ms
     found = await read_values(store, [order_key(int(run.job.subject))], decode_order)
-    if found and is_guest(found[0].user_id):
+    if found and (is_guest(found[0].user_id) or "by_ms" not in run.job.arguments):
         is_left = await _mark(store, orders, found[0], by_ms, is_last=is_last)
         await forget_notes(store, [found[0].id])
         if is_left and not is_last:
-            again = jobs.put(Service.ORDERS, FORGET_GUEST, run.job.subject, due_ms=by_ms, by_ms=by_ms)
+            again = jobs.put(Service.ORDERS, FORGET_ORDER, run.job.subject, due_ms=by_ms, by_ms=by_ms)
             await run.finish(success=[again])
             return
     await run.finish()
@@ -90,16 +98,16 @@ async def forget_guests_order(store: kvstore.Client, orders: OrderStore, run: Jo
 
 def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
     """The rule for each order of the customer. `is_last`: the last date has come."""
-    draft.set(forget_by_ms=by_ms)
-    if is_last and draft.needs_contact:
-        had_address = draft.has_address
-        draft.forget_address()
-        if had_address:
-            draft.want_attention(ADDRESS_ERASED)
+    if not 0 < draft.order.forget_by_ms <= by_ms:
+        draft.set(forget_by_ms=by_ms)
+    if is_last and draft.needs_contact and draft.has_address:
+        draft.want_attention(ADDRESS_ERASED)
+    if is_last or not draft.needs_contact:
+        draft.forget_contact()
 
 
 def forget_guest(draft: Draft) -> None:
-    """Delete the contact, the addresses and the typed texts of a guest's order. Raises `Problem` `order_state`."""
+    """Erase the contact, the addresses and the typed texts of a guest's order. Raises `Problem` `order_state`."""
     if not is_guest(draft.order.user_id):
         raise Problem("order_state", "This order belongs to an account: erase the account")
     if draft.order.state not in _ENDED:
@@ -108,7 +116,7 @@ def forget_guest(draft: Draft) -> None:
         raise Problem("order_state", "The shop still owes a refund: wait until staff have dealt with it")
     if draft.order.is_invoiced and draft.has_address:
         draft.schedule(FORGET_BUYER, str(draft.order.id))
-    draft.set(forget_by_ms=draft.now_ms)
+    forget(draft, draft.now_ms, is_last=True)
 
 
 async def _forget_orders(store: kvstore.Client, orders: OrderStore, user_id: int, by_ms: int, *, is_last: bool) -> bool:
@@ -157,7 +165,7 @@ async def _mark(store: kvstore.Client, orders: OrderStore, order: Order, by_ms: 
 
     if order.is_invoiced:
         await keep_buyer(store, order.id)
-    if _is_open(order) or not order.forget_by_ms:
+    if _is_open(order) or order.proof_until_ms or not order.forget_by_ms:
         await orders.apply(order.id, mark)
     is_left = _is_open(order)
     if order.is_invoiced:  # an order that has not ended may still get its first invoice

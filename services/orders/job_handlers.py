@@ -30,12 +30,20 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.catalogue.transfer.imports import IMPORT_JOB, Imports
-from services.orders.erasure import FORGET_CUSTOMER, FORGET_GUEST, forget_customer, forget_guests_order
+from services.orders.erasure import FORGET_CUSTOMER, forget_customer, forget_order
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
 from services.orders.invoices.issuing import FORGET_BUYER, forget_buyer, issue_documents
 from services.orders.invoices.records import ISSUE_JOB
 from services.orders.order import cancellation_rules
-from services.orders.order.draft import EXPIRY_JOB, PAYMENT_JOB, REFUND_JOB, Draft, FullOrder, copied_order
+from services.orders.order.draft import (
+    EXPIRY_JOB,
+    FORGET_ORDER,
+    PAYMENT_JOB,
+    REFUND_JOB,
+    Draft,
+    FullOrder,
+    copied_order,
+)
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Payment
 from services.orders.payments import payment_rules, reconciliation_rules
@@ -138,7 +146,7 @@ class OrderJobs:
             IMPORT_JOB: Imports(store).run,
             CHANGES_JOB: self.do_changes,
             FORGET_CUSTOMER: partial(forget_customer, store, self._orders),
-            FORGET_GUEST: partial(forget_guests_order, store, self._orders),
+            FORGET_ORDER: partial(forget_order, store, self._orders),
         }
 
     async def also_parked(self, job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:

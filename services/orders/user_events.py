@@ -5,7 +5,7 @@
 | `session.ended` | the session's marks (`services/shared/web/ended_sessions.py`) |
 | `session.all_ended` | the marks that refuse all older tokens |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
-| `guest.erased` | the job of `erasure.py` for one order. It needs no mark, because it may run twice |
+| `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no mark: it may run twice |
 
 Rules
 1. An event is believed only with a signature, and is applied by one transaction.
@@ -27,7 +27,8 @@ from aiohttp import web
 
 import kvstore
 from services.contracts import events
-from services.orders.erasure import FORGET_CUSTOMER, FORGET_GUEST
+from services.orders.erasure import FORGET_CUSTOMER
+from services.orders.order.draft import FORGET_ORDER
 from services.shared.events.envelope import Event, decode_event, is_event_id, is_not_before
 from services.shared.events.rounds import AFTER_HEADER, NO_EVENT, REWIND_HEADER
 from services.shared.events.signatures import BadSignature, verify
@@ -43,12 +44,13 @@ from services.shared.work import jobs
 
 POSITION: Final = b"orders/user-events"
 
-Data = events.SessionEnded | events.AllSessionsEnded | events.AccountErased | events.GuestErased
+Data = events.SessionEnded | events.AllSessionsEnded | events.AccountErased | events.GuestErased | events.ContactErased
 _DATA: Final[dict[str, type[Data]]] = {
     events.SESSION_ENDED: events.SessionEnded,
     events.ALL_SESSIONS_ENDED: events.AllSessionsEnded,
     events.ACCOUNT_ERASED: events.AccountErased,
     events.GUEST_ERASED: events.GuestErased,
+    events.CONTACT_ERASED: events.ContactErased,
 }
 
 
@@ -122,12 +124,14 @@ class UserEventEndpoints:
         elif isinstance(data, events.AccountErased):
             mark = erased_key(Service.ORDERS, data.user_id)
             if await txn.get(mark) is None:
-                due_ms, by_ms = data.tokens_gone_ms, data.addresses_until_ms
-                job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), due_ms=due_ms, by_ms=by_ms)
+                gone_ms, by_ms = data.tokens_gone_ms, data.addresses_until_ms
+                job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(data.user_id), by_ms=by_ms, tokens_gone_ms=gone_ms)
                 write(txn, [kvstore.Put(mark, b""), job, from_reserve(Service.ORDERS)])
         elif isinstance(data, events.GuestErased):
-            job = jobs.put(Service.ORDERS, FORGET_GUEST, str(data.order_id), by_ms=data.addresses_until_ms)
+            job = jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id), by_ms=data.addresses_until_ms)
             write(txn, [job, from_reserve(Service.ORDERS)])
+        elif isinstance(data, events.ContactErased):
+            write(txn, [jobs.put(Service.ORDERS, FORGET_ORDER, str(data.order_id)), from_reserve(Service.ORDERS)])
 
 
 def _has(position: str, event_id: str) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Container
 from typing import Final
 
+from services.contracts.orders import CLAIM_DAYS as CLAIM_DAYS
 from services.pages.backend import Refusal
 from services.shared.problems import FieldError
 

@@ -81,6 +81,7 @@ class MyAccountApi:
         self._keys = service.keys
         self._log = service.log
         self._erasure = service.erasure
+        self._list = service.erased_list
         self._orders = service.orders
 
     @get("/v1/users/me", {200: AccountBody, 304: None}, access=Access.SIGNED_IN, problems=("not_found",))
@@ -171,11 +172,14 @@ class MyAccountApi:
         """Erase your account
 
         The account is erased at once, and within ten seconds its access tokens are refused. Orders stay, but no longer
-        contain your name. An unfinished order keeps its delivery address until it has arrived or ended.
+        contain your name. An unfinished order keeps its delivery address until it has arrived or ended. A paid order
+        keeps it hidden for 180 days after the delivery, as a proof against claims.
 
         If the order service is away, `orders_acknowledged` is false. It is told as soon as it is back.
         """
         erased = await self._erasure.erase(call.caller.user_id, body.password, origin_of(call.request))
+        if self._list is not None:
+            await self._list.add(users=[erased.id])
         return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
 
     @get("/v1/users/me/addresses", {200: Page[AddressBody]}, access=Access.SIGNED_IN)

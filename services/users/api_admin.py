@@ -2,14 +2,27 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable, Sequence
+
+import msgspec
 from aiohttp import web
 
-from services.contracts.users import AccountForStaffBody, ChangedAccountBody, ErasureBody
+from services.contracts.users import (
+    ERASED_CONTACTS_PATH,
+    AccountForStaffBody,
+    ChangedAccountBody,
+    ErasedContacts,
+    ErasureBody,
+)
+from services.shared.events.signatures import BadSignature, verify
+from services.shared.problems import Problem
 from services.shared.store.ids import Id
 from services.shared.store.records import body_of
 from services.shared.web.answers import json_response
 from services.shared.web.endpoints import Access, Call, delete, get, post, put
 from services.shared.web.etags import tagged_response
+from services.shared.web.in_flight import read_body
 from services.shared.web.paging import Page, PageQuery
 from services.users.administration import UsersQuery
 from services.users.bodies import AdminsPassword, BlockInput, EndedBody, GuestErasureInput, RoleInput
@@ -20,7 +33,9 @@ from services.users.service import UserService
 
 
 class AdminApi:
-    def __init__(self, service: UserService) -> None:
+    def __init__(self, service: UserService, orders_secrets: Callable[[], Sequence[str]]) -> None:
+        self._orders_secrets = orders_secrets
+        self._list = service.erased_list
         self._accounts = service.accounts
         self._administration = service.administration
         self._audit = service.audit
@@ -118,6 +133,8 @@ class AdminApi:
         """
         check = await self._administration.confirmed(call.staff, body.password)
         erased = await self._erasure.erase_for(id, call.staff, check)
+        if self._list is not None:
+            await self._list.add(users=[id])
         return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
 
     @post("/v1/guest-erasures", {204: None}, access=Access.ADMIN, problems=("wrong_password", "sign_in_throttled"))
@@ -129,6 +146,34 @@ class AdminApi:
         """
         check = await self._administration.confirmed(call.staff, body.password)
         await self._erasure.erase_guest(body.order_ids, call.staff, check)
+        if self._list is not None:
+            await self._list.add(orders=body.order_ids)
+        return web.Response(status=204)
+
+    @post(
+        ERASED_CONTACTS_PATH,
+        {204: None},
+        reads_token=False,
+        signed=True,
+        problems=("invalid_webhook", "invalid_body", "body_timeout", "body_too_large"),
+    )
+    async def note_erased_contacts(self, call: Call) -> web.Response:
+        """Note orders that have lost their contact in an erasure
+
+        Only for the order service: the request must have its signature. After a restore, it is told of these orders
+        again. It does no harm to repeat the request.
+        """
+        body = await read_body(call.request)
+        try:
+            verify(call.request.headers, self._orders_secrets(), body, time.time())
+            order_ids = msgspec.json.decode(body, type=ErasedContacts).order_ids
+        except BadSignature as error:
+            raise Problem("invalid_webhook", str(error)) from None
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            raise Problem("invalid_body", "This is not a list of orders") from None
+        await self._erasure.note_contacts(order_ids)
+        if self._list is not None:
+            await self._list.add(contacts=order_ids)
         return web.Response(status=204)
 
     @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)

@@ -28,7 +28,6 @@ from services.users.api_account import AccountApi, MyAccountApi
 from services.users.api_admin import AdminApi
 from services.users.api_credit import CreditApi
 from services.users.api_sessions import RecoveryApi, SecondFactorApi, SessionsApi
-from services.users.erased_list import ErasedList
 from services.users.passwords import Passwords
 from services.users.service import Settings, UserService
 
@@ -56,7 +55,7 @@ def create_app(
     api.add(SecondFactorApi(service), tag="Second factor")
     api.add(RecoveryApi(service), tag="Recovery by mail")
     api.add(credit := CreditApi(service, settings.credit_secrets), tag="Store credit")
-    api.add(AdminApi(service), tag="Administration")
+    api.add(AdminApi(service, settings.orders_secrets), tag="Administration")
     api.add(AuditEndpoints(store, Service.USERS, service.audit), tag="Administration")
     api.add(WorkEndpoints(store, Service.USERS), tag="Administration")
     add_event_endpoints(api, store, service.delivery, USER_TYPES, service.tokens, Streams())
@@ -69,8 +68,8 @@ def create_app(
         passwords.close()
 
     app.cleanup_ctx.append(partial(keys_checked, store, Service.USERS))
-    if settings.erased_list is not None:
-        app.cleanup_ctx.append(beside(ErasedList(store, service.erasure, service.sessions, settings.erased_list).run))
+    if service.erased_list is not None:
+        app.cleanup_ctx.append(beside(service.erased_list.run))
     app.cleanup_ctx.append(passwords_of)
     app.cleanup_ctx.append(beside(service.worker.keep_running, drains_with=app))
     app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry), drains_with=app))

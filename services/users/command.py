@@ -125,6 +125,7 @@ def main(
         demands_second_factor=second_factor,
         retention=retention,
         erased_list=erased_list,
+        orders_secrets=users_secrets() if orders_url else tuple,
         subscribers=(orders_subscriber(orders_url, users_secrets()),) if orders_url else (),
         allowance=allowance("users", customer_kib_per_day),
         webhook_networks=webhook_networks,

@@ -1,8 +1,9 @@
 """The list of erased accounts outside of the store. So a restore of an old backup does not bring an erased customer
 back.
 
-The list is a file on each machine with the user service. It has only ids: of users, and of the orders of guests whom an
-admin has erased. Every process copies new erasures from the store to the file, every `EVERY_S`.
+The list is a file on each machine with the user service. It has only ids: of users, of the orders of guests whom an
+admin has erased, and of all orders that have lost their contact (`services/orders/erasure_reports.py`). A process adds
+its own erasures before it responds, and copies those of other processes from the store every `EVERY_S`.
 
 After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
 user service with a list ends all sessions, erases the accounts in the list again, and then unlocks the keys. If the
@@ -18,6 +19,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -33,7 +35,7 @@ from services.shared.store.leases import forget_lost
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.users.erasure import Erasure
-from services.users.records import ERASED_ORDERS
+from services.users.records import ERASED_CONTACTS, ERASED_ORDERS
 from services.users.sessions import Sessions
 
 ERASED: Final = b"users/erased-user/"
@@ -50,10 +52,11 @@ class _Line(Struct, frozen=True, omit_defaults=True):
 
     erased: Id | None = None
     erased_order: Id | None = None
+    erased_contact: Id | None = None
 
 
-def _by_id(line: _Line) -> tuple[int, int]:
-    return line.erased_order or 0, line.erased or 0
+def _by_id(line: _Line) -> tuple[int, int, int]:
+    return line.erased_contact or 0, line.erased_order or 0, line.erased or 0
 
 
 class ErasedList:
@@ -107,6 +110,7 @@ class ErasedList:
             return
         stored = {_Line(erased=one) for one in await self._ids(ERASED)}
         stored |= {_Line(erased_order=one) for one in await self._ids(ERASED_ORDERS)}
+        stored |= {_Line(erased_contact=one) for one in await self._ids(ERASED_CONTACTS)}
         back = sorted((listed or set()) - stored, key=_by_id)
         unlocked = PersonalData(self._store, Service.USERS, ignores_lock=True)
         for line in back:
@@ -114,6 +118,8 @@ class ErasedList:
                 await self._erasure.erase_again(line.erased, unlocked)
             if line.erased_order is not None:
                 await self._erasure.erase_guest_again(line.erased_order)
+            if line.erased_contact is not None:
+                await self._erasure.note_contacts([line.erased_contact])
         if back:
             log.warning("customers were erased again, because a restore had brought them back", erasures=len(back))
         if was_restored or (not personal.are_locked and time.monotonic() > self._unlock_at_s):
@@ -122,6 +128,17 @@ class ErasedList:
         new = stored - (listed or set())
         if new or listed is None:
             await asyncio.to_thread(self._add, sorted(new, key=_by_id))
+
+    async def add(self, *, users: Sequence[int] = (), orders: Sequence[int] = (), contacts: Sequence[int] = ()) -> None:
+        """Add erasures that are in the store already. If that fails, `compare` adds them later. A missing file stays
+        missing: after a restore, a new one would pass for the whole list."""
+        lines = [_Line(erased=one) for one in users] + [_Line(erased_order=one) for one in orders]
+        lines += [_Line(erased_contact=one) for one in contacts]
+        try:
+            if self._path.exists():
+                await asyncio.to_thread(self._add, lines)
+        except OSError as error:
+            log.warning("the list of erased accounts waits", path=str(self._path), error=str(error))
 
     async def _ids(self, prefix: bytes) -> list[int]:
         return [int(one.key.removeprefix(prefix)) async for one in self._store.scan(prefix=prefix, keys_only=True)]

@@ -13,7 +13,8 @@ Erasure
 The ledger of store credit stays, because it is bookkeeping and names the person by id only (`credit.py`).
 
 A guest has no account. If an admin erases one, this service notes only the ids of the orders, and writes the event
-`guest.erased` for each.
+`guest.erased` for each. The order service reports each order that has lost its contact, for whatever reason. That id is
+noted too, with the event `contact.erased`.
 
 After a restore, the accounts and guests that were erased since the backup are erased again: see `erased_list.py`.
 
@@ -22,7 +23,7 @@ four hours. If the mailer fails, a former email stays for up to a week, but nobo
 
 Deleted data stays in the store's history and log until these are compacted, and in old backups. The
 deployment says how long that takes (`Retention`). The answer to an erasure has the date by which all copies are gone,
-and a second date for the addresses of unfinished orders.
+and a second date for the addresses of unfinished orders, and for the hidden proofs of paid ones.
 """
 
 from __future__ import annotations
@@ -38,6 +39,7 @@ from kvstore import JobRun
 from services.contracts import events
 from services.contracts.credit import BalanceBody
 from services.contracts.emails import normalise_email
+from services.contracts.orders import CLAIM_MS
 from services.contracts.users import AccountForStaffBody, AddressBody, SessionExport
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, Origin, StaffRequest
@@ -54,6 +56,7 @@ from services.users.credentials import Credentials, read_user, wrong_password
 from services.users.credit import CreditLedger
 from services.users.email_index import email_key, remove_email
 from services.users.records import (
+    ERASED_CONTACTS,
     ERASED_ORDERS,
     EVENTS,
     Address,
@@ -259,6 +262,18 @@ class Erasure:
         """Repeat the erasure of a guest's order that a restore has undone."""
         await self._store.run_transaction(lambda txn: self._announce_guest(txn, order_id))
 
+    async def note_contacts(self, order_ids: Sequence[int]) -> None:
+        """Write the mark and the event for each of these orders that has none: they have lost their contacts."""
+
+        async def body(txn: kvstore.Transaction) -> None:
+            for order_id in sorted(set(order_ids)):
+                mark = b"%b%d" % (ERASED_CONTACTS, order_id)
+                if await txn.get(mark) is None:
+                    txn.put(mark, b"")
+                    EVENTS.emit(txn, events.CONTACT_ERASED, events.order(order_id), {"order_id": order_id})
+
+        await self._store.run_transaction(body)
+
     async def _announce_guest(self, txn: kvstore.Transaction, order_id: int) -> None:
         """Write the mark and the event for an order of an erased guest within `txn`, unless the mark exists."""
         mark = b"%b%d" % (ERASED_ORDERS, order_id)
@@ -296,7 +311,7 @@ class Erasure:
         # Until then, an access token from before may still have the order service store a cart or an address.
         last_copy_ms = now + int(TOKEN_GONE_AFTER_S * 1000)
         orders_by_ms = last_copy_ms + self._retention.orders_s * 1000
-        free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_by_ms))
+        free_by_ms, orders_free_by_ms = map(self._retention.free_by_ms, (last_copy_ms, orders_by_ms + CLAIM_MS))
         erased = ErasedUser(user_id, now, free_by_ms, orders_free_by_ms)
         txn.put(erased_key(Service.USERS, user_id), encode(erased))
         data = msgspec.to_builtins(events.AccountErased(user_id, last_copy_ms, orders_by_ms))

@@ -21,6 +21,7 @@
 | `signing-keys` | `KeyRing`: see `signing_keys.py` | never |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `erased-order/{id}` | empty. An admin has erased the guest of this order | never |
+| `erased-contact/{id}` | empty. The order service has reported that this order has lost its contact | never |
 | `ended-session/…`, `signed-out…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
 | `credit…` | store credit: see `credit.py` | never |
@@ -44,7 +45,7 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
-from services.contracts.events import ACCOUNT_ERASED, GUEST_ERASED
+from services.contracts.events import ACCOUNT_ERASED, CONTACT_ERASED, GUEST_ERASED
 from services.shared.events.log import EventLog
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service
@@ -54,11 +55,12 @@ from services.shared.web.tokens import Role
 
 NOBODY: Final = 0
 
-ERASURES: Final = (ACCOUNT_ERASED, GUEST_ERASED)
+ERASURES: Final = (ACCOUNT_ERASED, GUEST_ERASED, CONTACT_ERASED)
 EVENTS: Final = EventLog(Service.USERS, lasting=ERASURES)
 
 USERS: Final = b"users/user/"
 ERASED_ORDERS: Final = b"users/erased-order/"
+ERASED_CONTACTS: Final = b"users/erased-contact/"
 NEWEST: Final = b"users/user-newest/"
 ROLES: Final = b"users/user-role/"
 SESSIONS: Final = b"users/session/"

@@ -32,6 +32,7 @@ from services.users.audit_log import OPERATOR, Action
 from services.users.credentials import Credentials
 from services.users.credit import CreditLedger
 from services.users.email_index import find_account
+from services.users.erased_list import ErasedList
 from services.users.erasure import FORGET_KIND, Erasure
 from services.users.mail_jobs import KIND, Mailing
 from services.users.orders_service import OrdersService
@@ -63,6 +64,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     erased_list: Path | None = None
     subscribers: tuple[Subscriber, ...] = ()
     webhook_networks: Networks = ()
+    orders_secrets: Callable[[], Sequence[str]] = tuple  # they sign the order service's reports of erasures
     credit_secrets: Callable[[], Sequence[str]] = tuple
     credit_per_day: int = GRANTED_PER_DAY
     clock_ms: Callable[[], int] = now_ms
@@ -95,6 +97,7 @@ class UserService:
         self.postal = PostalAddresses(store, self.audit, clock_ms)
         self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
+        self.erased_list = settings.erased_list and ErasedList(store, self.erasure, self.sessions, settings.erased_list)
         mailing = Mailing(store, settings.mailer, settings.templates, throttle, clock_ms, settings.orders_url)
         handlers = {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity}
         self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOBS_AT_ONCE)

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
+from services.shared.mail.writing import SHOP_URL
 from services.shared.store.owners import Service
 from tests.campaign import together
 from tests.cluster.harness import ClusterProcesses, free_ports, until
@@ -91,7 +92,7 @@ class Shop:
             }
             for process in services.values():
                 process.environment = {"BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234", "STORE_CREDIT_URL": users.url}
-                process.environment |= {"MAIL_URL": mail_url, "SHOP_URL": "https://shop.example", **(environment or {})}
+                process.environment |= {"MAIL_URL": mail_url, "SHOP_URL": SHOP_URL, **(environment or {})}
             await together(*map(stack.enter_async_context, services.values()))
             yield cls(clusters, services)
 

@@ -24,7 +24,8 @@ from kvstore.cli.main import run
 from kvstore.protocol.limits import EMBEDDED_NODE
 from services.contracts import events
 from services.orders.app import Settings, create_app
-from services.orders.erasure import FORGET_CUSTOMER, FORGET_GUEST, forget_guests_order
+from services.orders.erasure import FORGET_CUSTOMER, forget_order
+from services.orders.order.draft import FORGET_ORDER
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import address_key
 from services.orders.user_events import POSITION
@@ -106,7 +107,7 @@ async def jobs_to_forget(store: kvstore.Client) -> list[str]:
 
 async def jobs_of_guests(store: kvstore.Client) -> list[kvstore.Record]:
     found = await store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)
-    return [one for one in found.records if decode_job(one.value).kind == FORGET_GUEST]
+    return [one for one in found.records if decode_job(one.value).kind == FORGET_ORDER]
 
 
 async def revision_of(store: kvstore.Client) -> int:
@@ -407,7 +408,7 @@ async def test_a_restore_does_not_bring_an_erased_guest_back(
         await soon(have_arrived)
         assert await store.get(address_key(ended)) is not None
         for record in await jobs_of_guests(store):
-            await forget_guests_order(store, OrderStore(store), run_of(store, Service.ORDERS, record))
+            await forget_order(store, OrderStore(store), run_of(store, Service.ORDERS, record))
         assert [await store.get(address_key(one)) is not None for one in ids] == [True, False, True, True]
         assert [decode_job(one.value).subject for one in await jobs_of_guests(store)] == [str(still_open)]
         staff = await shop.register(Role.STAFF)

@@ -1,6 +1,6 @@
 # The order service. The secret `orders` is its environment: KVSTORE_URL, ORDERS_MASTER_KEY, USERS_EVENTS_SECRET, and
 # what your payment provider needs. Add the provider's module to the image, and name it with --provider.
-# For mails about orders, it also has MAIL_URL and SHOP_URL (docs/mails.md).
+# For mails about orders, it also has MAIL_URL (docs/mails.md).
 # The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment
@@ -18,7 +18,8 @@ spec:
         - name: orders
           image: kvstore
           command: [python, -m, services.orders, --host, 0.0.0.0, --insecure, --trusted-proxy, 10.0.0.0/8,
-            --metrics-host, 0.0.0.0, --metrics-port, "8006", --users-url, "http://users"]
+            --metrics-host, 0.0.0.0, --metrics-port, "8006", --users-url, "http://users",
+            --shop-url, "https://shop.example"]
           env:
             - {name: KVSTORE_CLUSTER_FILE, value: /cluster/orders}
           envFrom:

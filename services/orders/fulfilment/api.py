@@ -161,6 +161,7 @@ class FulfilmentEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.OFFERED,
+        problems=("customer_erased",),
     )
     async def change_tracking(self, call: Call, id: Id, number: Number, body: TrackingInput) -> Answer:
         """Set or correct the carrier and the tracking number of a shipment

@@ -120,8 +120,10 @@ def release(draft: Draft) -> None:
 
 def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:
     """Set the carrier and the tracking number of a parcel. If both stay, nothing is written, and no mail is sent.
-    Raises `Problem` `not_found`."""
+    Raises `Problem`: `not_found`, `customer_erased`."""
     shipment = draft.find(Shipment, number)
+    if draft.order.forget_by_ms and not draft.has_address:  # the new texts would replace those of the hidden proof
+        raise Problem("customer_erased", "The tracking numbers of this order are erased, and cannot change")
     if draft.is_same_text(shipment.carrier, carrier) and draft.is_same_text(shipment.tracking, tracking):
         return shipment
     return draft.put(shipment, carrier=carrier, tracking=tracking)

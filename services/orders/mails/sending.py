@@ -96,7 +96,7 @@ class OrderMails:
         order_id, kind = job.arguments["order"], OrderMail(job.arguments["mail"])
         record, address = await read_keys(self._store, (order_key(order_id), address_key(order_id)))
         contact = await self._contact(address)
-        if record is None or contact is None:
+        if record is None or address is None or contact is None:
             return []
         order = decode_order(record.value)
         # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
@@ -106,7 +106,7 @@ class OrderMails:
                 collected = kvstore.Put(b"%b%d" % (_collected(mailbox), order_id), b"")
                 return [collected, _links_job(mailbox, (now_ms() // COLLECT_MS + 1) * COLLECT_MS)]
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
-        found = found or full_order(order, record.mod_revision, {}, has_address=True)
+        found = found or full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
         if is_outdated(found, notice):
             return []

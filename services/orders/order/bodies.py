@@ -85,6 +85,7 @@ def order_of(order: Order) -> OrderBody:
         cancel_reason=order.cancel_reason or None,
         cart_id=order.cart_id or None,
         quote=order.quote,
+        proof_kept_until=timestamp(order.proof_until_ms) if order.proof_until_ms else None,
     )
 
 

@@ -23,7 +23,7 @@ Every draft does this:
 - It counts the orders that wait for cash on delivery or a transfer (`unpaid_counts.py`).
 - It lists a declined card (`declined_cards.py`).
 - It encrypts the texts that a person has typed (`texts.py`).
-- It deletes the delivery address and the key of the texts if the customer is erased, and no goods or money are due.
+- It removes the personal data if the customer is erased, and no goods or money are due (`forget_contact`).
 
 `creation` returns the writes of a new order. So all writes of orders are in this module.
 """
@@ -40,8 +40,8 @@ from msgspec import Struct, ValidationError, convert
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.orders import HoldReason, PaymentFlow
-from services.contracts.states import LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
+from services.contracts.orders import CLAIM_MS, HoldReason, PaymentFlow
+from services.contracts.states import IN_FLIGHT, LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
 from services.orders.invoices.records import WAITING, buyer_key, causes, issue_job
 from services.orders.order.bodies import order_of, part_body
@@ -57,6 +57,7 @@ from services.orders.order.records import (
     P,
     Part,
     Payment,
+    Proof,
     Refund,
     Return,
     ReturnWait,
@@ -75,6 +76,8 @@ from services.orders.order.records import (
     paid_events,
     part_key,
     part_prefix,
+    proof_key,
+    unreported_key,
     user_order_key,
 )
 from services.orders.order.texts import clear_texts, is_same_text, new_text_key, seal_text
@@ -95,6 +98,7 @@ _HELD: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
 PAYMENT_JOB: Final = "payment"
 REFUND_JOB: Final = "refund"
 EXPIRY_JOB: Final = "expire"
+FORGET_ORDER: Final = "forget-guest"  # see `erasure.py`. Waiting jobs of 1.0.0 have this name
 WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 
 # There are fewer than half as many codes (docs/orders.md lists them), so none is ever dropped. The limit is for a
@@ -108,7 +112,8 @@ _CANCELLATIONS: Final = ("order.cancelling", "order.lines_cancelled")
 
 
 class FullOrder(Struct, frozen=True):
-    """An order with its parts, all read at one revision. Parts are by their numbers."""
+    """An order with its parts, all read at one revision. Parts are by their numbers. `address` is the stored
+    `ShipTo`, if `usual_keys` has read it."""
 
     order: Order
     revision: int
@@ -117,6 +122,7 @@ class FullOrder(Struct, frozen=True):
     shipments: dict[int, Shipment]
     returns: dict[int, Return]
     has_address: bool
+    address: bytes = b""
 
 
 def parts_of(order: FullOrder | Draft, kind: type[P]) -> dict[int, P]:
@@ -129,7 +135,7 @@ def usual_keys(order_id: int) -> list[kvstore.Range]:
     """Return the reads of an order's record, its address, and its first payment. Most orders have nothing else."""
     return [
         kvstore.Range(order_key(order_id)),
-        kvstore.Range(address_key(order_id), keys_only=True),
+        kvstore.Range(address_key(order_id)),
         kvstore.Range(part_key("payment", order_id, 1)),
     ]
 
@@ -143,7 +149,7 @@ def other_parts(order: Order) -> dict[type[Part], bytes]:
 
 
 def full_order(
-    order: Order, revision: int, parts: Mapping[type[Part], Sequence[kvstore.Record]], *, has_address: bool
+    order: Order, revision: int, parts: Mapping[type[Part], Sequence[kvstore.Record]], address: bytes
 ) -> FullOrder:
     """Return an order with the parts in these records. `revision` is that of the order's record."""
     return FullOrder(
@@ -153,7 +159,8 @@ def full_order(
         {part.number: part for part in (decode_refund(record.value) for record in parts.get(Refund, ()))},
         {part.number: part for part in (decode_shipment(record.value) for record in parts.get(Shipment, ()))},
         {part.number: part for part in (decode_return(record.value) for record in parts.get(Return, ()))},
-        has_address,
+        bool(address),
+        address,
     )
 
 
@@ -219,6 +226,11 @@ class Draft:
     def needs_contact(self) -> bool:
         """Whether the address has to stay though the customer is erased: goods or money may still have to be sent."""
         return self.order.is_under_way or (self.has_address and self.order.owes_refund)
+
+    @property
+    def is_disputed(self) -> bool:
+        """Whether the customer's bank still has to decide on a payment."""
+        return "charged_back" in self.order.attention_codes
 
     def set(self, **changes: Any) -> None:
         """Change fields of the order."""
@@ -355,14 +367,39 @@ class Draft:
             key = buyer_key(self.order.id)
             self._writes[key] = kvstore.Put(key, buyer)
 
-    def forget_address(self) -> None:
-        """Delete the delivery address, and make all typed texts unreadable."""
-        if self.order.text_key:
-            self.set(text_key=b"")
+    def forget_contact(self) -> None:
+        """Remove the addresses, the email, the typed texts, and what the customer has sent with payments. While claims
+        are possible, the first three are kept as a hidden `Proof`. Each later change calls this again."""
+        order = self.order
         if self.has_address:
-            key = address_key(self.order.id)
-            self._writes[key] = kvstore.Delete(key)
             self.has_address = False
+            self._write(kvstore.Delete(address_key(order.id)), kvstore.Put(unreported_key(order.id), b""))
+            until_ms = self._claims_end_ms()
+            if until_ms > self.now_ms or self.is_disputed:
+                self._write(kvstore.Put(proof_key(order.id), encode(Proof(self._before.address, order.text_key))))
+                self.set(proof_until_ms=max(until_ms, self.now_ms))
+                self.schedule(FORGET_ORDER, str(order.id), at_ms=until_ms)
+        elif 0 < order.proof_until_ms <= self.now_ms and not self.is_disputed:
+            self._write(kvstore.Delete(proof_key(order.id)))
+            self.set(proof_until_ms=0)
+        if order.text_key:
+            self.set(text_key=b"")
+        for attempt, payment in self.payments.items():
+            blank = replace(payment, token="", return_url="", detail="", network=0)
+            if blank != payment and payment.state not in IN_FLIGHT:  # a retry has to send the same request
+                self.payments[attempt] = blank
+                self._write(kvstore.Put(part_key("payment", order.id, attempt), encode(blank)))
+
+    def _claims_end_ms(self) -> int:
+        """Return the time until which the customer can claim money back. It is 0 if nothing was paid, or if nothing was
+        shipped and all was refunded."""
+        order = self.order
+        if not order.captured or (not order.shipments and order.captured == order.refunded):
+            return 0
+        return max((one.updated_ms for one in self.shipments.values()), default=order.created_ms) + CLAIM_MS
+
+    def _write(self, *writes: kvstore.Put | kvstore.Delete) -> None:
+        self._writes |= {one.key if isinstance(one, kvstore.Put) else one.start: one for one in writes}
 
     def set_lines(self, changed: Iterable[OrderLine]) -> None:
         """Replace the lines of the same SKUs. This copies all lines, so call it once for a command."""
@@ -436,7 +473,7 @@ class Draft:
         if self.order is self._before.order and not self._writes:
             return []
         if self.order.forget_by_ms and not self.needs_contact:
-            self.forget_address()
+            self.forget_contact()
         order, before = replace(self.order, updated_ms=self.now_ms), self._before.order
         has_gone_back = order.refunded != before.refunded or order.disputes is not before.disputes
         if self._actor or has_gone_back or order.needs_attention != before.needs_attention:

@@ -62,7 +62,7 @@ class OrderStore:
         parts: dict[type[Part], Sequence[kvstore.Record]] = {Payment: payment}
         if others := other_parts(order):
             parts.update(zip(others, await self._read_all(list(others.values()), result.revision), strict=True))
-        return full_order(order, found[0].mod_revision, parts, has_address=bool(address))
+        return full_order(order, found[0].mod_revision, parts, address[0].value if address else b"")
 
     async def _read_all(self, prefixes: list[bytes], revision: int) -> list[Sequence[kvstore.Record]]:
         """Return the records under each prefix at a revision."""

@@ -9,6 +9,8 @@
 | `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
 | `order-index/…`, `order-index-position` | the index for staff: see `staff/index.py` |
 | `order-address/{order}` | `ShipTo` |
+| `order-proof/{order}` | `Proof` |
+| `unreported-erasure/{order}` | nothing: see `erasure_reports.py` |
 | `order-note/{order}/{n}` | `Note` |
 | `order-event/{order}/{seq}` | `EventRecord`, without those that the order itself tells: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
@@ -158,6 +160,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
       them. The reasons of a hold are among them.
     - `forget_by_ms`: 0, unless the customer is erased. Then the address is deleted as soon as the order is no
       longer under way and owes no refund, and at this moment at the latest (`erasure.py`).
+    - `proof_until_ms`: 0, unless the order has a `Proof`. That is deleted at this moment, or when its dispute ends.
     - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent mails when it was placed. So its changes cause mails.
@@ -194,6 +197,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     cancel_reason: str = ""
     cart_id: int = 0
     forget_by_ms: int = 0
+    proof_until_ms: int = 0
     trace: str = ""
     with_payment: bool = False
     paid_ms: int = 0
@@ -279,6 +283,14 @@ class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
     language: str = ""
     bill_to: Personal[PostalAddress | None] = None
     buyer_name: Personal[str] = ""
+
+
+class Proof(Struct, frozen=True, tag_field="v", tag=1):
+    """The data that an erasure has taken out of a paid order: its `ShipTo` as it was stored, and its `text_key`. Both
+    are encrypted. Only `GET /v1/orders/{id}/proof` reads this record, so the data is hidden everywhere else."""
+
+    ship_to: bytes
+    text_key: bytes
 
 
 class Note(Struct, frozen=True, tag_field="v", tag=1):
@@ -515,6 +527,7 @@ decode_payment = msgspec.json.Decoder(Payment).decode
 decode_refund = msgspec.json.Decoder(Refund).decode
 decode_shipment = msgspec.json.Decoder(Shipment).decode
 decode_return = msgspec.json.Decoder(Return).decode
+decode_proof = msgspec.json.Decoder(Proof).decode
 decode_event = msgspec.json.Decoder(EventRecord).decode
 DECODERS: Final[dict[type[Part], Callable[[bytes], Part]]] = {
     Payment: decode_payment, Refund: decode_refund, Shipment: decode_shipment, Return: decode_return,
@@ -540,6 +553,8 @@ OPEN_RETURNS: Final = b"orders/open-return/"
 PAYMENTS: Final = b"orders/payment/"
 EVENTS: Final = b"orders/order-event/"
 ADDRESSES: Final = b"orders/order-address/"
+PROOFS: Final = b"orders/order-proof/"
+UNREPORTED: Final = b"orders/unreported-erasure/"
 NOTES: Final = b"orders/order-note/"
 
 
@@ -566,6 +581,14 @@ def open_return_key(wait: ReturnWait, order_id: int) -> bytes:
 
 def address_key(order_id: int) -> bytes:
     return b"%b%d" % (ADDRESSES, order_id)
+
+
+def proof_key(order_id: int) -> bytes:
+    return b"%b%d" % (PROOFS, order_id)
+
+
+def unreported_key(order_id: int) -> bytes:
+    return b"%b%d" % (UNREPORTED, order_id)
 
 
 def notes_of(order_id: int) -> bytes:

@@ -61,16 +61,17 @@ def is_same_text(shop_key: DataKey, order_id: int, text_key: bytes, stored: str,
         return False
 
 
-async def open_texts(store: kvstore.Client, body: bytes) -> bytes:
-    """Return JSON with all encrypted texts in it decrypted. An erased text is empty. Raises `KvError`."""
+async def open_texts(store: kvstore.Client, body: bytes, hidden_key: bytes = b"") -> bytes:
+    """Return JSON with all encrypted texts in it decrypted. An erased text is empty, unless `hidden_key` is the
+    `text_key` of its order's `Proof`. Raises `KvError`."""
     ids = list({int(found[1]) for found in _IN_JSON.finditer(body)})
     if not ids:
         return body
     shop_key = await personal_data(store, Service.ORDERS).shop_key()
     keys: dict[int, DataKey] = {}
     for order in await read_values(store, map(order_key, ids), decode_order):
-        if order.text_key:
-            keys[order.id] = DataKey(order.id, shop_key.decrypt(order.text_key))
+        if text_key := hidden_key or order.text_key:
+            keys[order.id] = DataKey(order.id, shop_key.decrypt(text_key))
 
     def opened(found: re.Match[bytes]) -> bytes:
         key = keys.get(int(found[1]))

@@ -72,7 +72,7 @@ ReturnUrl = Annotated[
         max_length=500,
         pattern=r"\Ahttps?://[!-~]+\Z",
         description="The page to which the provider sends the customer back. The order's id takes the place of "
-        "`{order_id}` in it. Some providers need it, such as `stripe`.",
+        "`{order_id}` in it. It must be a page of the shop. Some providers need it, such as `stripe`.",
     ),
 ]
 

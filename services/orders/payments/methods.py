@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncIterator, Sequence
+from typing import Final
 
 import aiohttp
 from aiohttp import web
@@ -13,12 +15,25 @@ from services.orders.payments.provider import Ability, Method, Provider
 from services.shared.problems import field_problem, unusable_value
 from services.shared.web.connections import outgoing
 
+_OWN_MACHINE: Final = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?")
+
+
+def _origin(url: str) -> str:
+    """Return scheme, host and port of a URL. Tricks such as `https://shop.example@evil.example` stay in the result, so
+    it differs from the origin that they imitate. All origins of the own machine count as one."""
+    origin = re.split(r"(?<![:/])[/?#]", url, maxsplit=1)[0].lower()
+    default_port = ":443" if origin.startswith("https:") else ":80"
+    return "http://localhost" if _OWN_MACHINE.fullmatch(origin) else origin.removesuffix(default_port)
+
 
 class PaymentMethods:
-    """The ways to pay. One per process. `providers` has them by name while the application runs."""
+    """The ways to pay. One per process. `providers` has them by name while the application runs. A `return_url` must
+    have the origin of one of `shop_urls`. Otherwise a thief could lead people from the shop's real payment page to a
+    false one."""
 
-    def __init__(self, to_open: Sequence[OpenProvider]) -> None:
+    def __init__(self, to_open: Sequence[OpenProvider], shop_urls: Sequence[str]) -> None:
         self._to_open = to_open
+        self._origins = frozenset(map(_origin, shop_urls))
         self.providers: dict[str, Provider] = {}
         self.longest_pay_within_ms = 0
 
@@ -58,5 +73,8 @@ class PaymentMethods:
             raise unusable_value(f"{pointer}/capture", "invalid_value", f"{method.name} cannot capture later")
         if method.needs_return_url and not return_url:
             detail = f"A payment with {method.name} needs the address to which the customer comes back"
+            raise unusable_value(f"{pointer}/return_url", "invalid_value", detail)
+        if return_url and _origin(return_url) not in self._origins:
+            detail = "This address is not the shop's own. The owner can allow it with SHOP_URL or --return-origin"
             raise unusable_value(f"{pointer}/return_url", "invalid_value", detail)
         return method

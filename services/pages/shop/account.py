@@ -140,8 +140,11 @@ async def show_data(visit: Visit) -> View:
 async def erase(visit: Visit) -> str:
     erased = (await visit.users.send("POST", f"{_ME}/erasure", {"password": visit.password()})).decoded(ErasureBody)
     visit.forget_user()
-    visit.say(N_("Your account is erased. By %(time)s it is also gone from our backups."),
-              time=visit.reader.moment(erased.free_by))  # fmt: skip
+    message = N_(
+        "Your account is erased. By %(time)s it is also gone from our backups. The hidden proofs of your paid orders "
+        "are gone by %(later)s, unless a dispute is still open then."
+    )
+    visit.say(message, time=visit.reader.moment(erased.free_by), later=visit.reader.moment(erased.orders_free_by))
     return "/"
 
 

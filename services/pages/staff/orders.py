@@ -9,7 +9,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from services.contracts import credit
-from services.contracts.orders import NoteBody, OrderListBody, PaymentMethodBody, is_guest
+from services.contracts.orders import NoteBody, OrderListBody, PaymentMethodBody, ProofBody, is_guest
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
 from services.pages.backend import Refusal, pointer_to
@@ -80,6 +80,10 @@ async def show_orders(visit: Visit) -> View:
             (name, text(words)) for name, words in {"attention": N_("Needs attention"), **WORK_LISTS}.items()
         ],
     )
+
+
+async def show_proof(visit: Visit) -> View:
+    return View("staff/proof.html", proof=await visit.orders.get(order_path(visit, "/proof"), ProofBody))
 
 
 async def show_order(visit: Visit) -> View:
@@ -278,4 +282,5 @@ _ACTIONS: Final[dict[str, Action]] = {
 PAGES: Final = [
     Page("/staff/orders", show_orders, Who.STAFF),
     Page(f"/staff/orders/{ID}", show_order, Who.STAFF, _ACTIONS, order_changes),
+    Page(f"/staff/orders/{ID}/proof", show_proof, Who.STAFF),
 ]

@@ -32,7 +32,7 @@ def mail_options(directory: str) -> Callable[[F], F]:
         )(command)  # fmt: skip
         return click.option(
             "--shop-url", envvar="SHOP_URL", default="",
-            help="The address of the shop's pages, for the links in mails. MAIL_URL needs it.",
+            help="The address of the shop's pages, for the links in mails, and for the way back from a payment.",
         )(command)  # fmt: skip
 
     return decorate

@@ -27,12 +27,12 @@ _HOUR_MS: Final = 3_600_000
 
 @ORDER_CHECKS("guest_order")
 def guest_order(case: Case) -> Iterator[Difference]:
-    """The order of a guest has its contact until it has ended. It has no cart, no coupon with a limit for each
-    customer, no cash on delivery, and no store credit."""
+    """The order of a guest has its contact until it has ended or is erased. It has no cart, no coupon with a limit
+    for each customer, no cash on delivery, and no store credit."""
     order = case.order
     if not is_guest(order.user_id):
         return
-    if not case.has_address and order.state not in ("completed", "cancelled", "expired"):
+    if not case.has_address and not order.forget_by_ms and order.state not in ("completed", "cancelled", "expired"):
         yield Difference(case.key, "a contact", "none")
     if order.cart_id or order.coupon_limit:
         yield Difference(case.key, "no cart and no coupon_limit", f"{order.cart_id} and {order.coupon_limit}")

@@ -43,6 +43,7 @@ class Case(Struct, frozen=True):
     cart: Cart | None
     has_address: bool
     open_returns: frozenset[bytes]
+    has_proof: bool = False
 
     def part(self, kind: str, number: int) -> bytes:
         """Return the key of a part, such as payment 2."""

@@ -14,6 +14,7 @@ from services.orders.checkout.carts import decode_cart
 from services.orders.invoices.records import DOCUMENTS
 from services.orders.order.records import (
     ADDRESSES,
+    PROOFS,
     Order,
     decode_event,
     decode_order,
@@ -122,6 +123,7 @@ class OrderPass:
         attention = await view.get([attention_index_key(order) for _, order, _ in orders])
         of_returns = await view.get([key for _, order, _ in orders for key in return_index_keys(order)], keys_only=True)
         open_returns = frozenset(record.key for record in of_returns if record is not None)
+        proofs = await view.get([b"%b%d" % (PROOFS, order.id) for _, order, _ in orders], keys_only=True)
         carts = await view.get([b"orders/cart/%d" % order.cart_id for _, order, _ in orders])
         for at, (key, order, parts) in enumerate(orders):
             why, cart = attention[at], carts[at]
@@ -140,6 +142,7 @@ class OrderPass:
                 attention=why.value.decode(errors="replace") if why is not None else None,
                 cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,
                 has_address=order.id in with_address,
+                has_proof=proofs[at] is not None,
                 open_returns=open_returns.intersection(return_index_keys(order)),
             )
             ORDER_CHECKS.run(case, view.findings)

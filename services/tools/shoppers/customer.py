@@ -7,6 +7,7 @@ say about orders.
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
@@ -18,6 +19,7 @@ import aiohttp
 from msgspec import Struct
 
 from services.contracts.orders import PaymentFlow
+from services.shared.mail.writing import SHOP_URL
 from services.tools.sandbox_psp.failures import OF_ANSWERS, OF_WEBHOOKS
 from services.tools.shoppers.accounts import ADDRESSES, Account, Guest
 from services.tools.shoppers.client import Broken, GaveUp, Refused
@@ -57,6 +59,7 @@ class Habits(Struct, frozen=True, kw_only=True):
     skus: tuple[str, ...]
     think_s: float
     patience_s: float
+    shop_url: str = os.environ.get("SHOP_URL") or SHOP_URL  # where they come back to from a payment
 
 
 class Left(Exception):
@@ -244,13 +247,13 @@ class Customer:
     def _payment(self, number: int) -> dict[str, Any]:
         """Return the body of a customer's payment. The first one has the number 0."""
         if self._method and number == 0:
-            return {"provider": self._method["provider"], "return_url": "https://shop.example.com/back"}
+            return {"provider": self._method["provider"], "return_url": self._habits.shop_url}
         tokens: Sequence[str] = GOOD
         if number == 0 or self._happens(0.3):
             (tokens,) = self._chance.choices([one for one, _ in TOKENS], [weight for _, weight in TOKENS])
         body = {"token": self._chance.choice(tokens)}
         if self._happens(0.3):
-            body["return_url"] = "https://shop.example.com/back"
+            body["return_url"] = self._habits.shop_url
         return body
 
     async def _begin_payment(self, note: OrderNote, number: int, is_manual: bool) -> int:

@@ -62,12 +62,13 @@ class PaidShop:
         with_credit: bool = False,
         declined_cards: int = 0,
         mailer: Mailer | None = None,
+        erased_list: Path | None = None,
         others: Sequence[OpenProvider] = (),
         **psp_settings: Any,
     ) -> None:
         self._store, self._path, self._workers = store, path, workers
         self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
-        self._store_of_users = store_of_users
+        self._store_of_users, self._erased_list = store_of_users, erased_list
         self._psp_settings = failures.Settings(**psp_settings)
         self._lease_s, self._mailer = 2.0, mailer
         self._declined_cards = declined_cards
@@ -93,13 +94,16 @@ class PaidShop:
             settings = Settings(
                 providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s, mailer=self._mailer
             )
-            settings = msgspec.structs.replace(settings, declined_cards=self._declined_cards)
+            settings = msgspec.structs.replace(
+                settings, declined_cards=self._declined_cards, return_origins=["https://shop.example"]
+            )
             self.shop = Shop(
                 self._store,
                 store_of_users=self._store_of_users,
                 with_users=self._with_users,
                 orders_settings=settings,
                 orders_socket=listener,
+                erased_list=self._erased_list,
             )
             await stack.enter_async_context(self.shop)
             self.session = await stack.enter_async_context(aiohttp.ClientSession())

@@ -142,6 +142,7 @@ class Shop:
         orders_socket: socket.socket | None = None,
         allowance: Allowance | None = None,
         demands_second_factor: bool = False,
+        erased_list: Path | None = None,
     ) -> None:
         """With `store_of_users`, the user service has that store, and `store` is only for orders. `allowance` is that
         of the user service. Without `tells_orders`, it has no background work that sends events."""
@@ -164,6 +165,8 @@ class Shop:
             orders_url=orders_url if tells_orders else "",
             allowance=allowance,
             subscribers=(subscriber,) if tells_orders else (),
+            orders_secrets=self.secrets.copy,
+            erased_list=erased_list,
             credit_secrets=CREDIT_SECRETS.copy,
             clock_ms=self.clock.now_ms,
         )

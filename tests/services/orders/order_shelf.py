@@ -75,7 +75,7 @@ class Shelf:
         order = decode_order(record.value)
         parts: dict[type[Part], tuple[kvstore.Record, ...]] = {Payment: payment}
         parts |= {kind: self.prefixed(prefix) for kind, prefix in other_parts(order).items()}
-        return full_order(order, record.mod_revision, parts, has_address=bool(address))
+        return full_order(order, record.mod_revision, parts, address[0].value if address else b"")
 
 
 @dataclass

@@ -281,7 +281,7 @@ async def test_shipments(story: OrderStory) -> None:
     await do(goods.ship, pieces(cup=1, pin=2), "DHL", "1Z")
 
     await story.begin("An erased customer's address cannot come back after the last date", "captured")
-    await do(Draft.forget_address)
+    await do(Draft.forget_contact)
     await do(goods.ship, pieces(cup=1), "DHL", "1Z")
     by_ms = story.now_ms + 4
     await do(forget, by_ms, is_last=False)

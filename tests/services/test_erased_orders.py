@@ -1,0 +1,157 @@
+"""An erasure hides a paid order's proof until claims have ended, leaves nothing else, and outlasts a restore."""
+
+from __future__ import annotations
+
+import json
+import uuid
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.orders import erasure_reports
+from services.shared.store.ids import now_ms, timestamp
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from services.tools.audit.run import audit
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import PASSWORD, Person, compare_erased, problem
+from tests.services.test_between_services import quick, restored, soon
+from tests.stores import embedded_store
+
+__all__ = ["quick"]
+DAY_MS = 24 * 3_600_000
+CUP = [{"sku": "cup", "quantity": 1}]
+
+
+async def ordered(paid: PaidShop, **payment: str) -> str:
+    """Let a guest order, and make the guest the buyer. Return the path of the order."""
+    body: dict[str, Any] = {"lines": CUP, "ship_to": ADDRESS, "contact": {"email": "ada@example.com"}}
+    body |= {"payment": payment} if payment else {}
+    key = {"Idempotency-Key": uuid.uuid4().hex}
+    placed = await (await paid.shop.orders.post("/v1/guest-orders?wait=15", json=body, headers=key)).json()
+    paid.buyer = Person(placed["order"]["user_id"], "", placed["token"])
+    return f"/v1/orders/{placed['order']['id']}"
+
+
+async def delivered(paid: PaidShop, path: str) -> None:
+    await paid.did(paid.staff, f"{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": "TRACK-1"})
+    await paid.did(paid.staff, f"{path}/shipments/1/deliver")
+
+
+async def is_missing(paid: PaidShop, path: str, who: Person) -> bool:
+    return (await paid.shop.orders.get(path, headers=who.headers)).status == 404
+
+
+async def days_later(paid: PaidShop, path: str, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the order's job of erasure with a clock that is ahead."""
+    monkeypatch.setattr("services.orders.order.order_store.now_ms", lambda: now_ms() + days * DAY_MS)
+    job = jobs.put(Service.ORDERS, "forget-guest", path.rpartition("/")[2])
+    await paid.shop.store.txn(success=[job])
+
+    async def is_done() -> bool:
+        return await paid.shop.store.get(job.key) is None
+
+    await soon(is_done)
+
+
+async def test_the_proof_of_a_delivery_is_hidden_at_once_and_deleted_when_claims_have_ended(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with PaidShop(store, tmp_path) as paid:
+        await paid.shop.stock(paid.staff, "cup", 5)
+        admin, path = await paid.shop.admin(), await ordered(paid, token="tok_ok")
+        await delivered(paid, path)
+        erased = await paid.did(paid.buyer, f"{path}/erase-contact")
+        assert erased["proof_kept_until"] >= timestamp(now_ms() + 179 * DAY_MS)
+        lists = ("/v1/staff-orders?q=ada", f"/v1/order-exports?user_id={paid.buyer.id}")
+        for shown in (f"{path}/details", f"{path}/overview", f"{path}/events", *lists):
+            text = json.dumps(await paid.get(shown, admin))
+            assert [word for word in ("ada@", "Street", "TRACK") if word in text] == [], shown
+        for who in (await paid.shop.customer(), paid.staff):
+            await problem(await paid.shop.orders.get(f"{path}/proof", headers=who.headers), 403, "forbidden")
+        await problem(await paid.say(paid.staff, f"{path}/shipments/1/tracking", {}), 409, "customer_erased")
+        assert (await audit(store)).violations == []
+
+        await days_later(paid, path, 179, monkeypatch)
+        proof = await paid.get(f"{path}/proof", admin)
+        assert (proof["contact"]["ship_to"]["line1"], proof["shipments"][0]["tracking"]) == ("1 Street", "TRACK-1")
+        assert "/proof" in json.dumps(await paid.get("/v1/audit", admin))
+        await days_later(paid, path, 181, monkeypatch)
+        assert await is_missing(paid, f"{path}/proof", admin)
+        assert (await paid.get(path))["proof_kept_until"] is None
+
+
+async def test_an_order_without_claims_keeps_nothing_that_the_customer_has_sent(paid: PaidShop) -> None:
+    path = await ordered(paid, token="tok_call-0171", return_url="https://shop.example/back?call-0171")
+    await paid.did(paid.buyer, f"{path}/cancel", {"reason": "no"})
+    erased = await paid.did(paid.buyer, f"{path}/erase-contact")
+    assert [one.key async for one in paid.shop.store.scan(prefix=b"") if b"call-0171" in one.value] == []
+    assert erased["proof_kept_until"] is None
+
+
+async def test_a_return_url_must_lead_to_the_shop(paid: PaidShop) -> None:
+    order = await paid.placed()
+    tricks = ("shop.example.evil.test", "shop.example@evil.test", "evil.test\\@shop.example", "evil.test#@shop.example")
+    for host in ("evil.test", "shop.example:8443", "/shop.example", "localhost.evil.test", *tricks):
+        how = {"token": "tok_ok", "return_url": f"https://{host}/back"}
+        await problem(await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", how), 422, "unusable_value")
+    await problem(await paid.say(paid.buyer, "/v1/orders", {"lines": CUP, "payment": how}), 422, "unusable_value")
+    await paid.paid(order, return_url="https://Shop.example:443?back")
+
+
+@pytest.mark.parametrize("lost", ["one cluster", "orders", "both clusters"])
+async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
+    second_store: kvstore.Client, tmp_path: Path, lost: str
+) -> None:
+    """The backup has the order before it was shipped. Its contact must go all the same."""
+    listed = tmp_path / "erased"
+    async with embedded_store(tmp_path / "orders") as store:
+        of_users = store if lost == "one cluster" else second_store
+        await compare_erased(of_users, listed)
+        async with PaidShop(store, tmp_path, store_of_users=of_users) as paid:
+            await paid.shop.stock(paid.staff, "cup", 5)
+            path, guest = await ordered(paid, token="tok_ok"), paid.buyer
+        await store.backup(tmp_path / "backup")
+        await second_store.backup(tmp_path / "of-users")
+        async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True, erased_list=listed) as paid:
+            await delivered(paid, path)
+            await paid.did(guest, f"{path}/erase-contact")
+
+    async with (
+        embedded_store(await restored(tmp_path / "backup")) as store,
+        embedded_store(await restored(tmp_path / "of-users")) as older,
+    ):
+        of_users = {"one cluster": store, "orders": second_store, "both clusters": older}[lost]
+        await compare_erased(of_users, listed)
+        async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True) as paid:
+            await soon(lambda: is_missing(paid, f"{path}/contact", guest))
+            assert (await paid.get(path, guest))["proof_kept_until"]
+            assert (await audit(store, store_of_users=of_users)).violations == []
+
+
+async def test_an_account_s_orders_are_hidden_at_once_and_added_to_the_list(
+    store: kvstore.Client, tmp_path: Path, cheap_hashes: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(erasure_reports, "EVERY_S", 0.02)
+    listed = tmp_path / "erased"
+    await compare_erased(store, listed)
+    async with PaidShop(store, tmp_path, with_users=True, erased_list=listed) as paid:
+        await paid.shop.stock(paid.staff, "cup", 5)
+        paid.buyer = await paid.shop.register()
+        body = {"lines": CUP, "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
+        order_id = (await paid.did(paid.buyer, "/v1/orders?wait=15", body))["id"]
+        await delivered(paid, f"/v1/orders/{order_id}")
+        await problem(
+            await paid.shop.users.post("/v1/erased-contacts", json={"order_ids": [7]}), 400, "invalid_webhook"
+        )
+        await paid.shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.at_users)
+        assert f'{{"erased":{paid.buyer.id}}}' in listed.read_text()
+
+        async def is_listed() -> bool:
+            return f'{{"erased_contact":{order_id}}}' in listed.read_text()
+
+        await soon(is_listed)
+        assert await is_missing(paid, f"/v1/orders/{order_id}/contact", paid.staff)
+        assert (await paid.get(f"/v1/orders/{order_id}/proof", await paid.shop.admin()))["shipments"][0]["carrier"]
