@@ -77,7 +77,7 @@ async def test_the_proof_of_a_delivery_is_hidden_at_once_and_deleted_when_claims
         await days_later(paid, path, 179, monkeypatch)
         proof = await paid.get(f"{path}/proof", admin)
         assert (proof["contact"]["ship_to"]["line1"], proof["shipments"][0]["tracking"]) == ("1 Street", "TRACK-1")
-        assert "/proof" in json.dumps(await paid.get("/v1/audit", admin))
+        assert "read_proof" in json.dumps(await paid.get("/v1/audit", admin))
         await days_later(paid, path, 181, monkeypatch)
         assert await is_missing(paid, f"{path}/proof", admin)
         assert (await paid.get(path))["proof_kept_until"] is None

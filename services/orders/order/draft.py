@@ -227,11 +227,6 @@ class Draft:
         """Whether the address has to stay though the customer is erased: goods or money may still have to be sent."""
         return self.order.is_under_way or (self.has_address and self.order.owes_refund)
 
-    @property
-    def is_disputed(self) -> bool:
-        """Whether the customer's bank still has to decide on a payment."""
-        return "charged_back" in self.order.attention_codes
-
     def set(self, **changes: Any) -> None:
         """Change fields of the order."""
         if self._shop_key is not None:
@@ -375,20 +370,19 @@ class Draft:
             self.has_address = False
             self._write(kvstore.Delete(address_key(order.id)), kvstore.Put(unreported_key(order.id), b""))
             until_ms = self._claims_end_ms()
-            if until_ms > self.now_ms or self.is_disputed:
+            if until_ms > self.now_ms or order.has_open_dispute:
                 self._write(kvstore.Put(proof_key(order.id), encode(Proof(self._before.address, order.text_key))))
                 self.set(proof_until_ms=max(until_ms, self.now_ms))
                 self.schedule(FORGET_ORDER, str(order.id), at_ms=until_ms)
-        elif 0 < order.proof_until_ms <= self.now_ms and not self.is_disputed:
+        elif 0 < order.proof_until_ms <= self.now_ms and not order.has_open_dispute:
             self._write(kvstore.Delete(proof_key(order.id)))
             self.set(proof_until_ms=0)
-        if order.text_key:
-            self.set(text_key=b"")
-        for attempt, payment in self.payments.items():
+        for payment in list(self.payments.values()):
             blank = replace(payment, token="", return_url="", detail="", network=0)
             if blank != payment and payment.state not in IN_FLIGHT:  # a retry has to send the same request
-                self.payments[attempt] = blank
-                self._write(kvstore.Put(part_key("payment", order.id, attempt), encode(blank)))
+                self.put(blank)
+        if self.order.text_key:
+            self.set(text_key=b"")
 
     def _claims_end_ms(self) -> int:
         """Return the time until which the customer can claim money back. It is 0 if nothing was paid, or if nothing was

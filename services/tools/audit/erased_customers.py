@@ -32,9 +32,5 @@ def erased_proof(case: Case) -> Iterator[Difference]:
     order = case.order
     if case.has_proof != bool(order.proof_until_ms):
         yield Difference(case.key, "a proof and its date, or neither", "only one of them")
-    elif (
-        case.has_proof
-        and not case.jobs.has(FORGET_ORDER, str(order.id))
-        and "charged_back" not in order.attention_codes
-    ):
+    elif case.has_proof and not case.jobs.has(FORGET_ORDER, str(order.id)) and not order.disputes.open:
         yield Difference(case.key, f"a job {FORGET_ORDER}/{order.id}", "none")

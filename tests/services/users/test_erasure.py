@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from services.contracts.orders import CLAIM_MS
 from services.orders.erasure import FORGET_CUSTOMER
 from services.shared.store.audit_log import origins_of
 from services.shared.store.ids import timestamp
@@ -151,7 +152,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
         timestamp(tombstone.free_by_ms), timestamp(tombstone.orders_free_by_ms),
     )  # fmt: skip
     # An unfinished order may keep its address until then. After that, the address is in backups for a while.
-    assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000
+    assert tombstone.orders_free_by_ms - tombstone.free_by_ms == Retention().orders_s * 1000 + CLAIM_MS
     [(job, by_ms)] = [
         (found, found.arguments["by_ms"])
         for record in (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
