@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import uuid
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.psp import API_KEY
 from tests.services.helpers.shop import PASSWORD, Person, compare_erased, problem
 from tests.services.test_between_services import quick, restored, soon
 from tests.stores import embedded_store
@@ -44,9 +46,21 @@ async def is_missing(paid: PaidShop, path: str, who: Person) -> bool:
     return (await paid.shop.orders.get(path, headers=who.headers)).status == 404
 
 
+async def at_the_bank(paid: PaidShop, action: str, **body: bool) -> None:
+    (charge,) = await paid.charges()
+    url = paid.psp.make_url(f"/control/charges/{charge.id}/{action}")
+    async with paid.session.post(url, json=body, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
+        assert response.status == 200
+
+
+async def is_disputed_now(paid: PaidShop, path: str) -> bool:
+    return bool((await paid.get(f"{path}/overview", paid.staff))["disputes"])
+
+
 async def days_later(paid: PaidShop, path: str, days: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Run the order's job of erasure with a clock that is ahead."""
-    monkeypatch.setattr("services.orders.order.order_store.now_ms", lambda: now_ms() + days * DAY_MS)
+    for module in ("order.order_store", "job_handlers"):
+        monkeypatch.setattr(f"services.orders.{module}.now_ms", lambda: now_ms() + days * DAY_MS)
     job = jobs.put(Service.ORDERS, "forget-guest", path.rpartition("/")[2])
     await paid.shop.store.txn(success=[job])
 
@@ -56,8 +70,9 @@ async def days_later(paid: PaidShop, path: str, days: int, monkeypatch: pytest.M
     await soon(is_done)
 
 
+@pytest.mark.parametrize("is_disputed", [False, True])
 async def test_the_proof_of_a_delivery_is_hidden_at_once_and_deleted_when_claims_have_ended(
-    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_disputed: bool
 ) -> None:
     async with PaidShop(store, tmp_path) as paid:
         await paid.shop.stock(paid.staff, "cup", 5)
@@ -78,8 +93,14 @@ async def test_the_proof_of_a_delivery_is_hidden_at_once_and_deleted_when_claims
         proof = await paid.get(f"{path}/proof", admin)
         assert (proof["contact"]["ship_to"]["line1"], proof["shipments"][0]["tracking"]) == ("1 Street", "TRACK-1")
         assert "read_proof" in json.dumps(await paid.get("/v1/audit", admin))
+        if is_disputed:
+            await at_the_bank(paid, "chargeback")
+            await soon(partial(is_disputed_now, paid, path))
         await days_later(paid, path, 181, monkeypatch)
-        assert await is_missing(paid, f"{path}/proof", admin)
+        assert await is_missing(paid, f"{path}/proof", admin) is not is_disputed
+        if is_disputed:
+            await at_the_bank(paid, "chargeback/end", won=True)
+            await soon(lambda: is_missing(paid, f"{path}/proof", admin))
         assert (await paid.get(path))["proof_kept_until"] is None
 
 

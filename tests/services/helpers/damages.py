@@ -860,6 +860,12 @@ async def no_job_takes_an_erased_customers_address(it: Damaged) -> str:
     return await it.set(it.order("lines cancelled"), forget_by_ms=1)
 
 
+@damage("erased_proof")
+async def a_proof_that_its_order_does_not_know(it: Damaged) -> str:
+    await it.put(f"orders/order-proof/{it.orders['returned']}", b"{}")
+    return it.order("returned")
+
+
 @damage("erased_notes")
 async def a_note_about_an_erased_customer(it: Damaged) -> str:
     order = await it.read(it.order("returned"))

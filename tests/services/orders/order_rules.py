@@ -468,6 +468,8 @@ class OrderRules(RuleBasedStateMachine):
                 self.do_payment(job, outcome, less, lost=lost)
             case "refund":
                 self.do_refund(job, outcome, lost=lost)
+            case "forget-guest":
+                self.finish(job, lambda draft: erasure.forget(draft, self.now_ms, is_last=True))
             case _:
                 raise AssertionError(job)
 
@@ -665,6 +667,7 @@ class OrderRules(RuleBasedStateMachine):
             attention=attention.value.decode() if attention is not None else None,
             cart=None,
             has_address=found.has_address,
+            has_proof=b"orders/order-proof/12" in self.shelf.records,
             open_returns=frozenset(record.key for record in self.shelf.prefixed(b"orders/open-return/")),
         )
 

@@ -264,8 +264,9 @@ async def test_an_erasure_reaches_all_of_many_orders_and_can_be_repeated(
     for order in orders[1:4]:
         await paid.did(paid.buyer, f"{path_of(order)}/cancel", {"reason": "no"})
         await paid.becomes(order, state="cancelled")
+    by_ms = now_ms() + AN_HOUR_MS
     for _ in range(2):
-        by_ms = await erased(paid)
+        await erased(paid, by_ms)
         assert [await has_address(paid, order) for order in orders] == [True, False, False, False, True]
     assert {(await record_of(paid, order)).forget_by_ms for order in (orders[0], orders[4])} == {by_ms}
 

@@ -141,6 +141,27 @@ async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: py
     assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])
 
 
+async def test_a_guest_is_told_how_long_the_proof_stays_and_only_admins_open_it(pages: Pages) -> None:
+    guest, admin = (
+        await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"),
+        await pages.staff(Role.ADMIN),
+    )
+    await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    await guest.waits_for("Paid €12.50", "#sums")
+    path, paid = guest.url.path, pages.paid
+    await paid.did(paid.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARK})
+    await paid.did(paid.staff, f"/v1{path}/shipments/1/deliver")
+    assert "deleted 180 days after the delivery" in (await guest.open(path)).html
+    await guest.submit("erase")
+    for page in (guest, await admin.open(f"/staff{path}")):
+        assert ("They will be deleted on" in page.text(), MARK in page.html, "ada@" in page.html) == (
+            True,
+            False,
+            False,
+        )
+    assert f"Post · {MARK}" in (await admin.open(f"/staff{path}/proof")).text()
+
+
 async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: Pages) -> None:
     guest, staff = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"), await pages.staff()
     await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "bank_transfer"})
