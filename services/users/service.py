@@ -97,7 +97,8 @@ class UserService:
         self.postal = PostalAddresses(store, self.audit, clock_ms)
         self.administration = Administration(store, credentials, self.factors, self.sessions, self.audit)
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
-        self.erased_list = settings.erased_list and ErasedList(store, self.erasure, self.sessions, settings.erased_list)
+        path = settings.erased_list
+        self.erased_list = None if path is None else ErasedList(store, self.erasure, self.sessions, path)
         mailing = Mailing(store, settings.mailer, settings.templates, throttle, clock_ms, settings.orders_url)
         handlers = {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity}
         self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOBS_AT_ONCE)
