@@ -194,7 +194,7 @@ class Shop:
             return await count_paid(store)
 
     def _staff(self) -> bytes:
-        return f"Authorization: Bearer {self._setup.ring.current.sign(1, Role.STAFF, 'bench')}\r\n".encode()
+        return f"Authorization: Bearer {self._setup.ring.current.sign(1, Role.ADMIN, 'bench')}\r\n".encode()
 
     async def _put_prices(self) -> None:
         with closing(Connections(self._setup.port, 1)) as service:

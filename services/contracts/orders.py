@@ -415,6 +415,7 @@ class OrderAction(StrEnum):
     REQUEST_RETURN = "request_return"
     CAPTURE = "capture"
     MARK_PAID = "mark_paid"
+    ACCEPT_LATE = "accept_late"
     REFUND = "refund"
     SETTLE_OUTSIDE = "settle_outside"
     MARK_FAILED = "mark_failed"
@@ -519,7 +520,8 @@ class OverviewBody(Struct, frozen=True):
     """An order with its parts, the oldest first, and with the actions that the caller can take now. All are of one
     moment. `owed_refunds` are the numbers of the refunds that staff have to pay themselves: those that have failed,
     and those of a bank transfer or of cash. Send `version` as `If-Match` with a command. Then the command is refused if
-    somebody has changed the order since. `disputes` is null for customers."""
+    somebody has changed the order since. `disputes` is null for customers. `needs_colleague`: the caller is staff, and
+    this is their own order. So somebody else has to decide on its money."""
 
     order: OrderBody
     payments: list[PaymentBody]
@@ -533,6 +535,7 @@ class OverviewBody(Struct, frozen=True):
     disputes: Disputes | None
     has_documents: bool
     version: str
+    needs_colleague: bool
 
 
 class ProofBody(Struct, frozen=True):

@@ -68,6 +68,7 @@ class OrderEvent(StrEnum):
     SETTLE = "be_settled"
     COMPLETE = "complete"
     LOSE_PAYMENT = "lose_its_payment"
+    REOPEN = "be_reopened"
 
 
 _O, _OE = OrderState, OrderEvent
@@ -106,6 +107,12 @@ ORDER: Final = StateMachine(
         "the authorisation has lapsed, or somebody voided it at the provider",
         "stock moves from allocated to reserved; a later job for expiry is written; the order needs attention",
     ),
+    Transition(
+        _O.EXPIRED, _OE.REOPEN, _O.CONFIRMED,
+        "staff accept a late bank transfer, and the goods and the coupon are still there",
+        "stock moves from on hand to allocated; the coupon is used again; the same transaction records the money",
+    ),
+    Transition(_O.CANCELLED, _OE.REOPEN, _O.CONFIRMED, "the same, and the shop has cancelled it", "the same"),
     Transition(
         _O.CONFIRMED, _OE.COMPLETE, _O.COMPLETED,
         "every line is delivered or cancelled, the balance is 0, no refund is pending", "",

@@ -3,7 +3,7 @@
 This module has no rules of its own either. It tries each rule on a draft, and throws the draft away. An action is
 allowed if its rule does not refuse. The work is bounded, because an order has a limited number of parts.
 
-The stock is not read. So a shipment that replaces lost pieces may still be refused.
+The stock is not read. So a shipment that replaces lost pieces, or a late transfer, may still be refused.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from services.contracts.orders import (
     ShippingHold,
 )
 from services.orders.fulfilment import fulfilment_rules
-from services.orders.order import cancellation_rules
+from services.orders.order import cancellation_rules, staff_rights
 from services.orders.order.bodies import order_of, payment_body
 from services.orders.order.draft import Draft, FullOrder
 from services.orders.order.turns import turns_of
@@ -43,14 +43,15 @@ T = TypeVar("T")
 _ANOTHER_METHOD = Method(name="another", title="", flow=PaymentFlow.TOKEN, abilities=frozenset(Ability))
 
 
-def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBody:
+def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool, needs_colleague: bool = False) -> OverviewBody:
     """Return an order with its parts, and with the actions that its customer or staff can take at this moment."""
     trials = _Trials(found, now_ms)
     owed = tuple(number for number in found.refunds if trials.allows(payment_rules.settle_outside, number, ""))
+    trials.needs_colleague = needs_colleague
     actions = list(_of_customers(trials))
     if is_staff:
         actions += [*_with_money(trials), *_with_goods(trials), *_with_parcels(trials)]
-        actions += [ActionBody(OrderAction.SETTLE_OUTSIDE, number) for number in owed]
+        actions += [ActionBody(OrderAction.SETTLE_OUTSIDE, number) for number in owed if not needs_colleague]
     return OverviewBody(
         order=order_of(found.order),
         payments=[payment_body(one) for one in found.payments.values()],
@@ -64,6 +65,7 @@ def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool) -> OverviewBod
         disputes=found.order.disputes if is_staff else None,
         has_documents=found.order.documents > 0,
         version=found.order.version,
+        needs_colleague=needs_colleague,
     )
 
 
@@ -82,16 +84,19 @@ class _Trials:
     def __init__(self, found: FullOrder, now_ms: int) -> None:
         self.found = found
         self._now_ms = now_ms
+        self.needs_colleague = False
         self.refunded = Refunded(Draft(found, now_ms))
 
     def results(
         self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
     ) -> list[T]:
         """Return a list with the result of the rule. It is empty if the rule refuses."""
+        draft = Draft(self.found, self._now_ms)
         try:
-            return [rule(Draft(self.found, self._now_ms), *arguments, **options)]
+            result = rule(draft, *arguments, **options)
         except Problem:
             return []
+        return [] if self.needs_colleague and staff_rights.decides_on_money(self.found, draft) else [result]
 
     def allows(
         self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
@@ -117,6 +122,8 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
             yield ActionBody(OrderAction.CAPTURE, attempt, amount=payment.capture_amount)
         for payment in trials.results(payment_rules.mark_paid, attempt, None, ""):
             yield ActionBody(OrderAction.MARK_PAID, attempt, amount=payment.captured)
+        for payment in trials.results(payment_rules.accept_late, attempt, None, ""):
+            yield ActionBody(OrderAction.ACCEPT_LATE, attempt, amount=payment.captured)
     if trials.allows(cancellation_rules.write_off, ""):
         yield ActionBody(OrderAction.WRITE_OFF)
     for number in trials.found.refunds:

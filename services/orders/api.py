@@ -259,7 +259,9 @@ class OrderEndpoints:
         order meanwhile.
         """
         found = await self._orders.read_for(call.caller, id)
-        return json_response(encode(overview_of(found, now_ms(), is_staff=call.caller.is_staff)))
+        needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, found)
+        overview = overview_of(found, now_ms(), is_staff=call.caller.is_staff, needs_colleague=needs_colleague)
+        return json_response(encode(overview))
 
     @get("/order/{id}", {200: OrderTotalBody, 304: None}, access=Access.SIGNED_IN)
     async def read_order_total(self, call: Call, id: Id) -> web.Response:
@@ -300,7 +302,7 @@ class OrderEndpoints:
         This is possible until something is shipped. The payment is voided or refunded. Until that is done, the order is
         `cancelling`. With unpaid cash on delivery, it is possible again after all shipped goods were returned.
 
-        Staff have to send `If-Match` to cancel the order of somebody else.
+        Staff have to send `If-Match` to cancel the order of somebody else. Then its coupon can be used again.
         """
         if body.written_off and not call.caller.is_staff:
             raise Problem("forbidden", "Only staff may write goods off")
@@ -308,6 +310,7 @@ class OrderEndpoints:
         def cancel(draft: Draft) -> None:
             if draft.order.user_id != call.caller.user_id:
                 require_match(call.request)
+                draft.set(is_cancelled_by_shop=True)
             cancellation_rules.cancel(draft, body.reason, line_items(draft, body.written_off))
 
         return await self._orders.change(call.command, call.caller, id, cancel)

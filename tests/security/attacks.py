@@ -207,6 +207,17 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/mail/test_mail.py::test_a_mail_arrives_as_text_and_html_at_one_receiver",
     ),
     "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
+    "own-order": (
+        "services/orders/staff/test_own_orders.py::test_staff_decide_nothing_on_the_money_of_their_own_order",
+        "services/orders/staff/test_own_orders.py::test_staff_who_ship_their_own_order_are_flagged_and_cannot_write_it_off",
+        "services/orders/staff/test_own_orders.py::test_an_order_with_their_mailbox_is_their_own",
+        "services/orders/staff/test_own_orders.py::test_the_decision_of_an_admin_on_their_own_order_is_flagged",
+    ),
+    "credit-from-nothing": (
+        "services/orders/staff/test_own_orders.py::test_money_that_was_marked_by_hand_becomes_credit_only_by_an_admin",
+        "services/orders/staff/test_own_orders.py::test_the_auditor_finds_staff_who_got_around_these_rules",
+    ),
+    "false-seller": ("services/orders/staff/test_own_orders.py::test_only_admins_change_the_sellers_details",),
     "curiosity": (
         "services/shared/store/test_audit_log.py::test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer",
         "services/test_lost_rights.py::test_each_look_at_a_person_is_recorded",

@@ -25,7 +25,6 @@ from services.shared.web.answers import json_response
 from services.shared.web.bodies import Name, RequestBody, Text
 from services.shared.web.endpoints import Access, Call, Condition, get, post
 from services.shared.web.etags import tagged_response
-from services.shared.web.tokens import Role
 
 
 class TrackingInput(RequestBody, frozen=True):
@@ -140,20 +139,14 @@ class FulfilmentEndpoints:
         access=Access.STAFF,
         idempotent=True,
         condition=Condition.REQUIRED,
-        problems=("order_state", "forbidden"),
+        problems=("order_state",),
     )
     async def release_order(self, call: Call, id: Id) -> Answer:
         """Release an order that is on hold
 
         This ends the hold for all its reasons. Only admins may release their own order.
         """
-
-        def release(draft: Draft) -> None:
-            if draft.order.user_id == call.caller.user_id and call.caller.role is not Role.ADMIN:
-                raise Problem("forbidden", "This is your own order: ask a colleague to release it")
-            fulfilment_rules.release(draft)
-
-        return await self._orders.change(call.command, call.caller, id, release)
+        return await self._orders.change(call.command, call.caller, id, fulfilment_rules.release)
 
     @post(
         "/v1/orders/{id}/shipments/{number}/tracking",

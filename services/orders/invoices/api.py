@@ -86,13 +86,13 @@ class InvoiceApi:
         """
         record = await self._store.get(SETTINGS_KEY)
         if record is None:
-            raise Problem("not_found", "The shop writes no invoices. Staff switch them on with PUT /v1/invoicing")
+            raise Problem("not_found", "The shop writes no invoices. An admin switches them on with PUT /v1/invoicing")
         return tagged_response(call.request, _shown(decode_settings(record.value)), record.mod_revision)
 
     @put(
         "/v1/invoicing",
         {200: Invoicing},
-        access=Access.STAFF,
+        access=Access.ADMIN,
         condition=Condition.OFFERED,
         problems=("unusable_value",),
     )

@@ -19,7 +19,7 @@ Every draft does this:
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
 - It tells the customer and the shop of each turn of theirs, and of each outcome (`mail_jobs.py`).
 - It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
-- It gives the coupon back when the order expires, or is cancelled without any captured money.
+- It gives the coupon back when the order expires, is cancelled without any captured money, or by the shop.
 - It counts the orders that wait for cash on delivery or a transfer (`unpaid_counts.py`).
 - It lists a declined card (`declined_cards.py`).
 - It encrypts the texts that a person has typed (`texts.py`).
@@ -82,7 +82,7 @@ from services.orders.order.records import (
 )
 from services.orders.order.texts import clear_texts, is_same_text, new_text_key, seal_text
 from services.orders.order.unpaid_counts import BY_HAND, counts_of, recount
-from services.orders.prices.records import give_back_coupon
+from services.orders.prices.records import give_back_coupon, take_coupon
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -103,7 +103,7 @@ WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 
 # There are fewer than half as many codes (docs/orders.md lists them), so none is ever dropped. The limit is for a
 # mistake: if a code were made from data, the record would grow with each failure.
-ATTENTION_CODES_MAX: Final = 60
+ATTENTION_CODES_MAX: Final = 100
 # The job of an order's first payment has a copy of the order, if that has at most this many bytes (some 35 lines). A
 # larger copy would cost the store more than the read that it saves.
 _COPY_BYTES_MAX: Final = 4096
@@ -438,7 +438,7 @@ class Draft:
 
     def hold_stock_as(self, held: StockHeld) -> None:
         """Move the stock of the unshipped pieces to another number. With `NONE` it is on hand again."""
-        source, target = _HELD[self.order.stock], _HELD.get(held, _ON_HAND)
+        source, target = _HELD.get(self.order.stock, _ON_HAND), _HELD.get(held, _ON_HAND)
         for line in self.order.lines:
             changes, quantity = self._stock[line.sku], line.held
             changes[source] -= quantity
@@ -498,10 +498,8 @@ class Draft:
         if before.is_first_paying and not order.is_first_paying and order.state is OrderState.PENDING_PAYMENT:
             self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
         if order.state is not before.state:
-            if order.quote.coupon and (  # both states are final
-                order.state is OrderState.EXPIRED or (order.state is OrderState.CANCELLED and not order.captured)
-            ):
-                writes += give_back_coupon(order)
+            if order.quote.coupon and _holds_coupon(order) != _holds_coupon(before):
+                writes += take_coupon(order, order.coupon_max) if _holds_coupon(order) else give_back_coupon(order)
             writes.append(kvstore.Delete(order_state_key(before.state, order.id)))
             writes.append(kvstore.Put(order_state_key(order.state, order.id), b""))
         if order.needs_attention != before.needs_attention:
@@ -567,6 +565,13 @@ class Draft:
         if not happened and (is_erased or order_of(self.order) != order_of(self._before.order)):
             happened.append(of_order("order.updated", self.order))
         return happened
+
+
+def _holds_coupon(order: Order) -> bool:
+    """Return whether an order that enters or leaves its state counts as a use of its coupon."""
+    if order.state is OrderState.CANCELLED:
+        return bool(order.captured) and not order.is_cancelled_by_shop
+    return order.state is not OrderState.EXPIRED
 
 
 def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> list[kvstore.Operation]:

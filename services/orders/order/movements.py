@@ -27,7 +27,8 @@ _LOST: Final = frozenset({OrderState.CANCELLING, OrderState.CANCELLED, OrderStat
 
 class Movement(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """`amount` came to the shop, in minor units. It is negative if it went back. `paid` is 1 if the order was
-    confirmed, and -1 if it waits for payment again. `lost` is 1 if it was cancelled or has expired."""
+    confirmed, and -1 if it waits for payment again. `lost` is 1 if it was cancelled or has expired, and -1 if it was
+    reopened."""
 
     at_ms: int
     currency: str
@@ -60,7 +61,7 @@ def record_movement(before: Order, after: Order, given_twice: int, revision: int
     amount = _kept(after) - _kept(before) - given_twice
     paid = lost = 0
     if after.state is not before.state:
-        lost = int(after.state in _LOST and before.state not in _LOST)
+        lost = (after.state in _LOST) - (before.state in _LOST)
         paid = 0 if after.state in _LOST else (after.state in _PAID) - (before.state in _PAID)
     if after.paid_ms != before.paid_ms and (first := first_movement(after)):
         amount, paid = amount - first.amount, paid - first.paid

@@ -22,11 +22,15 @@ from typing import Concatenate, Final, ParamSpec
 
 import kvstore
 from kvstore import Again, JobRun
+from services.contracts.emails import inbox_of
 from services.orders.catalogue.records import on_hand_key
+from services.orders.order import staff_rights
 from services.orders.order.bodies import order_body, part_body
+from services.orders.order.contacts import read_ship_to
 from services.orders.order.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
 from services.orders.order.records import DECODERS, Order, Part, Payment, Refund, decode_order, order_key, part_key
 from services.orders.order.unpaid_counts import too_many_unpaid
+from services.orders.prices.records import USES
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
@@ -40,7 +44,7 @@ ATTEMPTS_MAX: Final = 8
 _PAUSE_S: Final = 0.1
 # The fields of orders and their parts whose changes are in the audit log. The texts in them are codes and states.
 _RECORDED: Final = ("state", "stock", "owed", "authorised", "captured", "refunded", "return_status", "needs_attention")
-_RECORDED_OF_PARTS: Final = ("state", "amount", "authorised", "captured", "refunded", "is_goodwill")
+_RECORDED_OF_PARTS: Final = ("state", "amount", "authorised", "captured", "refunded", "is_goodwill", "to_credit")
 
 Arguments = ParamSpec("Arguments")
 Write = Callable[[list[kvstore.Compare], list[kvstore.Operation]], Awaitable[bool]]
@@ -94,6 +98,13 @@ class OrderStore:
             raise Problem("not_found", f"The order has no such {kind.machine.noun}")
         return encode(part_body(found)), part.mod_revision
 
+    async def is_own(self, caller: Caller, found: FullOrder) -> bool:
+        """Return whether the order belongs to the caller's account, or has the caller's mailbox as its contact."""
+        if found.order.user_id == caller.user_id:
+            return True
+        ship_to = await read_ship_to(self._store, found.order.id) if caller.mailbox else None
+        return ship_to is not None and caller.has_mailbox(inbox_of(ship_to.email))
+
     async def change(
         self,
         command: IdempotentRequest,
@@ -105,8 +116,8 @@ class OrderStore:
     ) -> Answer:
         """Change an order as a command of `caller`. `decide` is called with a draft and the arguments. It changes the
         draft, or refuses with `Problem`. If it returns a part of the order, that is the answer, otherwise the order.
-        Raises `Problem`, also `not_found` as `read_for` does, and `precondition_failed` if the request's `If-Match`
-        names an older version of the order."""
+        Raises `Problem`, also `not_found` as `read_for` does, `forbidden` by `staff_rights.py`, and
+        `precondition_failed` if the request's `If-Match` names an older version of the order."""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             found = await self.read_for(caller, order_id)
@@ -115,13 +126,16 @@ class OrderStore:
                 command.check_match(found.revision, found.order.version)
             draft = Draft(found, now_ms(), caller.user_id, await command.shop_key())
             changed = decide(draft, *arguments, **options)
+            is_flagged = False
+            if caller.is_staff:
+                is_flagged = staff_rights.check(found, draft, caller.role, is_own=await self.is_own(caller, found))
             answer = changed if isinstance(changed, Answer) else _answer(found, draft.order, changed)
             operations = draft.operations()
 
             def refused(refusal: kvstore.Refused) -> Problem:
                 return _short_of(refusal, operations, draft.order)
 
-            change = NO_CHANGE if command.staff is None else _change_of(found, draft)
+            change = NO_CHANGE if command.staff is None else _change_of(found, draft, is_flagged=is_flagged)
             return Attempt(answer, [draft.unchanged], operations, refused=refused, change=change)
 
         return await command.run(self._store, prepare)
@@ -168,7 +182,7 @@ def _answer(before: FullOrder, order: Order, part: Part | None) -> Answer:
     return Answer(201, encode(part_body(part)), f"/v1/orders/{order.id}/{part.machine.noun}s/{part.number}")
 
 
-def _change_of(found: FullOrder, draft: Draft) -> Change:
+def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
     """Return the change of an order for the audit log."""
     before, after = difference(found.order, draft.order, _RECORDED)
     for kind in DECODERS:
@@ -177,6 +191,8 @@ def _change_of(found: FullOrder, draft: Draft) -> Change:
             if part is not known.get(number):
                 name = f"{kind.machine.noun} {number}"
                 before[name], after[name] = difference(known.get(number), part, _RECORDED_OF_PARTS)
+    if is_flagged:
+        after[staff_rights.OWN_ORDER] = True
     return Change((found.order.user_id,), before=before, after=after)
 
 
@@ -187,9 +203,11 @@ def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], ord
         refused = operations[refusal.operation[0]]
         if problem := too_many_unpaid(refused):
             return problem
+        if isinstance(refused, kvstore.Add) and refused.key.startswith(USES):
+            return Problem("coupon_used_up", "The order's coupon is used up: raise its limit, or send the money back")
         for line in order.lines:
             if isinstance(refused, kvstore.Add) and refused.key == on_hand_key(line.sku):
-                detail = f"There are fewer than {-refused.delta} pieces of {line.sku} on hand: restock, or cancel them"
+                detail = f"There are fewer than {-refused.delta} pieces of {line.sku} on hand: restock, or refund them"
                 return Problem("insufficient_stock", detail)
     raise refusal
 

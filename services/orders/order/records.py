@@ -145,8 +145,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `user_id`: the account, or the number of a guest (`contacts.py`).
     - `quote`: how `total` came about. It never changes.
     - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
-    - `coupon_max`: the coupon's `limit` at that time, or 0.
+    - `coupon_max`: the coupon's `limit` at that time, or when a late transfer was accepted, or 0.
     - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
+    - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
     - `withdrawn_links`: how often staff have withdrawn the link of a guest (`contacts.py`).
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
     - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each
@@ -208,6 +209,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     coupon_limit: int = 0
     coupon_max: int = 0
     is_written_off: bool = False
+    is_cancelled_by_shop: bool = False
     withdrawn_links: int = 0
     is_invoiced: bool = False
     documents: int = 0
@@ -227,7 +229,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def is_under_way(self) -> bool:
-        """Whether goods may still have to be shipped or to arrive. Once this is false, it stays false."""
+        """Whether goods may still have to be shipped or to arrive. Only a late transfer can make it true again."""
         if self.state is OrderState.CONFIRMED:
             return any(line.delivered + line.cancelled < line.quantity for line in self.lines)
         return self.state is OrderState.PENDING_PAYMENT

@@ -46,6 +46,7 @@ from services.orders.payments.provider import (
     ProviderUnknown,
 )
 from services.orders.payments.results import WAIT_MAX_S, PaymentResults
+from services.orders.prices.records import coupon_key, decode_coupon
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id, now_ms
@@ -138,7 +139,7 @@ class RefundInput(RequestBody, frozen=True):
     goodwill, for example for a parcel that came late: the customer keeps it even if goods are returned. Without any of
     them, all money goes back that was not refunded yet. Amounts are in minor units, with tax.
 
-    With `to_credit` the customer gets store credit, however the order was paid."""
+    With `to_credit` the customer gets store credit. For a bank transfer or cash, that needs an admin."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -173,6 +174,7 @@ class PaymentEndpoints:
         self, store: kvstore.Client, orders: OrderStore, results: PaymentResults, methods: PaymentMethods
     ) -> None:
         self._personal = personal_data(store, Service.ORDERS)
+        self._store = store
         self._methods = methods
         self._orders = orders
         self._results = results
@@ -305,11 +307,33 @@ class PaymentEndpoints:
         The amount must be the one that is due. If more has come, send the difference back. If less has come, wait for
         the rest. Then mark the amount that is due.
 
-        If a transfer comes after its order has ended, mark it all the same. Then the order gets a refund, which staff
-        have to send.
+        If a transfer comes after its order has ended, use `accept-late`. Or mark it all the same: then the order gets a
+        refund, which staff have to send.
         """
         rule = payment_rules.mark_paid
         return await self._orders.change(call.command, call.caller, id, rule, attempt, body.amount, body.reference)
+
+    @post(
+        "/v1/orders/{id}/payments/{attempt}/accept-late",
+        {200: PaymentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "amount_not_due", "insufficient_stock", "coupon_used_up", "customer_erased"),
+    )
+    async def accept_late_transfer(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
+        """Accept a bank transfer that came after its order had ended
+
+        The order must have expired, or the shop must have cancelled it. It is confirmed and paid, at its old prices,
+        and takes its goods and its coupon again. If they are gone, nothing changes. Then use `mark-paid`, and send the
+        money back.
+        """
+        code = (await self._orders.read_for(call.caller, id)).order.quote.coupon
+        coupon = await self._store.get(coupon_key(code)) if code else None
+        limit = decode_coupon(coupon.value).limit if coupon else 0
+        return await self._orders.change(
+            call.command, call.caller, id, payment_rules.accept_late, attempt, body.amount, body.reference, limit
+        )
 
     @post(
         "/v1/orders/{id}/refunds",

@@ -58,6 +58,7 @@ ACTION_POLL_MS: Final = 15_000
 LATE_POLL_MS: Final = 3_600_000
 
 REASON_CANCELLED: Final = "order_cancelled"
+_SEND_IT_BACK: Final = "mark the payment as paid, and send the money back"
 # The provider is working on the payment, and the customer can only wait.
 _SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
 # A customer may try another card while a payment is in one of these.
@@ -205,6 +206,25 @@ def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) ->
             draft.move(payment, PaymentEvent.CAPTURE, capture_amount=due)
         captured(draft, attempt, charge)
     return draft.put(draft.payments[attempt], reference=reference)
+
+
+def accept_late(draft: Draft, attempt: int, amount: int | None, reference: str, coupon_max: int = 0) -> Payment:
+    """Reopen an order that has expired, or that the shop has cancelled, and mark its bank transfer as paid. The store
+    refuses the change if the goods or the coupon are gone. `coupon_max` is the coupon's present limit. Raises `Problem`
+    as `mark_paid` does, and `customer_erased`."""
+    order = draft.order
+    draft.advance(OrderEvent.REOPEN)
+    if draft.find(Payment, attempt).flow is not PaymentFlow.TRANSFER:
+        raise Problem("order_state", "Only a bank transfer can be accepted late")
+    if order.state is OrderState.CANCELLED and not order.is_cancelled_by_shop:
+        raise Problem("order_state", f"The customer has cancelled this order: {_SEND_IT_BACK}")
+    if order.shipments or any(line.unheld for line in order.lines):
+        raise Problem("order_state", f"Goods of this order were shipped or written off: {_SEND_IT_BACK}")
+    if order.forget_by_ms:
+        raise Problem("customer_erased", f"The customer's data is erased: {_SEND_IT_BACK}")
+    draft.set(cancel_reason="", is_cancelled_by_shop=False, coupon_max=coupon_max)
+    draft.hold_stock_as(StockHeld.ALLOCATED)
+    return mark_paid(draft, attempt, amount, reference)
 
 
 def refund(

@@ -5,7 +5,7 @@
 | `prices/tables` | `StoredTables` |
 | `prices/coupon/{CODE}` | `StoredCoupon`. It is never deleted, because orders name it |
 | `prices/version` | nothing. Each change of the tables or of a coupon writes it, so an order compares only this key |
-| `coupon-uses/{CODE}` | an integer: the orders that have the coupon, without those that ended unpaid |
+| `coupon-uses/{CODE}` | an integer: the orders that have the coupon, without those that gave it back |
 | `coupon-uses/{CODE}/{user}` | the same for one customer. Only a coupon with a `customer_limit` counts here |
 """
 

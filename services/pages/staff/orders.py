@@ -137,6 +137,12 @@ async def mark_paid(visit: Visit) -> None:
     visit.say(N_("The payment is marked as paid."))
 
 
+async def accept_late(visit: Visit) -> None:
+    body = {"amount": _money(visit), "reference": visit.text("reference")}
+    await visit.command(_part(visit, "payments", "accept-late"), body)
+    visit.say(N_("The order is open again, and paid."))
+
+
 async def refund(visit: Visit) -> None:
     lines = visit.pieces(may_be_none=True)
     for name in visit.form:
@@ -255,6 +261,7 @@ async def add_note(visit: Visit) -> None:
 _ACTIONS: Final[dict[str, Action]] = {
     "capture": capture,
     "mark-paid": mark_paid,
+    "accept-late": accept_late,
     "refund": refund,
     "settle": _with_note("refunds", "settle-outside", N_("The refund is marked as paid.")),
     "mark-failed": _with_note("refunds", "mark-failed", N_("The refund is marked as failed.")),

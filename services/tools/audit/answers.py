@@ -68,12 +68,19 @@ async def check_answers(view: View) -> int:
     return answers
 
 
+def _has_freed_cart(case: Case) -> bool:
+    """Return whether the order has ended early. A late transfer may have reopened it since."""
+    return case.order.state in ENDED_EARLY or any(
+        one.type in ("order.expired", "order.cancelled") for one in case.events
+    )
+
+
 @ORDER_CHECKS("ordered_cart")
 def ordered_cart(case: Case) -> Iterator[Difference]:
     """A cart that was ordered and its order name each other, and belong to the same user. After an order has expired or
     was cancelled, its cart can be ordered again."""
     cart, order = case.cart, case.order
-    if cart is None or order.state in ENDED_EARLY:
+    if cart is None or _has_freed_cart(case):
         return
     if cart.state is not CartState.ORDERED or cart.order_id != order.id:
         yield Difference(b"orders/cart/%d" % cart.id, f"ordered as {order.id}", f"{cart.state}, order {cart.order_id}")
@@ -82,7 +89,7 @@ def ordered_cart(case: Case) -> Iterator[Difference]:
 @ORDER_CHECKS("cart_lines")
 def cart_lines(case: Case) -> Iterator[Difference]:
     """An order from a cart has the products and quantities of that cart."""
-    if case.cart is not None and (case.cart.order_id == case.order.id or case.order.state not in ENDED_EARLY):
+    if case.cart is not None and (case.cart.order_id == case.order.id or not _has_freed_cart(case)):
         expected = {line.sku: line.quantity for line in case.cart.lines}
         found = {line.sku: line.quantity for line in case.order.lines}
         if expected != found:

@@ -19,6 +19,8 @@ ORDER_PATHS: Final[Paths] = {
     "pending_payment": ("confirmed", "expired", "cancelling"),
     "confirmed": ("cancelling", "completed", "pending_payment"),  # the last one if the authorisation has expired
     "cancelling": ("cancelled",),
+    "cancelled": ("confirmed",),  # if staff accept a late transfer
+    "expired": ("confirmed",),
 }
 # An order that costs nothing needs no payment: it is confirmed by the transaction that places it.
 FREE_ORDER_PATHS: Final[Paths] = {**ORDER_PATHS, "": ("confirmed",)}

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from itertools import takewhile
+from itertools import dropwhile
 from typing import Final
 
 import msgspec
@@ -22,8 +22,8 @@ COUPONS: Final = b"orders/prices/coupon/"
 USES: Final = b"orders/coupon-uses/"
 COUPON_USES: Final = declare(
     "coupon_uses",
-    """The uses of a coupon, in all and of each customer, are the orders that have it and have not ended unpaid.
-    The coupon of an order exists.""",
+    """The uses of a coupon, in all and of each customer, are the orders that have it, have not ended unpaid,
+    and were not cancelled by the shop. The coupon of an order exists.""",
 )
 COUPON_LIMIT: Final = declare("coupon_limit", "No coupon has more orders than it allows, in all or of one customer.")
 _WHOLE: Final = 100_000  # 100 %, as a tax rate
@@ -95,7 +95,7 @@ class CouponUses:
     def add(self, case: Case) -> None:
         order = case.order
         if code := order.quote.coupon:
-            holds = order.state != "expired" and (order.state != "cancelled" or _was_paid(case))
+            holds = order.state != "expired" and (order.state != "cancelled" or _keeps_coupon(case))
             self.counts[code] += holds
             if order.coupon_limit and holds:
                 name = f"{code}/{order.user_id}"
@@ -103,10 +103,11 @@ class CouponUses:
                 self.limits[name] = max(self.limits[name], order.coupon_limit)
 
 
-def _was_paid(case: Case) -> bool:
-    """Return whether money was captured before the order was cancelled. Money may also arrive after that."""
-    before = takewhile(lambda event: event.type != "order.cancelled", case.events)
-    return any(event.type in ("payment.captured", "payment.partially_captured") for event in before)
+def _keeps_coupon(case: Case) -> bool:
+    """Return whether the customer has cancelled a paid order. Money may also arrive after the cancellation."""
+    before = dropwhile(lambda event: event.type != "order.cancelled", reversed(case.events))
+    was_paid = any(event.type in ("payment.captured", "payment.partially_captured") for event in before)
+    return was_paid and not case.order.is_cancelled_by_shop
 
 
 async def check_coupons(view: View, uses: CouponUses) -> int:

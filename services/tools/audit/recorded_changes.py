@@ -16,7 +16,8 @@ from collections.abc import Mapping
 from typing import Final, NamedTuple
 
 from services.orders.catalogue.records import decode_product, product_key
-from services.shared.store.audit_log import KEPT_S, decode_entry, entries_of
+from services.orders.order.records import decode_payment
+from services.shared.store.audit_log import KEPT_S, AuditEntry, decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.web.tokens import Role
@@ -31,6 +32,14 @@ ROLE: Final = declare("unrecorded_role", "The audit log has each change of a rol
 FORGED: Final = declare(
     "forged_role", "The order service has not taken anybody for staff who has always been a customer."
 )
+ADMINS_DECISION: Final = declare(
+    "admins_decision",
+    "Only admins have decided on the money of their own order, or refunded a bank transfer or cash as store credit.",
+)
+_DECISIONS: Final = (
+    "mark_paid", "accept_late_transfer", "refund_order", "settle_refund_outside", "mark_refund_failed", "cancel_lines",
+    "write_off_order", "lose_shipment", "take_back_shipment", "receive_return", "release_order",
+)  # fmt: skip
 
 
 class Present(NamedTuple):
@@ -68,12 +77,15 @@ async def check_recorded_changes(orders: View, users: View) -> int:
     unrecorded: Counter[int] = Counter()
     roles: defaultdict[str, Trail] = defaultdict(Trail)
     staff: dict[int, bytes] = {}  # all who did the work of staff, each with one entry
+    decided: dict[int, bytes] = {}  # all who did what needs an admin, each with one entry
     oldest_ms, count = now_ms() - int(KEPT_S * 1000), 0
     async for record in orders.scan(entries_of(Service.ORDERS)):
         if (entry := orders.decode(decode_entry, record)) is None:
             continue
         if entry.at_ms >= oldest_ms:
             staff[entry.actor] = record.key
+            if await _needs_admin(orders, entry):
+                decided[entry.actor] = record.key
         kind, _, name = entry.target.partition("/")
         if kind != "products" or not name.isdecimal():
             continue
@@ -94,10 +106,16 @@ async def check_recorded_changes(orders: View, users: View) -> int:
             change = Role.CUSTOMER.value, entry.details["role"]
         else:
             continue
+        if Role.ADMIN.value in change:
+            decided.pop(entry.subject, None)
         roles[f"users/user/{entry.subject}"].add(*change, is_old=entry.at_ms < oldest_ms)
         count += 1
     await _compare_prices(orders, prices, unrecorded)
     await _compare_roles(users, roles)
+    for user_id, key in decided.items():
+        (account,) = await users.get([b"%b%d" % (USERS, user_id)])
+        if account and (user := users.decode(outline_user, account)) and user.role is not Role.ADMIN:
+            orders.findings.add(ADMINS_DECISION, key, "the work of an admin", f"the work of user {user_id}")
     async for record in users.scan(USERS):
         if record.key.decode(errors="replace") in roles or (user := users.decode(outline_user, record)) is None:
             continue
@@ -106,6 +124,16 @@ async def check_recorded_changes(orders: View, users: View) -> int:
         elif user.role is Role.CUSTOMER and user.id in staff:
             users.findings.add(FORGED, staff[user.id], "the work of staff", f"the work of customer {user.id}")
     return count
+
+
+async def _needs_admin(orders: View, entry: AuditEntry) -> bool:
+    """Return whether an entry tells of a decision on the actor's own order, or of credit for money marked by hand."""
+    if entry.action in _DECISIONS and entry.actor == entry.subject:
+        return True
+    if not any(name.startswith("refund ") and fields.get("to_credit") for name, fields in entry.after.items()):
+        return False
+    payments = orders.scan(b"orders/payment/%b/" % entry.target.removeprefix("orders/").encode())
+    return any([(one := orders.decode(decode_payment, record)) and one.reference async for record in payments])
 
 
 async def _compare_prices(view: View, trails: Mapping[int, Mapping[str, Trail]], unrecorded: Counter[int]) -> None:

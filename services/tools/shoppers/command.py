@@ -71,10 +71,11 @@ async def run_shoppers(endpoints: str, options: Options, as_json: bool) -> int:
 
 
 async def staff_of(endpoints: str) -> StaffCredentials:
-    """Create the staff account of the simulation, with a new password each time. Raises `KvError`."""
+    """Create the staff account of the simulation, with a new password each time. It is an admin, because it switches
+    invoices on, and refunds transfers as store credit. Raises `KvError`."""
     credentials = StaffCredentials(STAFF_EMAIL, secrets.token_urlsafe(18))
     async with kvstore.connect(endpoints) as store:
-        await create_staff(store, credentials.email, credentials.password, "Staff", 40, Role.STAFF, replace=True)
+        await create_staff(store, credentials.email, credentials.password, "Staff", 40, Role.ADMIN, replace=True)
     return credentials
 
 

@@ -48,6 +48,7 @@ POLL_MAX_S: Final = 2.0
 _WAIT_S: Final = 2  # for the result of a payment, in one request
 _ACTION_TIMEOUT_S: Final = 5.0
 _ENDED: Final = frozenset({"partially_captured", "captured", "voided", "failed"})
+_GONE: Final = ("insufficient_stock", "coupon_used_up", "order_state", "customer_erased")  # a late transfer is refused
 _WITHOUT_CARD: Final = {"redirect": 3, "qr": 1, "transfer": 1, "on_delivery": 1, "account": 2}  # with their weights
 WORDS: Final = ("hot", "cup", "kettle", "lamp", "oak")
 
@@ -300,11 +301,24 @@ class Customer:
         if self._happens(0.15):  # the customer would rather use a card
             return payment
         is_late = self._happens(0.3)
-        if is_late:  # the customer cancels while the money is on its way
+        is_accepted = is_late and self._happens(0.5)
+        if is_accepted:  # staff cancel while the money is on its way
+            await self._command("/v1/orders/{}/cancel", note.id, body={"reason": "not paid"}, by=self._staff)
+        elif is_late:  # or the customer does
             await self._cancel(note, "")
+        if is_late:
             await self._until_paid(note, payment["attempt"], False, beyond="requires_action")
             self._ledger.paid_late.add((note.id, payment["attempt"]))
         path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": payment["amount"], "reference": "statement 1"}
+        if is_accepted:
+            self._ledger.reopened.add(note.id)
+            accept = "/v1/orders/{}/payments/{}/accept-late"
+            with suppress(Refused):
+                marked, *_ = await self._command(
+                    accept, note.id, payment["attempt"], body=body, by=self._staff, allowed=_GONE
+                )
+                self._tally.outcomes["(late transfers accepted)"] += 1
+                return marked
         marked, *_ = await self._command(path, note.id, payment["attempt"], body=body, by=self._staff)
         if is_late:
             raise Left("transferred_too_late")

@@ -43,12 +43,12 @@ THE_ORDER: Final[Fact] = ("order", 0)
 Lines = tuple[tuple[str, int], ...]
 
 
-def _reachable(machine: StateMachine[Any, Any], without: StrEnum | None = None) -> dict[str, frozenset[str]]:
-    """Return for each state the set of states that can follow, with the state itself. `without` is an event that
-    happens only if money moves at the provider without the shop. `Ledger.saw` allows that where it is announced."""
+def _reachable(machine: StateMachine[Any, Any], *without: StrEnum) -> dict[str, frozenset[str]]:
+    """Return for each state the set of states that can follow, with the state itself. `without` are events that
+    happen only if money moves at the provider without the shop. `Ledger.saw` allows that where it is announced."""
     following: dict[str, set[str]] = {}
     for transition in machine.transitions:
-        if transition.event == without:
+        if any(transition.event is event for event in without):
             continue
         following.setdefault(str(transition.target), {str(transition.target)})
         if transition.source is not None:
@@ -61,9 +61,9 @@ def _reachable(machine: StateMachine[Any, Any], without: StrEnum | None = None) 
 
 
 _REACHABLE: Final = {
-    "order": _reachable(ORDER, without=OrderEvent.LOSE_PAYMENT),
-    "payment": _reachable(PAYMENT, without=PaymentEvent.ARRIVE_LATE),
-    "refund": _reachable(REFUND, without=RefundEvent.REVERSE),
+    "order": _reachable(ORDER, OrderEvent.LOSE_PAYMENT, OrderEvent.REOPEN),
+    "payment": _reachable(PAYMENT, PaymentEvent.ARRIVE_LATE),
+    "refund": _reachable(REFUND, RefundEvent.REVERSE),
     "shipment": _reachable(SHIPMENT),
     "return": _reachable(RETURN),
 }
@@ -116,6 +116,7 @@ class Ledger:
         self._unanswered: set[Placement] = set()
         self.orders: dict[int, OrderNote] = {}
         self.paid_late: set[tuple[int, int]] = set()
+        self.reopened: set[int] = set()
         """The payments whose money may arrive after they have ended, as order and attempt."""
         self.refunds_failed: Counter[int] = Counter()
         """For each order, the minor units of the refunds that may fail after they have succeeded."""
@@ -164,6 +165,8 @@ class Ledger:
         reachable = _REACHABLE[fact[0]]
         before = known.states.get(fact)
         is_late = (fact[0], state) == ("payment", "captured") and (note.id, fact[1]) in self.paid_late
+        if fact == THE_ORDER and note.id in self.reopened:  # it may begin again, from any state
+            return
         if before is not None and state not in reachable[before] and not is_late:
             self._violation("went_back", f"order {note.id}: {fact[0]} {fact[1]} was {before}, and is {state}")
         latest = note.states.get(fact)

@@ -85,7 +85,7 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
     await paid.shop.stock(staff, "pot", 50, price=4000)
     await paid.shop.stock(staff, "leaflet", 50, price=0)
     await paid.did(staff, "/v1/products/cup/stock", {"delta": -3, "reason": "broken"})
-    assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=staff.headers)).ok
+    assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=(await paid.shop.admin()).headers)).ok
     orders: dict[str, int] = {}
 
     def path(name: str) -> str:

@@ -64,6 +64,8 @@ _BENDS: Final[dict[tuple[str, str, str], Bend]] = {
     ("order", "confirmed", "pending_payment"): ("l", 4, "r", 4, 0.3),
     ("order", "pending_payment", "expired"): ("b", 0, "t", 0, 0.5),
     ("order", "pending_payment", "cancelling"): ("r", 12, "l", 0, 0.6),
+    ("order", "expired", "confirmed"): ("r", 0, "b", -40, 0.2),
+    ("order", "cancelled", "confirmed"): ("t", 0, "b", 40, 0.4),
     ("order", "confirmed", "cancelling"): ("b", 0, "t", 0, 0.5),
     ("payment", "", "authorising"): ("t", 0, "t", 0, 0.5),
     ("payment", "authorising", "captured"): ("t", 50, "t", 0, 0.5),

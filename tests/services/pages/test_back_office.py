@@ -28,7 +28,7 @@ async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
     await paid.paid(order, capture="manual")
     await staff.waits_for(order["number"], "#list-capture")
     await staff.open(f"/staff/orders/{order['id']}")
-    assert staff.forms() == {"capture", "cancel-lines", "cancel", "address"}
+    assert staff.forms() == {"capture", "cancel-lines", "cancel", "address", "hold"}
     await staff.submit("address", ADDRESS)
     await staff.submit("capture")
     await staff.waits_for("have to be packed and shipped")
@@ -233,3 +233,17 @@ async def test_staff_write_off_cash_and_withdraw_the_link_of_a_guest(pages: Page
     await (await staff.open(f"/staff{path}")).submit("withdraw-link")
     for address in (path, link):
         assert "Bell Yard" not in (await stranger.open(address)).html
+
+
+async def test_a_colleague_accepts_the_late_transfer_of_a_member_of_staff(pages: Pages) -> None:
+    buyer, colleague = await pages.staff(), await pages.staff()
+    await buyer.put_into_cart("cup", 2)
+    await (await buyer.open("/checkout")).submit("order", {**ADDRESS, "way": "bank_transfer"})
+    await buyer.waits_for("IBAN")
+    address = f"/staff{buyer.url.path}"
+    await pages.paid.end_time_to_pay({"id": buyer.url.name})
+    await (await colleague.open(address)).waits_for("Accept late money")
+    assert "your own order" in (await buyer.open(address)).text("#own-order")
+    assert not {"accept-late-1", "mark-paid-1"} & buyer.forms()
+    await colleague.submit("accept-late-1", {"reference": "statement 9"})
+    assert "ship" in colleague.forms()

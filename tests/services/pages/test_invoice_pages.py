@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from services.shared.web.tokens import Role
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 
 
 async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
-    staff, customer = await pages.staff(), await pages.customer()
+    staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
+    assert "save" not in (await (await pages.staff()).open("/staff/invoices")).forms()
     assert "New orders get no invoices" in (await staff.open("/staff/invoices")).text()
     await staff.submit("save", {**ADDRESS, "name": "Shop Ltd"}, 422)
     await staff.submit("save", {"vat_id": "de 123456789", "keep_years": 8})

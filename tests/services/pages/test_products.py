@@ -9,6 +9,7 @@ from xml.etree import ElementTree
 
 import aiohttp
 
+from services.shared.web.tokens import Role
 from services.tools.audit.run import audit
 from services.tools.seed.drawings import picture_for
 from tests.services.pages.conftest import Pages
@@ -120,7 +121,7 @@ async def test_a_guest_chooses_a_variant_and_orders_it_whatever_its_sku(pages: P
 
 
 async def test_an_order_outlives_its_variant_whatever_its_sku(pages: Pages) -> None:
-    staff, customer, sku = await pages.staff(), await pages.customer(), ODD_SKU + ",<i>password"
+    staff, customer, sku = await pages.staff(Role.ADMIN), await pages.customer(), ODD_SKU + ",<i>password"
     await (await staff.open("/staff/invoices")).submit("save", {**ADDRESS, "vat_id": "DE123456789", "keep_years": 8})
     await staff.open("/staff/new-product")
     await staff.submit("save", {"name": "<i>Bowl", "sku": sku, "price": "10", "delta": 9})

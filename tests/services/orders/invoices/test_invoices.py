@@ -51,7 +51,7 @@ ALWAYS = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
 
 
 async def put(paid: PaidShop, path: str, body: dict[str, Any]) -> None:
-    answer = await paid.shop.orders.put(path, json=body, headers=paid.staff.headers)
+    answer = await paid.shop.orders.put(path, json=body, headers=(await paid.shop.admin()).headers)
     assert answer.ok, await answer.text()
 
 

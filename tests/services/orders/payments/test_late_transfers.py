@@ -1,0 +1,128 @@
+"""Staff accept a bank transfer that arrives after its order has ended, and what a cancellation does to a coupon."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import ClientResponse
+
+import kvstore
+from services.orders.erasure import forget
+from services.orders.invoices.issuing import issue_all
+from services.orders.order.order_store import OrderStore
+from services.orders.prices.records import uses_key
+from services.shared.store.ids import now_ms, timestamp
+from services.tools.audit.run import audit
+from services.tools.seed.prices import INVOICING
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import problem
+from tests.services.orders.payments.test_methods import PARCEL, Body, codes_become, path
+
+
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100, price=1000)
+        await set_coupon(paid, limit=1)
+        yield paid
+        assert not (await audit(store, paid.books)).violations
+
+
+async def set_coupon(paid: PaidShop, limit: int) -> None:
+    answer = await paid.shop.orders.put(
+        "/v1/coupons/TEN", json={"percent": 10, "limit": limit}, headers=paid.staff.headers
+    )
+    assert answer.ok, await answer.text()
+
+
+async def uses(paid: PaidShop) -> int:
+    record = await paid.shop.store.get(uses_key("TEN"))
+    return int(record.value) if record else 0
+
+
+async def ordered(paid: PaidShop, **more: Any) -> Body:
+    goods = {} if "cart_id" in more else {"lines": PARCEL["lines"]}
+    return await paid.did(paid.buyer, "/v1/orders", {**goods, "ship_to": ADDRESS, **more})
+
+
+async def ended(paid: PaidShop, how: str = "expired", **more: Any) -> Body:
+    """Return an order by bank transfer that has `expired`, or that `staff` or the `buyer` has cancelled."""
+    order = await ordered(paid, payment={"provider": "bank_transfer"}, **more)
+    await paid.payment_becomes(order, "requires_action")
+    if how == "expired":
+        await paid.end_time_to_pay(order)
+    else:
+        await paid.did(getattr(paid, how), path(order, "/cancel"), {"reason": "not paid"})
+    return await paid.becomes(order, state="expired" if how == "expired" else "cancelled")
+
+
+async def accept(paid: PaidShop, order: Body) -> ClientResponse:
+    body = {"amount": order["total"], "reference": "statement 9"}
+    return await paid.say(paid.staff, path(order, "/payments/1/accept-late"), body)
+
+
+@pytest.mark.parametrize("how", ["expired", "staff"])
+async def test_an_accepted_transfer_confirms_its_order(paid: PaidShop, how: str) -> None:
+    admin = await paid.shop.admin()
+    assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=admin.headers)).ok
+    order = await ended(paid, how, coupon="TEN")
+    assert await uses(paid) == 0
+    actions = (await paid.get(path(order, "/overview"), paid.staff))["actions"]
+    assert {"name": "accept_late", "number": 1, "amount": 1800} in actions
+    assert (await accept(paid, order)).status == 200
+    await paid.becomes(order, state="confirmed", payment_status="paid", cancel_reason=None)
+    await codes_become(paid, order)
+    assert (await paid.stock_of("cup"), await uses(paid)) == ((98, 0, 2), 1)
+    await problem(await accept(paid, order), 409, "order_state")
+    await issue_all(paid.shop.store)
+    assert [one["total"] for one in await paid.get(path(order, "/documents"))] == [1800]
+    period = f"placed_from={timestamp(now_ms() - 600_000)}&placed_to={timestamp(now_ms() + 600_000)}"
+    (sums,) = (await paid.get(f"/v1/order-statistics?{period}", paid.staff))["intervals"]
+    assert (sums["paid"], sums["lost"], sums["revenue"]) == (1, 0, {"EUR": 1800})
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too late now"})
+    await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "by transfer"})
+    await paid.becomes(order, state="cancelled")
+    assert await uses(paid) == 1
+
+
+async def test_a_transfer_is_not_accepted_without_its_goods_or_its_coupon(paid: PaidShop) -> None:
+    order = await ended(paid, coupon="TEN")
+    await ordered(paid, coupon="TEN")
+    await problem(await accept(paid, order), 409, "coupon_used_up")
+    await set_coupon(paid, limit=2)
+    for delta in (-97, 1):
+        await paid.did(paid.staff, "/v1/products/cup/stock", {"delta": delta, "reason": "counted"})
+        if delta < 0:
+            await problem(await accept(paid, order), 409, "insufficient_stock")
+            assert (await paid.becomes(order, state="expired"))["captured"] == 0
+    assert (await accept(paid, order)).status == 200
+    assert await paid.stock_of("cup") == (0, 2, 2)
+
+
+async def test_a_transfer_is_not_accepted_if_the_customer_has_cancelled_or_is_erased(paid: PaidShop) -> None:
+    await problem(await accept(paid, await ended(paid, "buyer")), 409, "order_state")
+    order = await ended(paid)
+    await OrderStore(paid.shop.store).apply(order["id"], lambda draft: forget(draft, now_ms(), is_last=False))
+    await problem(await accept(paid, order), 409, "customer_erased")
+
+
+async def test_a_transfer_is_accepted_though_its_cart_was_ordered_again(paid: PaidShop) -> None:
+    cart = await paid.did(paid.buyer, "/v1/carts")
+    line, headers = f"/v1/carts/{cart['id']}/lines/cup", paid.buyer.headers
+    assert (await paid.shop.orders.put(line, json={"quantity": 2}, headers=headers)).ok
+    order = await ended(paid, cart_id=cart["id"])
+    assert (await paid.shop.orders.put(line, json={"quantity": 1}, headers=headers)).ok
+    await ordered(paid, cart_id=cart["id"])
+    assert (await accept(paid, order)).status == 200
+
+
+@pytest.mark.parametrize(("who", "left"), [("staff", 0), ("buyer", 1)])
+async def test_the_coupon_of_a_paid_order_comes_back_if_the_shop_cancels(paid: PaidShop, who: str, left: int) -> None:
+    order = await ordered(paid, coupon="TEN", payment={"token": "tok_ok"})
+    await paid.becomes(order, payment_status="paid")
+    await paid.did(getattr(paid, who), path(order, "/cancel"), {"reason": "x"})
+    await paid.becomes(order, state="cancelled")
+    assert await uses(paid) == left

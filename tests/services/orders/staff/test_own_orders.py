@@ -1,0 +1,141 @@
+"""One member of staff tries to make money alone."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from services.shared.web.tokens import Role
+from services.tools.audit.run import audit
+from services.tools.seed.prices import INVOICING
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import Person, problem
+from tests.services.orders.payments.test_methods import PARCEL, TOTAL, Body, path
+
+MONEY = {"amount": TOTAL, "reference": "statement 1"}
+AS_CREDIT = {"reason": "x", "to_credit": True}
+CUP = [{"sku": "cup", "quantity": 1}]
+
+
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, all_methods=True, with_users=True, with_credit=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100, price=TOTAL // 2)
+        yield paid
+
+
+async def ordered(paid: PaidShop, who: Person, provider: str = "bank_transfer", **more: Any) -> Body:
+    """Return an order whose payment is made, or waits for staff."""
+    payment = {"token": "tok_ok"} if provider == "sandbox" else {"provider": provider}
+    body = {"lines": PARCEL["lines"], "ship_to": ADDRESS, "payment": payment, **more}
+    order, paid.buyer = await paid.did(who, "/v1/orders", body), who
+    states = {"sandbox": "captured", "bank_transfer": "requires_action", "cash_on_delivery": "authorised"}
+    await paid.payment_becomes(order, states[provider])
+    return order
+
+
+async def codes(paid: PaidShop, order: Body) -> list[str]:
+    return list((await paid.get(path(order, "/details"), paid.staff))["attention_codes"])
+
+
+async def only_for_a_colleague(paid: PaidShop, order: Body, rest: str, body: Body | None = None) -> None:
+    await problem(await paid.say(paid.buyer, path(order, rest), body), 403, "forbidden")
+    await paid.did(paid.staff, path(order, rest), body)
+
+
+async def test_staff_decide_nothing_on_the_money_of_their_own_order(paid: PaidShop) -> None:
+    thief = await paid.shop.staff()
+    order = await ordered(paid, thief)
+    seen = await paid.get(path(order, "/overview"))
+    assert seen["needs_colleague"]
+    assert "mark_paid" not in [one["name"] for one in seen["actions"]]
+    await only_for_a_colleague(paid, order, "/payments/1/mark-paid", MONEY)
+    await only_for_a_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
+    await only_for_a_colleague(paid, order, "/refunds/1/settle-outside", {"note": "x"})
+    await only_for_a_colleague(paid, order, "/refunds/1/mark-failed", {"note": "x"})
+    await only_for_a_colleague(paid, order, "/attended/refund_failed")
+    await only_for_a_colleague(paid, order, "/cancel-lines", {"lines": CUP, "reason": "x"})
+    await paid.did(thief, path(order, "/hold"))
+    await only_for_a_colleague(paid, order, "/release")
+    await paid.did(paid.staff, path(order, "/shipments"), {"lines": CUP})
+    await only_for_a_colleague(paid, order, "/shipments/1/lose", {"reason": "x"})
+    await paid.did(paid.staff, path(order, "/shipments"), {"lines": CUP})
+    await paid.did(thief, path(order, "/returns"), {"lines": CUP, "reason": "x"})
+    await paid.did(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await only_for_a_colleague(paid, order, "/returns/1/receive", {"note": "x", "restocked": CUP, "refund_amount": 0})
+    assert "own_order" not in await codes(paid, order)
+
+    order = await ordered(paid, thief)
+    await paid.end_time_to_pay(order)
+    await paid.becomes(order, state="expired")
+    await only_for_a_colleague(paid, order, "/payments/1/accept-late", MONEY)
+
+
+async def test_staff_who_ship_their_own_order_are_flagged_and_cannot_write_it_off(paid: PaidShop) -> None:
+    thief = await paid.shop.staff()
+    order = await ordered(paid, thief, "cash_on_delivery")
+    await paid.did(thief, path(order, "/shipments"), PARCEL)
+    await paid.did(thief, path(order, "/shipments/1/deliver"))
+    assert await codes(paid, order) == ["own_order"]
+    await problem(await paid.say(thief, path(order, "/attended")), 403, "forbidden")
+    await only_for_a_colleague(paid, order, "/write-off", {"reason": "x"})
+
+
+async def test_staff_cancel_their_own_order_as_any_customer_does(paid: PaidShop) -> None:
+    order = await ordered(paid, await paid.shop.staff(), "sandbox")
+    broken = {"reason": "x", "written_off": CUP}
+    await problem(await paid.say(paid.buyer, path(order, "/cancel"), broken), 403, "forbidden")
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "x"})
+    await paid.becomes(order, state="cancelled", refunded=TOTAL)
+    assert not await codes(paid, order)
+
+
+async def test_an_order_with_their_mailbox_is_their_own(paid: PaidShop) -> None:
+    thief = await paid.shop.staff()
+    contact = {"email": thief.email.upper().replace("@", "+other@")}
+    order = await ordered(paid, await paid.shop.customer(), "sandbox", contact=contact)
+    paid.buyer = thief
+    await only_for_a_colleague(paid, order, "/refunds", {"amount": 1, "reason": "x"})
+    await only_for_a_colleague(paid, order, "/cancel", {"reason": "the coupon shall come back"})
+
+
+async def test_money_that_was_marked_by_hand_becomes_credit_only_by_an_admin(paid: PaidShop) -> None:
+    order = await ordered(paid, await paid.shop.register())
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), MONEY)
+    await problem(await paid.say(paid.staff, path(order, "/refunds"), AS_CREDIT), 403, "forbidden")
+    await paid.did(await paid.shop.admin(), path(order, "/refunds"), AS_CREDIT)
+    await paid.did(paid.staff, path(await ordered(paid, paid.buyer, "sandbox"), "/refunds"), AS_CREDIT)
+
+
+async def test_the_decision_of_an_admin_on_their_own_order_is_flagged(paid: PaidShop) -> None:
+    admin = await paid.shop.register(Role.ADMIN)
+    order = await ordered(paid, admin)
+    await paid.did(admin, path(order, "/payments/1/mark-paid"), MONEY)
+    assert await codes(paid, order) == ["own_order"]
+    await paid.did(admin, path(order, "/attended"))
+    assert not await codes(paid, order)
+    entries = (await paid.get(f"/v1/audit?about=orders/{order['id']}", admin))["data"]
+    assert {one["action"] for one in entries if one["after"].get("own_order")} == {"mark_paid", "attend_order"}
+    assert not (await audit(paid.shop.store)).violations
+
+
+async def test_the_auditor_finds_staff_who_got_around_these_rules(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("services.orders.order.staff_rights.check", lambda *_, **__: False)
+    thief = await paid.shop.register(Role.STAFF)
+    await paid.did(thief, path(await ordered(paid, thief), "/payments/1/mark-paid"), MONEY)
+    order = await ordered(paid, await paid.shop.register())
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), MONEY)
+    await paid.did(await paid.shop.register(Role.STAFF), path(order, "/refunds"), AS_CREDIT)
+    await paid.becomes(order, refunded=TOTAL)
+    assert [one.code for one in (await audit(paid.shop.store)).violations] == ["admins_decision"] * 2
+
+
+async def test_only_admins_change_the_sellers_details(paid: PaidShop) -> None:
+    for who, status in ((paid.staff, 403), (await paid.shop.admin(), 200)):
+        assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=who.headers)).status == status
