@@ -48,6 +48,7 @@ ORDER_TYPES: Final = (
     *(f"{machine.noun}.updated" for machine in _MACHINES),
     *(f"order.{remark}" for remark in _REMARKS),
     *(f"order.dispute_{news}" for news in ("opened", "won", "lost")),
+    "order.invoice_reissued",
     NOTE_ADDED,
     STOCK_CHANGED,
     PRODUCT_CREATED,

@@ -47,10 +47,10 @@ class DocumentKind(StrEnum):
     """The reason for a document.
 
     - `invoice`: money was captured.
-    - `cancellation`: an order that was paid in parts is paid in full. This cancels the invoices of the parts, and one
-      invoice for the goods follows. No money goes back.
+    - `cancellation`: staff issue the invoice again, or an order that was paid in parts is paid in full. This cancels
+      the order's invoices, and a new one follows. No money goes back.
     - `credit_note`: a refund has succeeded.
-    - `correction`: the money of a credit note was not refunded after all.
+    - `correction`: the money of a credit note was not refunded after all, or the note is issued again.
 
     The other kinds are entries for the shop's own books. They have no tax, and customers do not see them.
 
@@ -94,7 +94,7 @@ class Summary(Struct, frozen=True):
     - `provider`, `charge`: where the money moved. `provider` is `outside` if staff paid a refund by other means.
     - `refund`: the number of the order's refund, or 0.
     - `refers_to`: the credit note for a correction. For a credit note or a cancellation, it is the order's first
-      invoice that was not cancelled before.
+      invoice that was not cancelled before. For an invoice that is issued again, it is the one that it replaces.
     - `country`: where the goods go, or empty.
     """
 
@@ -137,7 +137,8 @@ class DocumentLine(Struct, frozen=True, omit_defaults=True):
 
 class Document(Struct, frozen=True):
     """An invoice, a credit note or another document. It never changes. The document of a refund has a line for each
-    tax rate. `refunded_goods` and `refunds_shipping` say what the refund was for."""
+    tax rate. `refunded_goods` and `refunds_shipping` say what the refund was for. `edition` counts how often the
+    order's invoice was issued again before. If this is such an invoice, `sold_on` is the day of the first one."""
 
     summary: Summary
     seller: Seller
@@ -147,9 +148,11 @@ class Document(Struct, frozen=True):
     lines: tuple[DocumentLine, ...]
     refunded_goods: tuple[str, ...]
     refunds_shipping: bool
+    edition: int = 0
+    sold_on: date | None = None
 
 
-class DocumentBody(Document, frozen=True):
+class DocumentBody(Document, frozen=True, kw_only=True):
     """A document with its buyer. That is null if the order had no address, or if the time to keep it has ended."""
 
     buyer: PostalAddress | None

@@ -419,6 +419,7 @@ class OrderAction(StrEnum):
     REFUND = "refund"
     SETTLE_OUTSIDE = "settle_outside"
     MARK_FAILED = "mark_failed"
+    REISSUE_INVOICE = "reissue_invoice"
     HOLD = "hold"
     RELEASE = "release"
     SHIP = "ship"

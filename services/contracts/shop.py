@@ -104,6 +104,7 @@ class Alarm(StrEnum):
     UNPAID_ORDERS = "unpaid_orders"
     UNPAID_MAILS = "unpaid_mails"
     RESTORED = "restored"
+    DAMAGED_RECORD = "damaged_record"
 
 
 class AlarmBody(Struct, frozen=True):

@@ -126,6 +126,8 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
             yield ActionBody(OrderAction.ACCEPT_LATE, attempt, amount=payment.captured)
     if trials.allows(cancellation_rules.write_off, ""):
         yield ActionBody(OrderAction.WRITE_OFF)
+    if trials.allows(Draft.reissue_invoice, b""):
+        yield ActionBody(OrderAction.REISSUE_INVOICE)
     for number in trials.found.refunds:
         if trials.allows(payment_rules.mark_failed, number, ""):
             yield ActionBody(OrderAction.MARK_FAILED, number)

@@ -174,7 +174,7 @@ class ExportEndpoints:
     async def _export(self, found: FullOrder) -> OrderExport:
         order = found.order
         address = await self._store.get(address_key(order.id))
-        buyer = await read_buyer(self._store, order.id) if order.is_invoiced else None
+        buyers = [await read_buyer(self._store, order.id, one) for one in range(order.edition + 1) if order.documents]
         notes = await self._personal.decode_all(Note, await self._values(notes_of(order.id)))
         documents = map(decode_document, await self._values(documents_of(order.id)) if order.documents else ())
         events = first_events(order)
@@ -188,7 +188,11 @@ class ExportEndpoints:
             [body_of(ShipmentBody, one) for one in found.shipments.values()],
             [body_of(ReturnBody, one) for one in found.returns.values()],
             [body_of(NoteExport, one) for one in notes],
-            [DocumentBody(**asdict(one), buyer=buyer) for one in documents if one.summary.kind.is_for_customer],
+            [
+                DocumentBody(**asdict(one), buyer=buyers[one.edition])
+                for one in documents
+                if one.summary.kind.is_for_customer
+            ],
             [event_of(one) for one in events],
         )
 

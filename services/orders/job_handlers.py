@@ -32,7 +32,14 @@ from services.contracts.states import TAKEN, OrderState, PaymentState, RefundSta
 from services.orders.catalogue.transfer.imports import IMPORT_JOB, Imports
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer, forget_order
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
-from services.orders.invoices.issuing import FORGET_BUYER, forget_buyer, issue_documents
+from services.orders.invoices.issuing import (
+    DOCUMENT_FAILED,
+    FAILED_JOB,
+    FORGET_BUYER,
+    forget_buyer,
+    issue_documents,
+    issue_failed,
+)
 from services.orders.invoices.records import ISSUE_JOB
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import (
@@ -100,6 +107,7 @@ PARK_REASONS: Final = {
     " retry.",
     PAYMENT_MOVED: "The payment changed during each attempt. Retry.",
     VOID_REFUSED: "The provider refuses to void an authorisation. Ask the provider, then retry.",
+    DOCUMENT_FAILED: "An invoice or a credit note cannot be made. The worker's log says why. Correct it, then retry.",
     "contended": "Others kept changing the order. Retry.",
     MAILER_FAILED: "The mail server took no mail for hours. The service's log says why. Retry when it works again.",
     MAIL_REFUSED: "The mail server refuses this mail or its receiver. If the cause is at the server, correct it, then"
@@ -142,6 +150,7 @@ class OrderJobs:
             RECONCILE_JOB: partial(reconcile_page, store),
             OLD_PARCELS_JOB: partial(deliver_old_parcels, self._orders),
             ISSUE_JOB: partial(issue_documents, store),
+            FAILED_JOB: partial(issue_failed, store, self._orders),
             FORGET_BUYER: partial(forget_buyer, store),
             IMPORT_JOB: Imports(store).run,
             CHANGES_JOB: self.do_changes,

@@ -73,6 +73,7 @@ ORDER_EVENTS: Final = {
     "order.expired": N_("The time to pay is over"),
     "order.lines_cancelled": N_("Pieces were cancelled"),
     "order.lines_lost": N_("Pieces got lost"),
+    "order.invoice_reissued": N_("The invoice was cancelled and issued again"),
     "order.dispute_opened": N_("The payment was disputed at the bank"),
     "order.dispute_won": N_("The bank decided the dispute for the shop"),
     "order.dispute_lost": N_("The bank decided the dispute for the customer"),
@@ -121,6 +122,7 @@ ATTENTION: Final = {
     "money_came_back": N_("A refund that somebody made at the provider has failed. Check the refunds."),
     "dispute_won": N_("You have won the dispute, and have the money again. Cancelled or returned goods are refunded."),
     "dispute_lost": N_("You have lost the dispute. Cancel unshipped goods, and ask your accountant about the tax."),
+    "document_failed": N_("An invoice or a credit note could not be made. Have the cause removed, then run its job."),
     "address_erased": N_("The customer's address is erased. Cancel any unshipped pieces, and check the refunds."),
 }
 OWNER_MAILS: Final = {
@@ -134,6 +136,9 @@ ALARMS: Final = {
     "unpaid_orders": N_(
         "There were too many unpaid orders, so the shop refused further ones. Cancel those that look false."
     ),
+    "damaged_record": N_(
+        "A stored record is damaged, so a list, an export or a figure may lack it. The service's log names the record."
+    ),
     "unpaid_mails": N_(
         "There were too many emails about unpaid orders, so the shop held some back. Check these orders."
     ),
@@ -143,6 +148,7 @@ JOB_KINDS: Final = {
     "payment": N_("Send a payment to the provider"),
     "refund": N_("Send a refund to the provider"),
     "expire": N_("End an unpaid order"),
+    "failed-documents": N_("Issue an invoice or a credit note that has failed"),
     "old-parcels": N_("Mark old parcels as delivered"),
     "forget-guest": N_("Remove an erased customer from the orders"),
     "forget-customer": N_("Remove an erased customer from the orders"),
@@ -152,7 +158,7 @@ JOB_KINDS: Final = {
     **dict.fromkeys(("users.mail", "order-mail"), N_("Send a mail")),
 }
 # The subject of these jobs begins with the id of an order.
-JOBS_OF_ORDERS: Final = ("payment", "refund", "expire")
+JOBS_OF_ORDERS: Final = ("payment", "refund", "expire", "failed-documents")
 PAYMENT_FAILURES: Final = {
     **dict.fromkeys(("other", "stolen_card"), N_("The bank declined the card.")),
     "action_refused": N_("The payment was not confirmed at the bank."),
@@ -294,6 +300,7 @@ REFUSALS: Final = {
     "too_many_declines": N_("Too many cards were declined. Try again in an hour, or pay in another way."),
     "too_many_payments": N_("There were too many attempts to pay. Cancel the order, and order again."),
     "not_in_order": N_("A number of pieces is too large. Check the numbers in the form."),
+    "too_many_reissues": N_("This invoice cannot be issued again. Correct it outside the shop."),
     "no_e_invoice": N_("There is no e-invoice for this document. Please print its page."),
     "documents_waiting": N_("Some invoices of these days have no number yet. Check that a worker is running."),
     "limit_below_uses": N_("More orders have this coupon already. To end it, switch it off."),
@@ -418,9 +425,9 @@ def device_name(user_agent: str) -> str:
 # The name of each kind of document, and the sentence below its sums.
 DOCUMENTS: Final = {
     "invoice": (N_("Invoice"), N_("This amount is paid. Thank you.")),
-    "cancellation": (N_("Cancellation of invoices"), N_("One new invoice replaces those for the part payments.")),
+    "cancellation": (N_("Invoice cancellation"), N_("A new invoice replaces the cancelled one. No money goes back.")),
     "credit_note": (N_("Credit note"), N_("This amount was refunded.")),
-    "correction": (N_("Correction"), N_("This cancels the credit note: the amount was not refunded.")),
+    "correction": (N_("Correction"), N_("This cancels the credit note that it refers to.")),
     "loss": (N_("Loss"), N_("This amount went back to the customer twice.")),
     "recovery": (N_("Recovery"), N_("This amount had gone back to the customer twice, and has come back.")),
     "dispute_opened": (N_("Dispute opened"), N_("The customer's bank has taken this amount back. It is not a refund.")),

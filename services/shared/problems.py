@@ -97,6 +97,7 @@ PROBLEMS: dict[str, Kind] = {
     "coupon_not_applicable": Kind(409, "The coupon is not for this order"),
     "coupon_needs_account": Kind(409, "The coupon is not for guests"),
     "coupon_throttled": Kind(429, "You tried too many wrong coupon codes", retryable=True),
+    "too_many_reissues": Kind(409, "The invoice was issued again too often"),
     "no_e_invoice": Kind(409, "EN 16931 has no XML for this document"),
     "documents_waiting": Kind(409, "Some documents of this period have no number yet"),
     "limit_below_uses": Kind(409, "The coupon was used more often than this limit"),

@@ -18,6 +18,7 @@ from functools import partial
 from typing import Annotated, Final
 
 import msgspec
+import structlog
 from msgspec import Meta
 
 import kvstore
@@ -26,6 +27,7 @@ from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import read_keys, write
+from services.shared.store.sealing import Unreadable
 from services.shared.web.paging import Page, PageQuery, page_of
 from services.shared.web.tokens import Role
 from services.users.accounts import move_role
@@ -46,6 +48,8 @@ from services.users.sessions import Sessions, check_session
 _BY_RIGHTS: Final = (Role.CUSTOMER, Role.STAFF, Role.ADMIN)
 
 Emails = Annotated[str, Meta(min_length=1, max_length=254, description="Find the account with this email.")]
+
+log = structlog.get_logger("services.users")
 
 
 class UsersQuery(PageQuery, frozen=True):
@@ -83,10 +87,16 @@ class Administration:
         return page.showing(await self._accounts([user_of_index(record.key) for record in page.data]))
 
     async def _accounts(self, ids: list[int]) -> list[User]:
-        """Return these accounts, without those that were erased meanwhile."""
-        found = await read_keys(self._store, map(user_key, ids))
-        values = [record.value for record in found if record is not None]
-        return [user for user in await personal_data(self._store, Service.USERS).decode_all(User, values) if user.email]
+        """Return these accounts, without those that were erased meanwhile, and without damaged ones."""
+        values = [record.value for record in await read_keys(self._store, map(user_key, ids)) if record is not None]
+        try:
+            users = await personal_data(self._store, Service.USERS).decode_all(User, values)
+        except (msgspec.DecodeError, UnicodeDecodeError, Unreadable):
+            if half := len(ids) // 2:
+                return await self._accounts(ids[:half]) + await self._accounts(ids[half:])
+            log.error("a damaged record is left out", record=user_key(ids[0]).decode())
+            return []
+        return [user for user in users if user.email]
 
     async def change_role(self, user_id: int, role: Role, password: str, by: StaffRequest) -> User:
         """Give an account another role, and end its sessions. Raises `Problem`: `not_found`, `last_admin`,

@@ -15,6 +15,7 @@ from msgspec.structs import asdict, astuple
 import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, checked_address
 from services.contracts.invoices import DocumentBody, Invoicing, Seller, Summary
+from services.contracts.orders import OrderBody
 from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.invoices.buyers import read_buyer
 from services.orders.invoices.e_invoice import xml_of
@@ -23,22 +24,27 @@ from services.orders.invoices.issuing import issue_some, summaries_of
 from services.orders.invoices.records import (
     SETTINGS_KEY,
     SUMMARIES,
+    Buyer,
     StoredInvoicing,
     decode_document,
     decode_settings,
     decode_summary,
     document_key,
 )
+from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.prices.records import NEW_VERSION
+from services.orders.shop.damage import readable
 from services.shared.problems import Problem, field_problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, difference
+from services.shared.store.idempotency import Answer
 from services.shared.store.ids import ID_MAX, Id, Moment
 from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, revision_of
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import LongText, Name, RequestBody, Text
-from services.shared.web.endpoints import Access, Call, Condition, Query, get, put
+from services.shared.web.endpoints import Access, Call, Condition, Query, get, post, put
 from services.shared.web.etags import check_match, etag, tagged_response
 from services.shared.web.paging import Page, PageQuery, moment_of, page_of
 from services.shared.web.uploads import Media
@@ -120,7 +126,8 @@ class InvoiceApi:
     async def list_documents(self, call: Call, query: PageQuery) -> web.Response:
         """List all invoices and credit notes, the newest first"""
         page = await page_of(self._store, SUMMARIES, query, reverse=True)
-        return json_response(encode(page.showing(Summary(*astuple(decode_summary(one.value))) for one in page.data)))
+        found = await readable(self._store, page.data, decode_summary)
+        return json_response(encode(page.showing(Summary(*astuple(one)) for one in found)))
 
     @get("/v1/document-export", {200: Media(_CSV)}, access=Access.STAFF, problems=("documents_waiting",))
     async def export_documents(self, call: Call, query: PeriodQuery) -> web.Response:
@@ -143,6 +150,24 @@ class InvoiceApi:
                     await issue_some(self._store)
                     found = (await summaries_of(self._store, [id]))[id]
         return json_response(encode([one for one in found if one.kind.is_for_customer or call.caller.is_staff]))
+
+    @post(
+        "/v1/orders/{id}/reissue-invoice",
+        {200: OrderBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "customer_erased", "too_many_reissues", "unusable_value"),
+    )
+    async def reissue_invoice(self, call: Call, id: Id, body: AddressInput) -> Answer:
+        """Cancel an order's invoice, and issue it again with this name and address
+
+        Its credit notes are issued again too. The new documents have the same figures, and the seller's present
+        details. No money moves, and the order's own addresses stay. This is possible five times.
+        """
+        buyer = body_of(Buyer, checked_address(body), phone="")
+        stored = await personal_data(self._store, Service.ORDERS).encode(buyer, SHOP)
+        return await self._orders.change(call.command, call.caller, id, Draft.reissue_invoice, stored)
 
     @get("/v1/orders/{id}/documents/{number}", {200: DocumentBody}, access=Access.SIGNED_IN)
     async def read_document(self, call: Call, id: Id, number: DocumentNumber) -> web.Response:
@@ -167,7 +192,7 @@ class InvoiceApi:
         document = record and decode_document(record.value)
         if not document or not (document.summary.kind.is_for_customer or call.caller.is_staff):
             raise Problem("not_found", "The order has no such document")
-        buyer = await read_buyer(self._store, order_id)
+        buyer = await read_buyer(self._store, order_id, document.edition)
         if buyer is not None and call.caller.is_staff and order.user_id != call.caller.user_id:
             await self._audit.record_view(call.staff, order.user_id)
         return DocumentBody(**asdict(document), buyer=buyer)

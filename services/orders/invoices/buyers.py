@@ -25,9 +25,9 @@ _NOBODY: Final = Buyer(*[""] * len(Buyer.__struct_fields__))  # so that a later 
 log = structlog.get_logger("services.orders")
 
 
-async def read_buyer(store: kvstore.Client, order_id: int) -> PostalAddress | None:
-    """Return the buyer of an invoiced order, or None if it has none, or no longer has one."""
-    kept, address = await read_keys(store, (buyer_key(order_id), address_key(order_id)))
+async def read_buyer(store: kvstore.Client, order_id: int, edition: int) -> PostalAddress | None:
+    """Return the buyer of an order's documents of this edition, or None if they have none, or no longer have one."""
+    kept, address = await read_keys(store, (buyer_key(order_id, edition), address_key(order_id)))
     personal = personal_data(store, Service.ORDERS)
     if kept is not None:
         buyer = await personal.decode(Buyer, kept.value)

@@ -24,8 +24,11 @@ def document_of(
     cancelled_at = max((one.number for one in earlier if one.kind is DocumentKind.CANCELLATION), default=0)
     invoices = [one for one in earlier if one.kind is DocumentKind.INVOICE and one.number > cancelled_at]
     named: Sequence[Summary] = ()
+    sold_on = None
     if cause.kind is DocumentKind.INVOICE:
         lines = _sold(cause, order, invoices)
+        if cause.edition:  # it is issued again
+            named, sold_on = [one for one in earlier if one.kind is DocumentKind.INVOICE][-1:], earlier[0].issued_on
     elif cause.kind is DocumentKind.CANCELLATION:
         lines, named = _amounts(_sum_of(invoices)), invoices
     elif cause.kind is DocumentKind.CREDIT_NOTE:
@@ -58,7 +61,17 @@ def document_of(
         refers_to=Reference(named[0].number, named[0].issued_on) if named else None,
     )
     refunded = _refunded_goods(refund, order), refund is not None and bool(refund.shipping)
-    return StoredDocument(summary, settings.seller, order.number, quote.prices, quote.coupon, tuple(lines), *refunded)
+    return StoredDocument(
+        summary,
+        settings.seller,
+        order.number,
+        quote.prices,
+        quote.coupon,
+        tuple(lines),
+        *refunded,
+        cause.edition,
+        sold_on,
+    )
 
 
 def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[DocumentLine]:

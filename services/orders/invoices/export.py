@@ -14,6 +14,7 @@ from services.contracts.prices import rate_text
 from services.orders.invoices.issuing import issue_all
 from services.orders.invoices.records import (
     COUNTER_KEY,
+    SUMMARIES,
     WAITING,
     Counter,
     decode_cause,
@@ -21,6 +22,7 @@ from services.orders.invoices.records import (
     decode_summary,
     summary_key,
 )
+from services.orders.shop.damage import readable
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.ids import order_number, parse_moment
 from services.shared.store.records import read_values
@@ -39,10 +41,11 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     if from_ms > to_ms:
         raise parameter_problem("issued_to", "not_combinable", "issued_to is before issued_from")
     waiting = (await store.range(prefix=WAITING, limit=1)).records  # there are many if no worker runs
-    if waiting and decode_cause(waiting[0].value).at_ms < to_ms and not await issue_all(store):
+    is_due = all(cause.at_ms < to_ms for cause in await readable(store, waiting, decode_cause))
+    if waiting and is_due and not await issue_all(store):
         raise Problem("documents_waiting", "Check that a worker is running, and try again")
     (counter,) = await read_values(store, [COUNTER_KEY], decode_counter) or [Counter()]
-    first, end = [await _first_from(store, at_ms, counter.number) for at_ms in (from_ms, to_ms)]
+    first, end = [await _first_from(store, at_ms, counter) for at_ms in (from_ms, to_ms)]
     count = (await store.range(summary_key(first), summary_key(end), count_only=True)).count if first < end else 0
     if count > DOCUMENTS_MAX:
         detail = f"The period has {count} documents, and a file at most {DOCUMENTS_MAX}: choose a shorter one"
@@ -53,22 +56,33 @@ async def export(store: kvstore.Client, from_ms: int, to_ms: int) -> bytes:
     while first < end:  # summaries never change, so the pages need no common revision
         page = (await store.range(summary_key(first), summary_key(end), limit=_PAGE)).records
         assert page, "the number before `end` has a document"
-        summaries = [decode_summary(record.value) for record in page]
-        writer.writerows(row for summary in summaries for row in _rows(summary))
-        first = summaries[-1].number + 1
+        for record in page:
+            number = int(record.key.removeprefix(SUMMARIES))
+            rows = [row for summary in await readable(store, [record], decode_summary) for row in _rows(summary)]
+            writer.writerows(rows or [[number_text(number), "damaged", *[""] * (len(COLUMNS) - 2)]])
+            first = number + 1
     return text.getvalue().encode()
 
 
-async def _first_from(store: kvstore.Client, at_ms: int, last: int) -> int:
+async def _first_from(store: kvstore.Client, at_ms: int, counter: Counter) -> int:
     """Return the number after that of the last document before a moment. Times rise with the numbers, so this bisects.
-    Between two series, numbers have no document."""
-    low, high = 1, last + 1
+    Between two series, numbers have no document. A damaged document has the time of the next one."""
+    low, high = 1, counter.number + 1
     while low < high:
         middle = (low + high) // 2
-        (record,) = (await store.range(summary_key(middle), summary_key(last + 1), limit=1)).records
-        summary = decode_summary(record.value)
-        low, high = (summary.number + 1, high) if (parse_moment(summary.issued_at) or 0) < at_ms else (low, middle)
+        number, issued_ms = await _next_readable(store, middle, counter)
+        low, high = (number + 1, high) if issued_ms < at_ms else (low, middle)
     return low
+
+
+async def _next_readable(store: kvstore.Client, first: int, counter: Counter) -> tuple[int, int]:
+    """Return the number and the time of the first document from `first` on that is not damaged, or of the last one."""
+    while first < counter.number:
+        (record,) = (await store.range(summary_key(first), summary_key(counter.number + 1), limit=1)).records
+        for summary in await readable(store, [record], decode_summary):
+            return summary.number, parse_moment(summary.issued_at) or 0
+        first = int(record.key.removeprefix(SUMMARIES)) + 1
+    return counter.number, counter.issued_ms
 
 
 def _rows(summary: Summary) -> Iterator[list[str]]:

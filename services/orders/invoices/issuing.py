@@ -3,6 +3,10 @@
 A sale never touches the counter, so sales do not make each other fail. It only appends a `Cause`. One transaction takes
 many causes: it deletes them, writes their documents, and moves the counter, if nobody else has moved it. So any number
 of processes may try at once, and may die at any moment. No number is left out, and no cause gets two.
+
+If a document cannot be made, the transaction sets its cause aside without a number, and all other orders go on. Later
+causes of that order follow it, because each document builds on the earlier ones. A job of the order tries them again,
+and the order needs attention until that succeeds.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ from datetime import datetime, time, timedelta
 from typing import Final
 from zoneinfo import ZoneInfo
 
+import structlog
 from msgspec.structs import astuple
 
 import kvstore
@@ -20,26 +25,35 @@ from services.contracts.invoices import Summary, before_series
 from services.orders.invoices.contents import document_of
 from services.orders.invoices.records import (
     COUNTER_KEY,
+    REISSUES_MAX,
     SETTINGS_KEY,
     WAITING,
+    Cause,
     Counter,
+    StoredDocument,
     StoredSummary,
     buyer_key,
     decode_cause,
     decode_counter,
+    decode_document,
     decode_settings,
     decode_summary,
     document_key,
     documents_of,
+    failed_of,
     issue_job,
     summary_key,
 )
+from services.orders.order.order_store import OrderStore
 from services.orders.order.records import decode_order, decode_refund, order_key, part_key
+from services.orders.shop.damage import readable
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
 from services.shared.work import jobs
 
+FAILED_JOB: Final = "failed-documents"  # its subject is the id of an order, or 0 for causes that cannot be read
+DOCUMENT_FAILED: Final = "document_failed"  # an attention code, and the reason of that job
 FORGET_BUYER: Final = "forget-buyer"  # its subject is the id of an order
 
 # A document needs three of the 1,024 operations of a transaction. The largest orders have some 270 KB, so a
@@ -47,13 +61,16 @@ FORGET_BUYER: Final = "forget-buyer"  # its subject is the id of an order
 BATCH: Final = 100
 _BATCH_BYTES: Final = 256 * 1024  # a transaction takes no further document after this. So it stays below 1 MiB
 _BATCHES_MAX: Final = 50  # in one attempt of a job. Then a new job goes on
+_DAY_MS: Final = 24 * 3_600_000
+
+log = structlog.get_logger("services.orders")
 
 
-async def issue_some(store: kvstore.Client) -> bool:
-    """Give numbers to the oldest waiting documents. Return whether all that were waiting have one now. Raises
-    `KvError`."""
+async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
+    """Give numbers to the oldest documents that wait under `prefix`. Return whether none is left there. Raises
+    `KvError`, and `Again` if a document that was set aside fails again."""
     reads = [
-        kvstore.Range(WAITING, kvstore.prefix_end(WAITING), BATCH),
+        kvstore.Range(prefix, kvstore.prefix_end(prefix), BATCH),
         *map(kvstore.Range, (COUNTER_KEY, SETTINGS_KEY)),
     ]
     waiting, counted, stored = (await store.txn(success=reads)).ranges
@@ -63,39 +80,65 @@ async def issue_some(store: kvstore.Client) -> bool:
     counter = decode_counter(counted.records[0].value) if counted.records else Counter()
     if counted.is_from_backup(record_of(counted)):  # customers may have documents with the next numbers
         counter = Counter(max(counter.number, before_series(now_ms())), counter.issued_ms)
-    causes = [decode_cause(record.value) for record in waiting.records]
+    causes = await readable(store, waiting.records, decode_cause)
     keys = {order_key(cause.order_id) for cause in causes}
     keys.update(part_key("refund", cause.order_id, cause.refund) for cause in causes if cause.refund)
     found = {record.key: record.value for record in await read_keys(store, keys) if record is not None}
     earlier = await summaries_of(store, list({cause.order_id for cause in causes if cause.place > 1}))
 
-    writes: list[kvstore.Operation] = []
-    size_bytes = taken = 0
-    for record, cause in zip(waiting.records, causes, strict=True):
-        order_id = cause.order_id
-        counter = Counter(counter.number + 1, max(counter.issued_ms, cause.at_ms))
-        refund = decode_refund(found[part_key("refund", order_id, cause.refund)]) if cause.refund else None
-        before = earlier.setdefault(order_id, [])
+    def documented(cause: Cause, counter: Counter) -> StoredDocument:
+        before = earlier.setdefault(cause.order_id, [])
         del before[cause.place - 1 :]  # another process may have been faster. Then the comparison below fails
-        document = document_of(cause, counter, settings, decode_order(found[order_key(order_id)]), refund, before)
+        if len(before) < cause.place - 1:
+            raise LookupError("an earlier document of the order has failed, or is damaged")
+        order = decode_order(found[order_key(cause.order_id)])
+        refund = decode_refund(found[part_key("refund", order.id, cause.refund)]) if cause.refund else None
+        document = document_of(cause, counter, settings, order, refund, before)
         before.append(document.summary)
-        puts = [
-            kvstore.Put(document_key(order_id, counter.number), encode(document)),
-            kvstore.Put(summary_key(counter.number), encode(StoredSummary(*astuple(document.summary)))),
-        ]
-        writes += [*puts, kvstore.Delete(record.key)]
+        return document
+
+    writes: dict[bytes, kvstore.Operation] = {}  # by key, so the counter is written once
+    size_bytes = taken = 0
+    for record in waiting.records:
+        order_id = 0
+        try:
+            cause = decode_cause(record.value)
+            order_id, following = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, cause.at_ms))
+            document = documented(cause, following)
+            puts = [
+                kvstore.Put(document_key(order_id, following.number), encode(document)),
+                kvstore.Put(summary_key(following.number), encode(StoredSummary(*astuple(document.summary)))),
+                kvstore.Put(COUNTER_KEY, encode(following)),
+            ]
+            counter = following
+        except Exception as error:  # a bug or a damaged record, which must not stop the documents of other orders
+            log.error("a document could not be made", order=order_id, exc_info=error)
+            if prefix != WAITING:
+                if writes:
+                    break
+                raise Again(DOCUMENT_FAILED) from error
+            puts = [
+                kvstore.Put(failed_of(order_id) + record.key.removeprefix(WAITING), record.value),
+                jobs.put(Service.ORDERS, FAILED_JOB, str(order_id), traceparent=""),
+            ]
+        writes |= {put.key: put for put in puts} | {record.key: kvstore.Delete(record.key)}
         size_bytes, taken = size_bytes + sum(len(put.value) for put in puts), taken + 1
         if size_bytes > _BATCH_BYTES:
             break
-    unchanged = kvstore.unchanged(COUNTER_KEY, revision_of(record_of(counted)))
-    result = await store.txn([unchanged], [*writes, kvstore.Put(COUNTER_KEY, encode(counter))])
-    return result.succeeded and taken == len(causes) and not waiting.more
+    # A process that only sets causes aside does not move the counter. But it takes the oldest cause.
+    oldest = waiting.records[0]
+    compare = [
+        kvstore.unchanged(COUNTER_KEY, revision_of(record_of(counted))),
+        kvstore.unchanged(oldest.key, oldest.mod_revision),
+    ]
+    result = await store.txn(compare, list(writes.values()))
+    return result.succeeded and taken == len(waiting.records) and not waiting.more
 
 
-async def issue_all(store: kvstore.Client) -> bool:
+async def issue_all(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
     """Do what `issue_some` does, for some thousand documents."""
     for _ in range(_BATCHES_MAX):
-        if await issue_some(store):
+        if await issue_some(store, prefix):
             return True
     return False
 
@@ -106,13 +149,26 @@ async def issue_documents(store: kvstore.Client, run: JobRun) -> None:
     await run.finish(success=[] if is_done else [issue_job(max(now_ms(), run.job.due_ms))])
 
 
+async def issue_failed(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
+    """The handler of `FAILED_JOB`."""
+    order_id = int(run.job.subject)
+    try:
+        if not await issue_all(store, failed_of(order_id)):
+            raise Again("contended")
+    except Again as again:
+        if again.code == DOCUMENT_FAILED:
+            await orders.apply(order_id, lambda draft: draft.want_attention(DOCUMENT_FAILED))
+        raise
+    await orders.finish(run, order_id, lambda draft: draft.mark_attended(DOCUMENT_FAILED))
+
+
 async def summaries_of(store: kvstore.Client, order_ids: Sequence[int]) -> dict[int, list[Summary]]:
-    """Return the documents of each order, the oldest first."""
+    """Return the documents of each order, the oldest first. A damaged one is left out."""
     prefixes = map(documents_of, order_ids)
     found = await read_ranges(store, [kvstore.Range(one, kvstore.prefix_end(one), keys_only=True) for one in prefixes])
     keys = [summary_key(int(record.key.rpartition(b"/")[2])) for records in found for record in records]
     summaries: dict[int, list[Summary]] = {order_id: [] for order_id in order_ids}
-    for summary in await read_values(store, keys, decode_summary):
+    for summary in await readable(store, await read_keys(store, keys), decode_summary):
         summaries[summary.order_id].append(Summary(*astuple(summary)))
     return summaries
 
@@ -123,11 +179,15 @@ async def forget_buyer(store: kvstore.Client, run: JobRun) -> None:
     order_id = int(run.job.subject)
     if not await issue_all(store):  # a waiting document counts too
         raise Again("contended")
-    if summaries := (await summaries_of(store, [order_id]))[order_id]:
+    if (await store.range(prefix=failed_of(order_id), limit=1)).records:  # it will need its buyer
+        await run.finish(success=[jobs.put(Service.ORDERS, FORGET_BUYER, run.job.subject, due_ms=now_ms() + _DAY_MS)])
+        return
+    newest = await store.range(prefix=documents_of(order_id), limit=1, reverse=True)
+    if newest.records:
         (settings,) = await read_values(store, [SETTINGS_KEY], decode_settings)
-        free_on = settings.last_day_kept(summaries[-1].issued_on) + timedelta(days=1)
+        free_on = settings.last_day_kept(decode_document(newest.records[0].value).summary.issued_on) + timedelta(days=1)
         free_ms = int(datetime.combine(free_on, time.min, ZoneInfo(settings.time_zone)).timestamp()) * 1000
         if now_ms() < free_ms:
             await run.finish(success=[jobs.put(Service.ORDERS, FORGET_BUYER, run.job.subject, due_ms=free_ms)])
             return
-    await run.finish(success=[kvstore.Delete(buyer_key(order_id))])
+    await run.finish(success=[kvstore.Delete(buyer_key(order_id, one)) for one in range(REISSUES_MAX + 1)])

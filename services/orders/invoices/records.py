@@ -4,10 +4,12 @@
 |---|---|
 | `invoicing` | `StoredInvoicing`. It is never deleted. A change also writes the version of the price tables |
 | `document-waiting/{revision}-{n}` | `Cause`: a document that has no number yet. The keys are in the order of commits |
+| `document-failed/{order}/{revision}-{n}` | `Cause`: its document could not be made. The order is 0 if it is unknown |
 | `document-counter` | `Counter`: the last number |
 | `document/{number}` | `StoredSummary` |
 | `order-document/{order}/{number}` | `StoredDocument` |
 | `document-buyer/{order}` | `Buyer`. It is written before the order's address is changed or erased (`buyers.py`) |
+| `document-buyer/{order}/{edition}` | `Buyer` of an invoice that was issued again, and of the documents after it |
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from typing import Final, Protocol
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts import credit
@@ -31,12 +34,15 @@ from services.shared.work import jobs
 
 SETTINGS_KEY: Final = b"orders/invoicing"
 WAITING: Final = b"orders/document-waiting/"
+FAILED: Final = b"orders/document-failed/"
 COUNTER_KEY: Final = b"orders/document-counter"
 SUMMARIES: Final = b"orders/document/"
 DOCUMENTS: Final = b"orders/order-document/"
 BUYERS: Final = b"orders/document-buyer/"
 
 ISSUE_JOB: Final = "issue-documents"
+# Each time takes new numbers, and writes all credit notes again. Nobody misspells a name more often.
+REISSUES_MAX: Final = 5
 OUTSIDE: Final = "outside"  # in the place of a provider
 # All causes within this time share one job, which is due at the end of it. So a busy shop numbers many at once.
 _SHARED_MS: Final = 250
@@ -74,7 +80,7 @@ class Counter(Struct, frozen=True, tag_field="v", tag=1):
 class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` and `uncharged` have
     these fields of each line at that moment, or are empty without cancelled pieces. `by_rate` is the refund's split
-    then."""
+    then. `edition` is the order's."""
 
     kind: DocumentKind
     order_id: int
@@ -87,6 +93,7 @@ class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     at_ms: int = 0
     cancelled: tuple[int, ...] = ()
     uncharged: tuple[int, ...] = ()
+    edition: int = 0
 
 
 decode_settings = msgspec.json.Decoder(StoredInvoicing).decode
@@ -108,8 +115,12 @@ def document_key(order_id: int, number: int) -> bytes:
     return b"%b%016d" % (documents_of(order_id), number)
 
 
-def buyer_key(order_id: int) -> bytes:
-    return b"%b%d" % (BUYERS, order_id)
+def failed_of(order_id: int) -> bytes:
+    return b"%b%d/" % (FAILED, order_id)
+
+
+def buyer_key(order_id: int, edition: int = 0) -> bytes:
+    return b"%b%d/%d" % (BUYERS, order_id, edition) if edition else b"%b%d" % (BUYERS, order_id)
 
 
 def issue_job(now_ms: int) -> kvstore.Put:
@@ -130,7 +141,21 @@ class Books(Protocol):
 
 
 def causes(old: Books, new: Books) -> Iterator[Cause]:
-    """Yield the money that a change of an order has moved. This compares records, so no rule can forget a document."""
+    """Yield the documents that a change of an order needs. This compares records, so no rule can forget one."""
+    edition = old.order.edition
+    for cause in _moved(old, new):
+        yield replace(cause, edition=edition) if edition else cause
+    if new.order.edition != edition:
+        payment = new.payments[new.order.live_payment]
+        sale = payment.order_id, new.order.captured, payment.provider, payment.charge
+        given = [one for one in new.refunds.values() if one.state in _GIVEN and one.is_for_customer]
+        yield from (_of_refund(DocumentKind.CORRECTION, one, new, edition) for one in given)
+        yield Cause(DocumentKind.CANCELLATION, *sale, edition=edition)
+        yield Cause(DocumentKind.INVOICE, *sale, edition=new.order.edition)
+        yield from (_of_refund(DocumentKind.CREDIT_NOTE, one, new, new.order.edition) for one in given)
+
+
+def _moved(old: Books, new: Books) -> Iterator[Cause]:
     for attempt, payment in new.payments.items():
         was = old.payments.get(attempt)
         where, invoiced = (payment.provider, payment.charge), was.captured if was else 0
@@ -148,8 +173,7 @@ def causes(old: Books, new: Books) -> Iterator[Cause]:
             continue
         for kind, one in ((DocumentKind.CORRECTION, before), (DocumentKind.CREDIT_NOTE, refund)):
             if one is not None and one.state in _GIVEN:
-                where = _way_of(one, new.payments[one.attempt])
-                yield Cause(kind, one.order_id, one.amount, *where, number, one.by_rate)
+                yield _of_refund(kind, one, new)
     for news, amount in new.order.disputes.news_since(old.order.disputes):
         payment = new.payments[new.order.live_payment]
         yield Cause(DocumentKind(news), payment.order_id, amount, payment.provider, payment.charge)
@@ -157,6 +181,11 @@ def causes(old: Books, new: Books) -> Iterator[Cause]:
 
 def _is_paid(order: Order) -> bool:
     return order.captured + sum(line.uncharged for line in order.lines) >= order.total
+
+
+def _of_refund(kind: DocumentKind, refund: Refund, books: Books, edition: int = 0) -> Cause:
+    where = _way_of(refund, books.payments[refund.attempt])
+    return Cause(kind, refund.order_id, refund.amount, *where, refund.number, refund.by_rate, edition=edition)
 
 
 def _way_of(refund: Refund, payment: Payment) -> tuple[str, str]:

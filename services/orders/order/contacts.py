@@ -20,6 +20,7 @@ import kvstore
 from services.contracts.orders import GUEST_IDS, ContactBody
 from services.orders.order.bodies import contact_body
 from services.orders.order.records import ShipTo, address_key, decode_order, order_key
+from services.orders.shop.damage import DAMAGED, report_damage
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
@@ -40,11 +41,14 @@ async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
 async def read_contacts(store: kvstore.Client, order_ids: Sequence[int]) -> dict[int, ContactBody]:
     """Return the contacts of those of these orders that have one, in the same sequence."""
     personal = personal_data(store, Service.ORDERS)
-    return {
-        order_id: contact_body(order_id, await personal.decode(ShipTo, record.value))
-        for order_id, record in zip(order_ids, await read_keys(store, map(address_key, order_ids)), strict=True)
-        if record is not None
-    }
+    contacts = {}
+    for order_id, record in zip(order_ids, await read_keys(store, map(address_key, order_ids)), strict=True):
+        try:
+            if record is not None:
+                contacts[order_id] = contact_body(order_id, await personal.decode(ShipTo, record.value))
+        except DAMAGED:
+            await report_damage(store, address_key(order_id))
+    return contacts
 
 
 async def network_number(personal: PersonalData, address: str) -> int:

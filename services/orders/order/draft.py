@@ -43,7 +43,7 @@ import kvstore
 from services.contracts.orders import CLAIM_MS, HoldReason, PaymentFlow
 from services.contracts.states import IN_FLIGHT, LIVE, ORDER, TAKEN, OrderEvent, OrderState, PaymentEvent, PaymentState
 from services.orders.catalogue.records import allocated_key, on_hand_key, reserved_key
-from services.orders.invoices.records import WAITING, buyer_key, causes, issue_job
+from services.orders.invoices.records import REISSUES_MAX, WAITING, buyer_key, causes, issue_job
 from services.orders.order.bodies import order_of, part_body
 from services.orders.order.declined_cards import OPEN, record_decline
 from services.orders.order.mail_jobs import mail_job, news_for_customer, news_for_shop
@@ -361,6 +361,20 @@ class Draft:
         if self.order.is_invoiced and not self.order.documents:
             key = buyer_key(self.order.id)
             self._writes[key] = kvstore.Put(key, buyer)
+
+    def reissue_invoice(self, buyer: bytes) -> None:
+        """Cancel the order's invoice and its credit notes, and issue them again to `buyer`, which is a `Buyer` as it is
+        stored. Raises `Problem`: `order_state`, `customer_erased`, `too_many_reissues`."""
+        if not (self.order.is_invoiced and self.order.captured >= max(1, self.order.owed)):
+            raise Problem("order_state", "Only the invoice of an order that was paid in full can be issued again")
+        if self.order.forget_by_ms:
+            raise Problem("customer_erased", "The customer is erased, so no new name can be stored")
+        if self.order.edition >= REISSUES_MAX:
+            raise Problem("too_many_reissues", f"This is possible {REISSUES_MAX} times: correct it outside the shop")
+        self.set(edition=self.order.edition + 1)
+        key = buyer_key(self.order.id, self.order.edition)
+        self._writes[key] = kvstore.Put(key, buyer)
+        self.add_event("order.invoice_reissued")
 
     def forget_contact(self) -> None:
         """Remove the addresses, the email, the typed texts, and what the customer has sent with payments. While claims

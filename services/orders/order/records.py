@@ -150,6 +150,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
     - `withdrawn_links`: how often staff have withdrawn the link of a guest (`contacts.py`).
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
+    - `edition`: how often staff have issued its invoice again.
     - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each
       change of the refunded money or of the attention codes. The expected answer to a capture or refund does not count.
     - `stock`: the number in which the stock of the unshipped pieces counts.
@@ -213,6 +214,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     withdrawn_links: int = 0
     is_invoiced: bool = False
     documents: int = 0
+    edition: int = 0
     changes: int = 0
     text_key: bytes = b""
 

@@ -10,6 +10,7 @@ from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import InboxMark, decode_payment, decode_refund, inbox_key, part_key
 from services.orders.payments.provider import News, Operation, WebhookEvent, parts_of_key
+from services.orders.shop.damage import readable
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
@@ -42,13 +43,11 @@ class Inbox:
             self._store, (key, part_key("refund" if is_refund else "payment", order_id, number))
         )
         kind, subject, is_stored = PAYMENT_JOB, payment_subject(order_id, attempt), False
-        if part is not None and is_refund:
-            kind, subject = REFUND_JOB, payment_subject(order_id, number)
-            state = decode_refund(part.value).state
+        for refund in await readable(self._store, [part] if is_refund else [], decode_refund):
+            kind, subject, state = REFUND_JOB, payment_subject(order_id, number), refund.state
             may_fail = state is RefundState.SUCCEEDED and event.news is not News.ANSWER
             is_stored = state is not RefundState.PENDING and not may_fail
-        elif part is not None:
-            payment = decode_payment(part.value)
+        for payment in await readable(self._store, [] if is_refund else [part], decode_payment):
             is_known = name == Operation.AUTHORISE or event.key == payment.request_key
             may_be_late = payment.flow.may_arrive_late and payment.state not in LIVE
             is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late

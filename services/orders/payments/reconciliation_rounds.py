@@ -25,9 +25,10 @@ from services.contracts.states import OrderState
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, may_have_old_parcels
 from services.orders.order.draft import PAYMENT_JOB, payment_subject
 from services.orders.order.records import STATE_INDEX, decode_order, order_key
+from services.orders.shop.damage import readable
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
-from services.shared.store.records import read_values
+from services.shared.store.records import read_keys
 from services.shared.work import jobs
 
 RECONCILE_JOB: Final = "reconcile"
@@ -67,7 +68,8 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     orders = STATE_INDEX + state.encode() + b"/"
     page = await store.range(orders + after.encode(), kvstore.prefix_end(orders), limit=PAGE, keys_only=True)
     places = [record.key[len(orders) :] for record in page.records]
-    read = await read_values(store, (order_key(ID_MAX - int(place)) for place in places), decode_order)
+    records = await read_keys(store, (order_key(ID_MAX - int(place)) for place in places))
+    read = await readable(store, records, decode_order)
     recent = [one for one in read if state is OrderState.CONFIRMED or one.created_ms > now - ENDED_FOR_MS]
     # `is_regular`: if the provider is away, the payment's job is dropped. Otherwise there would be a waiting job for
     # each order.

@@ -33,6 +33,7 @@ from services.orders.prices.records import (
     decode_tables,
     uses_key,
 )
+from services.orders.shop.damage import readable
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import TEXT_CHARS_MAX, AuditLog, Change, difference
 from services.shared.store.ids import Moment, parse_moment, timestamp
@@ -146,7 +147,7 @@ class PriceApi:
         Ordered by code.
         """
         page = await page_of(self._store, COUPONS, query)
-        coupons = [decode_coupon(record.value) for record in page.data]
+        coupons = await readable(self._store, page.data, decode_coupon)
         uses = await read_keys(self._store, [uses_key(coupon.code) for coupon in coupons])
         return json_response(encode(page.showing(map(_coupon_body, coupons, uses))))
 

@@ -12,7 +12,10 @@ import kvstore
 from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody
 from services.orders.actions import packing_slip_of
 from services.orders.order.contacts import read_contacts
+from services.orders.order.draft import FullOrder
 from services.orders.order.order_store import OrderStore
+from services.orders.order.records import order_key
+from services.orders.shop.damage import DAMAGED, report_damage
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch, StaffQuery
 from services.shared.store.audit_log import AuditLog
@@ -63,10 +66,18 @@ class DeskEndpoints:
     async def list_packing_slips(self, call: Call, query: SlipQuery) -> web.Response:
         """Read the packing slips of several orders
 
-        They come in the sequence of `orders`. An id that no order has is left out.
+        They come in the sequence of `orders`. An id that no order has is left out, and so is a damaged order.
         """
+
+        async def read(order_id: int) -> FullOrder | None:
+            try:
+                return await self._orders.read(order_id)
+            except DAMAGED:
+                await report_damage(self._store, order_key(order_id))
+                return None
+
         ids = list(dict.fromkeys(map(int, query.orders.split(","))))
-        found = [one for one in await asyncio.gather(*map(self._orders.read, ids)) if one is not None]
+        found = [one for one in await asyncio.gather(*map(read, ids)) if one is not None]
         contacts = await read_contacts(self._store, ids)
         await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
         return json_response(encode([packing_slip_of(one, contacts.get(one.order.id), now_ms()) for one in found]))

@@ -15,7 +15,7 @@ Rules
    once in `KEPT_S`, so erased data leaves the memory too.
 6. If the position is missing, or if events were lost, all entries are made again. Meanwhile the old ones serve.
 7. A damaged record spoils only the entry of its own order: it becomes empty, so it keeps no personal data. The log
-   names the order, and the auditor reports it.
+   names the order, the owner gets an alarm, and the auditor reports it.
 """
 
 from __future__ import annotations
@@ -54,13 +54,14 @@ from services.orders.order.records import (
 )
 from services.orders.order.texts import open_texts
 from services.orders.payments.refund_parts import Refunded
+from services.orders.shop.damage import DAMAGED, report_damage
 from services.orders.staff.terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import KEPT_S, SHOP, personal_data
 from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of
-from services.shared.store.sealing import Personal, Unreadable
+from services.shared.store.sealing import Personal
 
 BLOCKS: Final = b"orders/order-index/"
 POSITION_KEY: Final = b"orders/order-index-position"
@@ -354,10 +355,10 @@ class OrderIndex:
         """Return the entries of these orders. That of an order with a damaged record is empty."""
         try:
             return await self._entries(ids)
-        except (msgspec.DecodeError, Unreadable):
+        except DAMAGED:
             if half := len(ids) // 2:
                 return await self._readable_entries(ids[:half]) | await self._readable_entries(ids[half:])
-            log.error("a damaged record keeps an order out of the index", order=ids[0])
+            await report_damage(self._store, order_key(ids[0]))
             return {ids[0]: (0, "")}
 
     async def _entries(self, ids: Collection[int]) -> dict[int, _Entry]:

@@ -39,11 +39,12 @@ from services.orders.order.records import (
     order_key,
     user_orders_of,
 )
+from services.orders.shop.damage import readable
 from services.orders.staff.index import OrderIndex, Snapshot
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.ids import ID_MAX, Moment, parse_order_number
-from services.shared.store.records import read_keys, read_values
+from services.shared.store.records import read_keys
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
 from services.shared.web.tokens import Caller
 
@@ -251,9 +252,9 @@ class OrderSearch:
             size = _READ_AT_ONCE if looked_at else query.limit  # first a page; then more, since few seem to match
             for record in await read_keys(self._store, map(order_key, found.ids[looked_at : looked_at + size])):
                 looked_at += 1
-                if record is None:  # a number that no order has
+                if not (read := await readable(self._store, [record], decode_order)):  # or no order has this number
                     continue
-                order = decode_order(record.value)
+                (order,) = read
                 lines_scanned += len(order.lines)
                 if wanted.matches(order) and (query.waits_for is None or index.waits_for(order.id, query.waits_for)):
                     chosen.append(order)
@@ -318,7 +319,10 @@ class OrderSearch:
             ids = []
         if invoice := _INVOICE.fullmatch(query.q.strip()):
             key = summary_key(int(invoice[1].replace("-", "")))
-            ids += [summary.order_id for summary in await read_values(self._store, [key], decode_summary)]
+            ids += [
+                summary.order_id
+                for summary in await readable(self._store, [await self._store.get(key)], decode_summary)
+            ]
         if query.or_user_id is not None:
             found = await self._store.range(prefix=user_orders_of(query.or_user_id), limit=SCANNED_MAX, keys_only=True)
             ids += [int(record.key.rpartition(b"/")[2]) for record in found.records]

@@ -20,6 +20,7 @@ from services.contracts.states import OrderState
 from services.orders.order.id_indexes import id_at, indexes_of, read_places, span_of
 from services.orders.order.movements import SOON_MS, Movement, decode_movement, first_movement, movements_from
 from services.orders.order.records import STATE_INDEX, decode_order, order_key
+from services.orders.shop.damage import readable
 from services.shared.problems import parameter_problem
 from services.shared.store.ids import Moment, timestamp
 from services.shared.store.records import read_ranges
@@ -78,15 +79,14 @@ async def read_statistics(store: kvstore.Client, query: StatisticsQuery) -> Stat
             if count > ORDERS_MAX or size_bytes > BYTES_MAX:
                 is_complete = False
                 break
-            order = decode_order(record.value)
-            sums_at(order.created_ms).placed += 1
-            if movement := first_movement(order):
-                sums_at(movement.at_ms).add(movement)
+            for order in await readable(store, [record], decode_order):
+                sums_at(order.created_ms).placed += 1
+                if movement := first_movement(order):
+                    sums_at(movement.at_ms).add(movement)
     begin, end, left = movements_from(starts.start), movements_from(starts.stop), MOVEMENTS_MAX
     while begin < end:
         page = await store.range(begin, end, limit=min(left, _PLACES_AT_ONCE), revision=revision, reverse=True)
-        for record in page.records:
-            movement = decode_movement(record.value)
+        for movement in await readable(store, page.records, decode_movement):
             sums_at(movement.at_ms).add(movement)
         left -= len(page.records)
         if not (page.more and left):

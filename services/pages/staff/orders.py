@@ -27,7 +27,7 @@ from services.pages.shop.orders import ID
 from services.pages.staff.overview import JOB_ACTIONS, day_of
 from services.pages.staff.packing import tracking_of
 from services.pages.visit import Visit
-from services.pages.wording import JOBS_OF_ORDERS, N_, STATES, WORK_LISTS
+from services.pages.wording import BILLING, JOBS_OF_ORDERS, N_, STATES, WORK_LISTS
 from services.shared.web import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
@@ -215,6 +215,15 @@ async def write_off(visit: Visit) -> None:
     visit.say(N_("The cash is written off."))
 
 
+async def reissue_invoice(visit: Visit) -> None:
+    try:
+        await visit.command(order_path(visit, "/reissue-invoice"), visit.address(BILLING))
+    except Refusal as refusal:  # otherwise it would mark a field of the delivery address
+        refusal.errors = tuple(replace(one, pointer=f"/{BILLING}{one.pointer[1:]}") for one in refusal.errors)
+        raise
+    visit.say(N_("The invoice is cancelled and issued again."))
+
+
 async def withdraw_link(visit: Visit) -> None:
     await visit.command(order_path(visit, "/withdraw-link"))
     visit.say(N_("The link no longer works. Later mails have a new one."))
@@ -275,6 +284,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "cancel": cancel_order,
     "cancel-lines": cancel_lines,
     "write-off": write_off,
+    "reissue": reissue_invoice,
     "withdraw-link": withdraw_link,
     "address": change_address,
     "return": request_return,

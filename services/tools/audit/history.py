@@ -66,6 +66,7 @@ PART_PATHS: Final[Mapping[str, Paths]] = {
 _REMARKS: Final = (
     "order.lines_cancelled",
     "order.lines_lost",
+    "order.invoice_reissued",
     "order.dispute_opened",
     "order.dispute_won",
     "order.dispute_lost",

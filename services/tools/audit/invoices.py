@@ -11,9 +11,11 @@ from msgspec.structs import astuple
 import kvstore
 from services.contracts.invoices import Document, begins_series
 from services.contracts.prices import Taxed
+from services.orders.invoices.issuing import FAILED_JOB
 from services.orders.invoices.records import (
     COUNTER_KEY,
     DOCUMENTS,
+    FAILED,
     ISSUE_JOB,
     SUMMARIES,
     WAITING,
@@ -63,6 +65,12 @@ class DocumentPass:
                 self._waiting[cause.order_id].append(cause)
         if self._waiting and not self._jobs.has(ISSUE_JOB, "all"):
             self._view.findings.add(FORGOTTEN, WAITING, f"a job {ISSUE_JOB}/all", "none")
+        async for record in self._view.scan(FAILED):
+            if (cause := self._view.decode(decode_cause, record)) is not None:
+                self._waiting[cause.order_id].append(cause)
+            subject = record.key.removeprefix(FAILED).partition(b"/")[0].decode()
+            if not self._jobs.has(FAILED_JOB, subject):
+                self._view.findings.add(FORGOTTEN, record.key, f"a job {FAILED_JOB}/{subject}", "none")
 
     def add(self, case: Case, records: Sequence[kvstore.Record]) -> None:
         """Check the documents of an order."""

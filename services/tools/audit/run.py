@@ -15,7 +15,7 @@ from msgspec import Struct
 
 import kvstore
 from services.orders.catalogue.records import CATEGORIES, HANDLES, ITEMS, PICTURES, PRODUCTS, STOCK
-from services.orders.invoices.records import DOCUMENTS, SUMMARIES, WAITING
+from services.orders.invoices.records import DOCUMENTS, FAILED, SUMMARIES, WAITING
 from services.orders.order.movements import MOVEMENTS
 from services.orders.order.records import ADDRESSES, NOTES
 from services.orders.payments.declines import DECLINED_CARDS
@@ -45,7 +45,7 @@ _SCANNED: Final = (
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     STOCK, PRODUCTS, ITEMS, HANDLES, PICTURES, CATEGORIES,
     answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
-    entries_of(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, MOVEMENTS,
+    entries_of(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, FAILED, MOVEMENTS,
 )  # fmt: skip
 
 

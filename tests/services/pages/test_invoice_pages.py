@@ -26,6 +26,11 @@ async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
     assert "8 years" in (await customer.open("/account/data")).text("#invoices-kept")
 
     assert "Invoice 000001" in (await staff.open(f"/staff{address.partition('/documents')[0]}")).text("#documents")
+    await staff.submit("reissue", {"billing_postal_code": "x"}, 422)
+    assert staff.page.select("[name=billing_postal_code][aria-invalid]")
+    await staff.submit("reissue", {"billing_name": "Adah Right", "billing_postal_code": ADDRESS["postal_code"]})
+    await staff.open(str(staff.page.select("#documents a")[2]["href"]))
+    assert "Adah Right" in staff.text("#buyer")
     await (await staff.open("/staff/invoices")).submit(
         "export", {"issued_from": "2020-01-01", "issued_to": "2999-01-01"}
     )

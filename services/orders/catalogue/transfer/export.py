@@ -21,6 +21,7 @@ from services.orders.catalogue.records import PRODUCTS, Product, Variant, decode
 from services.orders.catalogue.transfer.entries import escaped
 from services.orders.catalogue.transfer.sheet import defused
 from services.orders.catalogue.transfer.shopify import COLUMNS
+from services.orders.shop.damage import readable
 from services.shared.store.records import read_keys, revision_of
 
 BYTE_ORDER_MARK: Final = "\ufeff".encode()
@@ -48,7 +49,7 @@ async def export(store: kvstore.Client, name_picture: Callable[[str], str]) -> A
     categories, start, has_more = Categories(store), PRODUCTS, True
     while has_more:
         page = await store.range(start, kvstore.prefix_end(PRODUCTS), limit=_PAGE_PRODUCTS)
-        products, tree = [decode_product(record.value) for record in page.records], await categories.tree()
+        products, tree = await readable(store, page.records, decode_product), await categories.tree()
         skus = [variant.sku for product in products for variant in product.variants]
         stock: dict[str, kvstore.Record | None] = {}
         for at in range(0, len(skus), _READS_AT_ONCE):
