@@ -70,10 +70,13 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
         **_OF_ORDER, "parcel": _GOODS, "carrier": "DHL", "tracking": "1", "tracking_link": "https://carrier.example/1",
     },
     OrderMail.PARCEL_FAILED: {**_OF_ORDER, "goods": _GOODS, "came_back": False},
-    OrderMail.LINES_CANCELLED: {**_OF_ORDER, "goods": _GOODS, "has_paid": True, "message": _MESSAGE},
-    OrderMail.CANCELLED: {**_OF_ORDER, "has_paid": False, "message": _MESSAGE},
+    OrderMail.LINES_CANCELLED: {
+        **_OF_ORDER, "goods": _GOODS, "has_paid": True, "is_disputed": False, "message": _MESSAGE,
+    },
+    OrderMail.CANCELLED: {**_OF_ORDER, "has_paid": False, "is_disputed": False, "message": _MESSAGE},
     OrderMail.EXPIRED: {**_OF_ORDER, "has_paid": False},
     OrderMail.RETURN: {**_OF_ORDER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
+    OrderMail.INVOICE_REISSUED: {**_OF_ORDER, "document_link": _DOCUMENT},
     OrderMail.REFUNDED: {
         **_OF_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
     },
@@ -125,7 +128,7 @@ def values_of(
     if kind in (OrderMail.PAYMENT_DUE, OrderMail.PAY_AGAIN):
         zone = ZoneInfo(papers.invoicing.time_zone if papers.invoicing else "UTC")
         values["pay_by"] = f"{datetime.fromtimestamp(order.expires_ms // 1000, zone):%Y-%m-%d %H:%M %Z}"
-    if kind in (OrderMail.PAID, OrderMail.REFUNDED):
+    if kind in (OrderMail.PAID, OrderMail.INVOICE_REISSUED, OrderMail.REFUNDED):
         # A job numbers the document a moment later. So the page looks for it when the customer opens the link.
         page, _, token = link.partition("?")
         query = "&".join(filter(None, [f"refund={number}" if number else "", token]))
@@ -145,9 +148,9 @@ def values_of(
             values["came_back"] = parcel.state is ShipmentState.RETURNED_TO_SENDER
         case OrderMail.LINES_CANCELLED:
             values["goods"] = goods(LineItem(line.sku, line.cancelled) for line in order.lines if line.cancelled)
-            values |= {"has_paid": order.captured > 0, "message": message}
+            values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
         case OrderMail.CANCELLED:
-            values |= {"has_paid": order.captured > 0, "message": message}
+            values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
         case OrderMail.EXPIRED:
             values["has_paid"] = order.captured > 0
         case OrderMail.RETURN:

@@ -41,6 +41,7 @@ class OrderMail(StrEnum):
     CANCELLED = "order-cancelled"
     EXPIRED = "order-expired"
     RETURN = "order-return"
+    INVOICE_REISSUED = "order-invoice-reissued"
     REFUNDED = "order-refunded"
     REFUND_FAILED = "order-refund-failed"
 
@@ -111,6 +112,8 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
         yield Notice(OrderMail.CANCELLED if order.state in _CANCELLED else OrderMail.EXPIRED)
     if cancelled := sum(line.cancelled for line in order.lines):
         yield Notice(OrderMail.LINES_CANCELLED, 0, str(cancelled))
+    if order.edition:
+        yield Notice(OrderMail.INVOICE_REISSUED, 0, str(order.edition))
     for number, parcel in found.shipments.items():
         if parcel.state is ShipmentState.SHIPPED:
             yield Notice(OrderMail.SHIPPED, number, parcel.tracking)

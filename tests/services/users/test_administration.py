@@ -246,3 +246,10 @@ async def test_an_id_of_an_erased_account_is_not_used_again(shop: Shop, monkeypa
     answer = await shop.users.post("/v1/users", json=body)
     assert (await answer.json())["id"] == 8
     assert await shop.store.get(user_key(7)) is None
+
+
+async def test_a_damaged_account_does_not_stop_the_list(shop: Shop) -> None:
+    damaged, staff = await shop.register(), await shop.register(Role.STAFF)
+    await shop.store.put(b"users/user/%d" % damaged.id, b"{")
+    listed = await shop.users.get("/v1/users", headers=staff.headers)
+    assert [one["id"] for one in (await listed.json())["data"]] == [staff.id]

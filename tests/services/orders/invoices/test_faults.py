@@ -19,7 +19,6 @@ from services.orders.payments import payment_rules, reconciliation_rounds
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
-from services.users.records import user_key
 from tests.services.helpers.job_runs import run_of
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import problem
@@ -107,7 +106,7 @@ async def test_a_damaged_record_stops_no_list_and_no_batch(paid: PaidShop) -> No
     await paid.get("/v1/staff-orders", paid.staff)
     await store.put((await store.range(prefix=WAITING)).records[0].key, b"{")
     assert await issuing.issue_all(store)
-    for key in (order_key(ids[1]), address_key(ids[2]), summary_key(2), user_key(paid.buyer.id)):
+    for key in (order_key(ids[1]), address_key(ids[2]), summary_key(2)):
         assert await store.get(key) is not None
         await store.put(key, b"{")
 
@@ -125,5 +124,3 @@ async def test_a_damaged_record_stops_no_list_and_no_batch(paid: PaidShop) -> No
         store, jobs.put(Service.ORDERS, "reconcile", "confirmed"), partial(reconciliation_rounds.reconcile_page, store)
     )
     assert [one["alarm"] for one in await paid.get("/v1/shop/alarms", paid.staff)] == ["damaged_record"]
-    accounts = await paid.shop.users.get("/v1/users", headers=paid.staff.headers)
-    assert [one["id"] for one in (await accounts.json())["data"]] == [paid.staff.id]

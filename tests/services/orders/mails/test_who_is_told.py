@@ -112,6 +112,7 @@ def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
         "order.placed": (None, NEW),
         "order.needs_attention": (PAID, changed(PAID, needs_attention="a_code_of_tomorrow")),
         "order.lines_cancelled": (PAID, changed(PAID, lines=(replace(ORDER.lines[0], cancelled=1),))),
+        "order.invoice_reissued": (PAID, changed(PAID, edition=1)),
         "order.lines_lost": (shipped, example("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
     }
     for event in ORDER_TYPES:
