@@ -30,7 +30,9 @@ def document_of(
         if cause.edition:  # it is issued again
             named, sold_on = [one for one in earlier if one.kind is DocumentKind.INVOICE][-1:], earlier[0].issued_on
     elif cause.kind is DocumentKind.CANCELLATION:
-        lines, named = _amounts(_sum_of(invoices)), invoices
+        lines, named = _goods(cause, order), invoices
+        if by_rate(line.amount for line in lines) != _sum_of(invoices):  # they were for part payments
+            lines = _amounts(_sum_of(invoices))
     elif cause.kind is DocumentKind.CREDIT_NOTE:
         # A refund is split as if the order were paid in full. If it is not, less tax was invoiced.
         left = _sum_of([one for one in earlier if one.kind.is_for_customer])

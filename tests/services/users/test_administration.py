@@ -251,5 +251,6 @@ async def test_an_id_of_an_erased_account_is_not_used_again(shop: Shop, monkeypa
 async def test_a_damaged_account_does_not_stop_the_list(shop: Shop) -> None:
     damaged, staff = await shop.register(), await shop.register(Role.ADMIN)
     await shop.store.put(b"users/user/%d" % damaged.id, b"{")
-    listed = await shop.users.get("/v1/users", headers=staff.headers)
+    listed = await shop.users.get("/v1/users", headers=staff.at_users)
+    assert listed.ok, await listed.text()
     assert [one["id"] for one in (await listed.json())["data"]] == [staff.id]
