@@ -61,6 +61,7 @@ class CartLineBody(Struct, frozen=True, omit_defaults=True):
     problem: LineProblem | None
     picture: str = ""
     product_id: int = 0
+    needs_shipping: bool = True
 
 
 class QuoteBody(Struct, frozen=True):

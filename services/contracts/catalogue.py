@@ -65,7 +65,8 @@ class VariantBody(Struct, frozen=True):
     - `former_price`: the price to show crossed out, or 0.
     - `customer_limit`: 0 if the general limits of the shop apply.
     - `picture`: the hash of one of the product's pictures, or empty.
-    - `available`: how many pieces can be sold, or null if the stock is not counted."""
+    - `available`: how many pieces can be sold, or null if the stock is not counted.
+    - `needs_shipping`: false for a service or a download."""
 
     sku: str
     price: int
@@ -79,6 +80,7 @@ class VariantBody(Struct, frozen=True):
     is_active: bool
     picture: str
     available: int | None
+    needs_shipping: bool = True
 
 
 class ProductBody(Struct, frozen=True):
@@ -122,6 +124,7 @@ class SkuBody(Struct, frozen=True, omit_defaults=True):
     customer_limit: int = 0
     picture: str = ""
     weight_g: int = 0
+    needs_shipping: bool = True
 
 
 class AvailabilityBody(Struct, frozen=True):

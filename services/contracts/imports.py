@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from itertools import takewhile
 from typing import Final, Literal
 
 from msgspec import Struct
 
+from services.contracts.obstacles import Survey
 from services.shared.store.ids import Timestamp
 
 FILE_BYTES_MAX: Final = 64 * 2**20  # of an upload: about 100,000 rows of a usual export
@@ -24,6 +26,7 @@ RemarkCode = Literal[
     "unknown_currency",
     "other_currency",
     "repeated_variant",
+    "unknown_variant",
     "too_large",
     "contended",
     "missing_sku",
@@ -36,11 +39,15 @@ RemarkCode = Literal[
     "price_unclear",
     "sale_dates",
     "free_sale",
-    "no_tax_rate",
+    "sale_kept",
+    "currency_kept",
+    "summary_kept",
+    "no_tax_rate",  # only in reports of 1.0.0
     "stock_kept",
     "no_stock",
     "negative_stock",
     "shared_stock",
+    "shared_stock_kept",
     "no_backorders",
     "any_value",
     "any_value_kept",
@@ -63,13 +70,14 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "external_product": "Another site sells this product. The shop has no such products.",
     "subscription": "The shop sells no subscriptions.",
     "no_parent": "The file lacks the product of this variation. Export them together.",
-    "no_name": "The product has no name.",
+    "no_name": "The shop does not have this product, and a new one needs a name.",
     "broken_row": "The row does not fit the columns. Check its quotation marks, and whether the file is complete.",
     "invalid_number": "This number cannot be read.",
     "invalid_value": "The shop cannot take this value. It may be too long or too large.",
     "unknown_currency": "This currency does not exist.",
     "other_currency": "The other variants of the product have this currency. All must have the same one.",
     "repeated_variant": "Another row has the same options.",
+    "unknown_variant": "The product has no such variant. A new one needs the handle, a price and all options.",
     "too_large": "The product has too many variants, or too much text. Split it.",
     "contended": "Somebody kept changing this product. Import the file again.",
     "missing_sku": "The row has no SKU, and got this one.",
@@ -82,12 +90,16 @@ REASONS: Final[dict[RemarkCode, str]] = {
     "price_unclear": "The mark in this price may stand before decimals or between thousands. Check the price.",
     "sale_dates": "The shop has no dates for sales. It keeps the price of today until you change it.",
     "free_sale": "The sale price is 0. The shop takes the regular price, so that nothing is given away by mistake.",
-    "no_tax_rate": "The shop has no rate for this tax class. Add one, or customers cannot order the product.",
+    "sale_kept": "The row has no sale price, so the sale goes on. To end it, write [clear] as the sale price.",
+    "currency_kept": "The product has this currency, so its prices stay. To change it, add the column Currency.",
+    "summary_kept": "The description stays. To change the short description, give the long one as well.",
+    "no_tax_rate": "The shop has no rate for this tax class.",
     "stock_kept": "Orders or staff have changed the stock meanwhile. It stays at this number.",
     "no_stock": "The stock is counted, but the file has no column for it. A new variant is sold out at first.",
     "negative_stock": "The stock is below 0, and becomes 0.",
     "shared_stock": "The variations share this stock. It is divided among them.",
-    "no_backorders": "The shop takes no backorders. It sells only the stock on hand.",
+    "shared_stock_kept": "The variations share their stock, and the file lacks some of them. So the stock stays.",
+    "no_backorders": "The row allows backorders. So the shop does not count its stock, and it is never sold out.",
     "any_value": "The variation takes any value of an option. It becomes one variant for each value.",
     "any_value_kept": "The variation takes any value of an option. It is not for sale until you add variants.",
     "gift_card": "The shop has no gift cards, so this product is not for sale.",
@@ -117,8 +129,31 @@ class Remark(Struct, frozen=True):
     @classmethod
     def of(cls, row: int, code: RemarkCode, value: str, *, is_refusal: bool) -> Remark:
         """Return a remark whose value is short, and safe to print."""
-        shown = "".join(one if one.isprintable() else " " for one in value[:VALUE_CHARS_MAX])
-        return cls(row, code, shown + "…" * (len(value) > VALUE_CHARS_MAX), is_refusal)
+        return cls(row, code, _shown(value), is_refusal)
+
+
+class FieldChange(Struct, frozen=True):
+    """A field that an import changes. `product` is the name before. `sku` is empty for a field of the product."""
+
+    row: int
+    product: str
+    sku: str
+    field: str
+    old: str
+    new: str
+
+    @classmethod
+    def of(cls, row: int, product: str, sku: str, field: str, old: str, new: str) -> FieldChange:
+        """Return a change whose texts are short, and safe to print. Long ones begin just before they differ."""
+        same = sum(takewhile(bool, map(str.__eq__, old, new))) - VALUE_CHARS_MAX // 4
+        if same > 0 and max(len(old), len(new)) > VALUE_CHARS_MAX:
+            old, new = f"…{old[same:]}", f"…{new[same:]}"
+        return cls(row, _shown(product), sku, field, _shown(old), _shown(new))
+
+
+def _shown(value: str) -> str:
+    shown = "".join(one if one.isprintable() else " " for one in value[:VALUE_CHARS_MAX])
+    return shown + "…" * (len(value) > VALUE_CHARS_MAX)
 
 
 class Counts(Struct):
@@ -146,7 +181,8 @@ class ImportState(StrEnum):
 
 class ImportBody(Struct, frozen=True):
     """An import of products. `failure` says why the file cannot be read. `remarks` has the first remarks of each
-    code. `more_remarks` counts the others, by code."""
+    code. `more_remarks` counts the others, by code. `changes` has the first fields that change in products that the
+    shop had already, and `changed_fields` counts all of them. `survey` is about the variants of the file."""
 
     id: int
     state: ImportState
@@ -158,3 +194,6 @@ class ImportBody(Struct, frozen=True):
     failure: str
     user_id: int
     created_at: Timestamp
+    changes: list[FieldChange]
+    changed_fields: dict[str, int]
+    survey: Survey

@@ -37,7 +37,8 @@ class ShippingRate(Struct, frozen=True):
 
 class PriceTables(Struct, frozen=True):
     """All tables. `home` is the shop's own country. Sales to `export_countries` have no tax. Without `tax_rates` no
-    sale has tax. Without `shipping_rates` shipping is free, and to all countries."""
+    sale has tax. Without `shipping_rates` shipping is free, and to all countries. If a country has no rate for a tax
+    class, its standard rate applies, and 0 for the class `zero`."""
 
     prices: PriceMode = PriceMode.GROSS
     home: str | None = None
@@ -48,11 +49,13 @@ class PriceTables(Struct, frozen=True):
 
 class CountriesBody(Struct, frozen=True):
     """`home` is the shop's own country: it is assumed if a request names none. `served` are the countries to which the
-    shop sells, or empty for all. `prices` says whether the prices of products include tax."""
+    shop sells, or empty for all. `prices` says whether the prices of products include tax.
+    `served_without_shipping` takes the place of `served` if none of the goods needs shipping."""
 
     home: str | None
     served: tuple[str, ...]
     prices: PriceMode
+    served_without_shipping: tuple[str, ...] = ()
 
 
 class Coupon(Struct, frozen=True):

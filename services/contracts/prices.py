@@ -13,6 +13,7 @@ from msgspec import Struct
 
 PERCENT: Final = 1000  # as a tax rate. Some rates have three decimals: 9.975 %
 STANDARD_CLASS: Final = "standard"  # the tax class of a product that names no other
+UNTAXED_CLASS: Final = "zero"  # its rate is 0 in each country, unless the table has a row for it
 
 
 class PriceMode(StrEnum):

@@ -14,6 +14,7 @@ import msgspec
 import structlog
 from msgspec import Struct
 
+from services.contracts.obstacles import Survey
 from services.shared.mail.writing import SHOP_NAME
 from services.shared.store.ids import Timestamp
 from services.shared.store.sealing import Personal
@@ -117,12 +118,14 @@ class AlarmBody(Struct, frozen=True):
 class SetupBody(Struct, frozen=True):
     """The state of the first steps of a shop.
 
-    - `has_tax`: each country with shipping costs has a tax rate, or is listed for export. Or there are no rates, and
-      the seller's details say why no tax is due.
+    - `has_shipping`: there are shipping costs, and they fit each variant that is for sale.
+    - `has_tax`: each country has a rate for each tax class that is for sale, or is listed for export. Or there are no
+      rates, and the seller's details say why no tax is due.
     - `providers`: the names of the ways to pay. With `test_providers`, anybody can order without real money.
     - `test_mail`: the newest test mail through the present server and sender, or null.
     - `shop_url`: where the links in mails lead.
     - `texts`: the legal texts that exist in at least one language.
+    - `survey`: which variants cannot be bought, and why. In a large shop, its stock may be a minute old.
     """
 
     has_name: bool
@@ -136,6 +139,7 @@ class SetupBody(Struct, frozen=True):
     has_owner_email: bool
     shop_url: str
     texts: tuple[TextName, ...]
+    survey: Survey
 
 
 def logo_hash(file: bytes) -> str:

@@ -145,7 +145,7 @@ def create_app(
     api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
     known = KnownShop(partial(read_shop, store))
-    api.add(ShopApi(store, known, methods, settings.mailer, settings.templates), tag="The shop")
+    api.add(ShopApi(store, known, methods, pricing, settings.mailer, settings.templates), tag="The shop")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(DeskEndpoints(store, orders, order_search, audit), tag="Work of staff")

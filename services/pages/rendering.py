@@ -17,6 +17,7 @@ import jinja2
 from aiohttp import web
 from markupsafe import Markup
 
+from services.contracts import obstacles
 from services.contracts.invoices import number_text
 from services.pages import plots, waits, wording
 from services.pages.reader import LANGUAGES, language_name, translations
@@ -103,5 +104,6 @@ def _environment(language: str) -> jinja2.Environment:
         plots=plots,
         waits=waits,
         wording=wording,
+        obstacles=obstacles,
     )
     return environment

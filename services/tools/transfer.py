@@ -9,12 +9,14 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 import msgspec
+from msgspec.structs import asdict
 from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import kvstore
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.imports import REASONS, Counts, Remark
+from services.contracts.imports import REASONS, Counts, FieldChange, Remark
+from services.contracts.obstacles import OBSTACLES
 from services.orders.catalogue.records import PRODUCTS, decode_product, picture_file_key
 from services.orders.catalogue.resizing import SIDES
 from services.orders.catalogue.transfer.export import export
@@ -64,6 +66,7 @@ async def run_import(
                         before, report = report.counts.rows_done, report.after(batch)
                         done = report.counts.rows_done
                         _print(batch.remarks if as_json else _worth_a_line(batch.remarks, report), as_json)
+                        _print_changes(batch.changes if is_dry_run else (), as_json)
                         bar.update(shown, completed=done)
                         if not console.is_terminal and done // _ROWS_PER_LINE > before // _ROWS_PER_LINE:
                             print(f"{done} of {file.rows} rows are done", file=sys.stderr)
@@ -94,10 +97,16 @@ def _print(remarks: Sequence[Remark], as_json: bool) -> None:
         print(msgspec.json.encode(one).decode() if as_json else line, flush=True)
 
 
+def _print_changes(changes: Sequence[FieldChange], as_json: bool) -> None:
+    for one in changes:
+        line = f"row {one.row}: change: {one.sku or one.product}: {one.field}: {one.old!r} → {one.new!r}"
+        print(msgspec.json.encode(one).decode() if as_json else line, flush=True)
+
+
 def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
-    counts = report.counts
+    counts, survey = report.counts, report.survey
     if as_json:
-        print(msgspec.json.encode(counts).decode(), flush=True)
+        print(msgspec.json.encode(asdict(counts) | {"survey": survey}).decode(), flush=True)
         return
     warned = {one.code for one in report.remarks if not one.is_refusal}
     for code in sorted(warned.intersection(report.more_remarks)):
@@ -106,8 +115,12 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
     print(
         f"{good} of {counts.rows} rows {'would be' if is_dry_run else 'are'} imported. "
         f"Refused: {counts.rows_refused}. Warnings: {counts.warnings}.\n"
-        f"Products: {counts.created} new, {counts.updated} changed, {counts.unchanged} unchanged."
+        f"Products: {counts.created} new, {counts.updated} changed, {counts.unchanged} unchanged.\n"
+        f"Variants that customers can buy: {survey.buyable} of {survey.variants}."
     )
+    for one in survey.obstacles:
+        where = ", ".join(filter(None, (one.value, one.country, f"such as {one.sku}")))
+        print(f"Variants: {one.variants} ({where}). {OBSTACLES[one.code]} [{one.code}]")
     if is_dry_run:
         print("This was a dry run. It has changed nothing, and fetched no picture.")
     elif counts.rows_done < counts.rows:

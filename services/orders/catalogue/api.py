@@ -31,6 +31,7 @@ from services.orders.catalogue.inputs import (
     KnownCurrency,
     Label,
     Line,
+    NeedsShipping,
     PictureHash,
     ProductInput,
     VariantInput,
@@ -83,6 +84,7 @@ class SkuInput(RequestBody, frozen=True):
     customer_limit: CustomerLimit = 0
     tax_class: TaxClass = STANDARD_CLASS
     weight_g: Weight = 0
+    needs_shipping: NeedsShipping = True
 
 
 class CategoryInput(RequestBody, frozen=True):
@@ -281,7 +283,7 @@ class SkuApi:
         given = input_of(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
         own = {name: getattr(body, name) for name in ("price", "is_counted", "customer_limit", "tax_class", "weight_g")}
         shared = {name: getattr(body, name) for name in ("name", "currency", "description", "is_active")}
-        variant = replace(given.variants[0], is_active=True, **own)
+        variant = replace(given.variants[0], is_active=True, needs_shipping=body.needs_shipping, **own)
         return replace(given, variants=(variant,), category_ids=category_ids, **shared)
 
     async def _body(self, product: Product, sku: str) -> SkuBody:
@@ -298,7 +300,7 @@ class SkuApi:
             "customer_limit",
             "picture",
         )
-        fields = {name: getattr(item, name) for name in (*own, "weight_g")}
+        fields = {name: getattr(item, name) for name in (*own, "weight_g", "needs_shipping")}
         return body_of(SkuBody, product, category=categories[0].name if categories else "", **fields)
 
 

@@ -64,6 +64,7 @@ CustomerLimit = Annotated[
 ]
 Weight = Annotated[int, Meta(ge=0, le=10**9, description="The weight of one piece, in grams.")]
 IsCounted = Annotated[bool, Meta(description="If it is false, orders leave the stock alone, and it is never sold out.")]
+NeedsShipping = Annotated[bool, Meta(description="False for a service or a download: it costs no shipping.")]
 
 
 class VariantInput(RequestBody, frozen=True):
@@ -82,6 +83,7 @@ class VariantInput(RequestBody, frozen=True):
     is_counted: IsCounted = True
     is_active: bool = True
     picture: Annotated[str, Meta(pattern=rf"\A({_HASH})?\Z")] | None = None
+    needs_shipping: NeedsShipping = True
 
 
 class PictureInput(RequestBody, frozen=True):

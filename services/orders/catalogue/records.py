@@ -76,6 +76,7 @@ class Variant(Struct, frozen=True, omit_defaults=True):
       shop's general limits apply (`limits.py`).
     - `is_counted`: false if the variant is never sold out. Then orders leave its stock alone.
     - `picture`: the hash of one of the product's pictures, or empty.
+    - `needs_shipping`: false for a service or a download. Then it adds nothing to the shipping costs.
     """
 
     sku: str
@@ -89,6 +90,7 @@ class Variant(Struct, frozen=True, omit_defaults=True):
     is_counted: bool = True
     is_active: bool = True
     picture: str = ""
+    needs_shipping: bool = True
 
 
 class ProductPicture(Struct, frozen=True, omit_defaults=True):
@@ -146,6 +148,7 @@ class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     weight_g: int = 0
     picture: str = ""
     is_removed: bool = False
+    needs_shipping: bool = True
 
 
 class Category(Struct, frozen=True, tag_field="v", tag=1):
@@ -191,6 +194,7 @@ def item_of(product: Product, variant: Variant) -> Item:
         tax_class=variant.tax_class,
         weight_g=variant.weight_g,
         picture=variant.picture or (product.pictures[0].hash if product.pictures else ""),
+        needs_shipping=variant.needs_shipping,
     )
 
 

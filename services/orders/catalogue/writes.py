@@ -169,7 +169,7 @@ def _change(old: Product | None, product: Product, adjustments: Sequence[Adjustm
     now: dict[str, Any] = {}
     for variant in product.variants:
         previous = held.pop(variant.sku, None)
-        fields = difference(previous, variant, (*_OF_VARIANT, "is_active"))
+        fields = difference(previous, variant, (*_OF_VARIANT, "needs_shipping", "is_active"))
         if fields[1]:
             was[variant.sku], now[variant.sku] = fields[0] or None, fields[1]
     for sku, variant in held.items():

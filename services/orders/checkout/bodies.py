@@ -159,4 +159,5 @@ def _line(line: CartLine, offer: _Offer | None, currency: str, limits: Limits) -
         wrong,
         product.picture,
         product.product_id,
+        product.needs_shipping,
     )

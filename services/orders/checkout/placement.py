@@ -351,6 +351,7 @@ class OrderPlacement:
                 rate=line.rate,
                 tax=line.tax,
                 is_counted=product.is_counted,
+                needs_shipping=product.needs_shipping,
             )
             for (product, quantity), line in zip(goods, priced.lines, strict=True)
         ]

@@ -98,6 +98,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
       count as `refunded_cancelled`. A refund may fail later, so rules ask `Refunded` (`refund_parts.py`).
     - `is_counted`: whether the variant's stock was counted when the order was placed. If not, nothing that happens to
       this line changes the stock, even if it is counted later.
+    - `needs_shipping`: false if the line has no part in the shipping costs.
     """
 
     sku: str
@@ -120,6 +121,7 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
     refunded_cancelled: int = 0
     missed: int = 0
     is_counted: bool = True
+    needs_shipping: bool = True
 
     @property
     def open(self) -> int:

@@ -18,6 +18,7 @@ class Item(Struct, frozen=True, gc=False):
     price: int
     quantity: int
     rate: int
+    needs_shipping: bool = True
 
 
 class Discount(Struct, frozen=True, gc=False):
@@ -49,7 +50,7 @@ class Priced(Struct, frozen=True, gc=False):
 NO_DISCOUNT: Final = Discount()
 
 
-def _no_shipping(goods: int) -> int:
+def no_shipping(goods: int) -> int:
     return 0
 
 
@@ -57,7 +58,7 @@ def calculate(
     items: Sequence[Item],
     prices: PriceMode = PriceMode.GROSS,
     off: Discount = NO_DISCOUNT,
-    shipping_for: Callable[[int], int] = _no_shipping,
+    shipping_for: Callable[[int], int] = no_shipping,
     country: str = "",
     is_export: bool = False,
 ) -> Priced:
@@ -118,13 +119,14 @@ def _taxed(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:
 
 
 def _weights(items: Sequence[Item], lines: Sequence[LinePrice], rates: Sequence[int]) -> list[int]:
-    """Return the part of the goods that each rate has, after the discount. If nothing is left of them, it is their
-    part before the discount. If they cost nothing at all, it is their number of pieces."""
+    """Return the part of the shipped goods that each rate has, after the discount. If nothing is left of them, it is
+    their part before the discount. If they cost nothing at all, it is their number of pieces."""
+    lines = [line for item, line in zip(items, lines, strict=True) if item.needs_shipping]
     amounts = [line.total for line in lines]
     if not any(amounts):
         amounts = [line.discount for line in lines]
     if not any(amounts):
-        amounts = [item.quantity for item in items]
+        amounts = [item.quantity for item in items if item.needs_shipping]
     weights = dict.fromkeys(rates, 0)
     for line, amount in zip(lines, amounts, strict=True):
         weights[line.rate] += amount

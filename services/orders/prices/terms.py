@@ -12,9 +12,9 @@ from msgspec import Struct
 import kvstore
 from services.contracts.currencies import amount_text
 from services.contracts.price_tables import CountriesBody, Coupon, PriceTables, ShippingRate
-from services.contracts.prices import PriceMode
+from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS, PriceMode
 from services.orders.catalogue import records as catalogue
-from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Priced, calculate
+from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Priced, calculate, no_shipping
 from services.orders.prices.records import VERSION_KEY
 from services.shared.problems import Problem, field_problem
 from services.shared.store.ids import parse_moment
@@ -37,8 +37,11 @@ class Tables:
         for rate in sorted(given.shipping_rates, key=attrgetter("price")):
             for country in rate.countries:
                 self._shipping.setdefault(country, []).append(rate)
-        self._served = frozenset(self._shipping) or self._exports | {country for country, _ in self._tax}
-        self.countries = CountriesBody(given.home, tuple(sorted(self._served)), given.prices)
+        taxed = self._exports | {country for country, _ in self._tax}
+        self._served = frozenset(self._shipping) or taxed
+        self._served_without_shipping = taxed and taxed | self._served  # empty for all
+        served, without_shipping = tuple(sorted(self._served)), tuple(sorted(self._served_without_shipping))
+        self.countries = CountriesBody(given.home, served, given.prices, without_shipping)
 
     def price(self, goods: Sequence[tuple[catalogue.Item, int]], country: str, off: Discount, at_ms: int) -> Priced:
         """Return the figures of products of one currency, each with its quantity. An empty `country` is the shop's own.
@@ -46,22 +49,34 @@ class Tables:
         if not self._served:
             return calculate([Item(product.price, quantity, 0) for product, quantity in goods], self._prices, off)
         country = country or self._home
-        if country not in self._served:
+        weights_g = [product.weight_g * quantity for product, quantity in goods if product.needs_shipping]
+        served = self._served if weights_g else self._served_without_shipping
+        if served and country not in served:
             raise _refusal("country_not_served", f"The shop does not deliver to {country}: see GET /v1/countries")
+        items = [Item(one.price, count, self._rate(country, one, at_ms), one.needs_shipping) for one, count in goods]
+        costs = (
+            partial(self._shipping_price, country, goods[0][0].currency, sum(weights_g)) if weights_g else no_shipping
+        )
+        return calculate(items, self._prices, off, costs, country, country in self._exports)
+
+    def own_rate(self, country: str, tax_class: str, at_ms: int) -> int | None:
+        """Return the rate of a class for a sale to a country, or None if the table lacks it. For an export it is the
+        rate that a gross price includes."""
         is_export = country in self._exports
-        is_taxed = bool(self._tax) and not (is_export and self._prices is PriceMode.NET)
-        items: list[Item] = []
-        weight_g = 0
-        for product, quantity in goods:
-            rate = self._rate(self._home if is_export else country, product, at_ms) if is_taxed else 0
-            items.append(Item(product.price, quantity, rate))
-            weight_g += product.weight_g * quantity
-        shipping_for = partial(self._shipping_price, country, goods[0][0].currency, weight_g)
-        return calculate(items, self._prices, off, shipping_for, country, is_export)
+        if not self._tax or (is_export and self._prices is PriceMode.NET):
+            return 0
+        for start_ms, rate in self._tax.get((self._home if is_export else country, tax_class), ()):
+            if start_ms <= at_ms:
+                return rate
+        return 0 if tax_class == UNTAXED_CLASS else None
+
+    def shipping_rates(self, country: str) -> Sequence[ShippingRate]:
+        return self._shipping.get(country, ())
 
     def _rate(self, country: str, product: catalogue.Item, at_ms: int) -> int:
-        for start_ms, rate in self._tax.get((country, product.tax_class), ()):
-            if start_ms <= at_ms:
+        """A class without a rate pays the standard one. That is seldom too little, and Setup tells the owner."""
+        for tax_class in (product.tax_class, STANDARD_CLASS):
+            if (rate := self.own_rate(country, tax_class, at_ms)) is not None:
                 return rate
         detail = f"The shop has no tax rate of the class {product.tax_class} for {country}"
         raise _refusal("no_tax_rate", f"{detail}: leave out {product.sku}, or tell the shop")

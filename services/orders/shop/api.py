@@ -17,8 +17,10 @@ from msgspec.structs import asdict, replace
 from PIL import Image
 
 import kvstore
+from services.contracts import credit
 from services.contracts.catalogue import PICTURE_BYTES_MAX
 from services.contracts.emails import EMAIL_SCHEMA, checked_email
+from services.contracts.obstacles import OF_SHIPPING, OF_TAX
 from services.contracts.shop import (
     NAME_CHARS_MAX,
     TEXT_CHARS_MAX,
@@ -39,7 +41,9 @@ from services.orders.catalogue.resizing import image_of_upload
 from services.orders.invoices.records import SETTINGS_KEY, decode_settings
 from services.orders.mails.contents import TEST_MAIL
 from services.orders.payments.methods import PaymentMethods
+from services.orders.prices.pricing import Pricing
 from services.orders.prices.records import TABLES_KEY, StoredTables, decode_tables
+from services.orders.prices.survey import ShopSurvey
 from services.orders.shop.alarms import recent_alarms
 from services.orders.shop.records import (
     IDENTITY_KEY,
@@ -116,12 +120,14 @@ class ShopApi:
         store: kvstore.Client,
         known: KnownShop,
         methods: PaymentMethods,
+        pricing: Pricing,
         mailer: Mailer | None,
         templates: Templates,
     ) -> None:
         self._store = store
         self._known = known
         self._methods = methods
+        self._survey = ShopSurvey(store, pricing, self._can_pay)
         self._mailer = mailer
         self._templates = templates
         self._route = mailer.route if isinstance(mailer, SmtpMailer) else ""
@@ -236,18 +242,20 @@ class ShopApi:
 
         Payments and mails are as the process that answers has them.
         """
-        (identity, priced, invoicing, tested), (texts,) = await asyncio.gather(
+        (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
             read_keys(self._store, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_MAIL_KEY)),
             read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
+            self._survey.read(),
         )
         tables = decode_tables(priced.value) if priced else StoredTables()
         invoices = decode_settings(invoicing.value) if invoicing else None
         test = decode_test_mail(tested.value) if tested else None
         providers = self._methods.providers
+        is_taxed = _taxes_all(tables) and not survey.has(OF_TAX)
         body = SetupBody(
             has_name=bool(shop_in(identity).name),
-            has_shipping=bool(tables.shipping_rates),
-            has_tax=_taxes_all(tables) if tables.tax_rates else bool(invoices and invoices.seller.exemption),
+            has_shipping=bool(tables.shipping_rates) and not survey.has(OF_SHIPPING),
+            has_tax=is_taxed if tables.tax_rates else bool(invoices and invoices.seller.exemption),
             writes_invoices=invoices is not None and invoices.is_on,
             providers=tuple(providers),
             test_providers=tuple(name for name, one in providers.items() if one.method.is_test),
@@ -256,8 +264,13 @@ class ShopApi:
             has_owner_email=await self._store.get(OWNER_KEY) is not None,
             shop_url=self._templates.shop_url,
             texts=tuple(name for name in TextName if any(one.key.startswith(texts_of(name)) for one in texts)),
+            survey=survey,
         )
         return json_response(encode(body))
+
+    def _can_pay(self, amount: int, currency: str) -> bool:
+        """Return whether a customer without store credit can pay an amount."""
+        return any(one.provider != credit.PROVIDER for one in self._methods.offered(amount, currency))
 
     @get("/v1/shop/alarms", {200: list[AlarmBody]}, access=Access.STAFF)
     async def list_alarms(self, call: Call) -> web.Response:

@@ -59,6 +59,12 @@ async def read_countries(visit: Visit) -> CountriesBody:
     return await visit.orders.get("/v1/countries", CountriesBody)
 
 
+def served_with(cart: CartBody | QuoteBody | None, countries: CountriesBody) -> tuple[str, ...]:
+    """Return the countries to which the goods of a cart are sold, or none for all."""
+    needs_shipping = cart is None or any(line.needs_shipping for line in cart.lines)
+    return countries.served if needs_shipping else countries.served_without_shipping
+
+
 async def take_coupon(visit: Visit) -> None:
     """Remember the coupon of the form, or none if its field is empty. Raises `Refusal` if it does not hold."""
     code = visit.text("coupon").upper()
@@ -101,7 +107,7 @@ async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
 
 async def show_cart(visit: Visit) -> View:
     cart, countries, unpaid = await asyncio.gather(read_cart(visit), read_countries(visit), unpaid_order(visit))
-    return View("shop/cart.html", cart=cart, countries=countries, unpaid=unpaid)
+    return View("shop/cart.html", cart=cart, countries=countries, served=served_with(cart, countries), unpaid=unpaid)
 
 
 async def add(visit: Visit) -> str:

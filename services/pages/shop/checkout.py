@@ -22,7 +22,7 @@ from services.contracts.users import AccountBody, AddressBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, redirect
-from services.pages.shop.cart import read_cart, read_countries, show_cart, take_coupon
+from services.pages.shop.cart import read_cart, read_countries, served_with, show_cart, take_coupon
 from services.pages.shop.paying import after_paying, chosen_payment, unpaid_order, ways_to_pay
 from services.pages.visit import ADDRESS_FIELDS, Visit
 from services.pages.wording import BILLING, N_
@@ -47,10 +47,12 @@ async def _known_of_user(visit: Visit) -> tuple[list[AddressBody] | None, Accoun
 async def show_checkout(visit: Visit) -> View | web.Response:
     """Show the cart with the form for its order. If the user service is away, the customer types the address."""
     countries, (saved, account) = await asyncio.gather(read_countries(visit), _known_of_user(visit))
-    addresses = [one for one in saved or () if not countries.served or one.country in countries.served]
-    if addresses and not visit.memory.country:
-        visit.memory.country = addresses[0].country
+    if not visit.memory.country:
+        known = (one.country for one in saved or () if not countries.served or one.country in countries.served)
+        visit.memory.country = next(known, "")
     cart = await read_cart(visit)
+    served = served_with(cart, countries)
+    addresses = [one for one in saved or () if not served or one.country in served]
     if cart is None and (unpaid := await unpaid_order(visit)) is not None:  # the customer has pressed Back at the bank
         return redirect(f"/orders/{unpaid.id}")
     # If only the country is wrong, the customer can choose another one here.
@@ -61,7 +63,7 @@ async def show_checkout(visit: Visit) -> View | web.Response:
         "shop/checkout.html",
         cart=cart,
         country=country,
-        served=countries.served,
+        served=served,
         addresses=addresses,
         proposed=next((one for one in addresses if one.country == country), None),
         as_choice=_as_choice,

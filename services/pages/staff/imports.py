@@ -13,8 +13,17 @@ from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.staff.product import usual_currency
 from services.pages.visit import Visit
+from services.pages.wording import N_
 
 _REFRESH_S: Final = 2
+_FIELDS: Final = {
+    "name": N_("Name"), "description": N_("Description"), "brand": N_("Brand"), "tags": N_("Tags"),
+    "currency": N_("Currency"), "options": N_("Options"), "is_active": N_("For sale"), "variants": N_("Variants"),
+    "pictures": N_("Pictures"), "picture_texts": N_("Texts of the pictures"), "categories": N_("Categories"),
+    "price": N_("Price"), "former_price": N_("Former price"), "barcode": N_("Barcode"), "tax_class": N_("Tax class"),
+    "weight_g": N_("Weight in grams"), "customer_limit": N_("Limit per order"), "picture": N_("Picture"),
+    "is_counted": N_("The stock is counted"), "needs_shipping": N_("Needs shipping"), "stock": N_("Stock"),
+}  # fmt: skip
 
 
 async def show_import(visit: Visit) -> View | web.Response:
@@ -29,6 +38,7 @@ async def show_import(visit: Visit) -> View | web.Response:
         is_running=is_running,
         groups=groups,
         reasons=REASONS,
+        fields=_FIELDS,
         currency=latest.currency if latest else await usual_currency(visit),
         currencies=[(code, code) for code in sorted(MINOR_DIGITS)],
         bytes_max=FILE_BYTES_MAX,

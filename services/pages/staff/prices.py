@@ -14,6 +14,7 @@ from services.contracts.prices import PERCENT
 from services.pages.backend import Refusal, wrong_field
 from services.pages.rendering import View
 from services.pages.routing import Action, Page, Who
+from services.pages.staff.product import usual_currency
 from services.pages.visit import Visit
 from services.pages.wording import N_
 from services.shared.web import paging
@@ -29,7 +30,8 @@ async def show_tables(visit: Visit) -> View:
     taxed = {country for row in tables.tax_rates for country in row.countries}
     shipped = {country for row in tables.shipping_rates for country in row.countries}
     without_rate = sorted(shipped - taxed - set(tables.export_countries)) if taxed else []
-    return View("staff/prices.html", tables=tables, without_rate=without_rate, etag=reply.headers["ETag"])
+    currency, etag = await usual_currency(visit), reply.headers["ETag"]
+    return View("staff/prices.html", tables=tables, without_rate=without_rate, currency=currency, etag=etag)
 
 
 async def _change(visit: Visit, change: Callable[[Json], None]) -> None:

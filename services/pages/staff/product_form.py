@@ -45,6 +45,7 @@ def _stored_fields(product: ProductBody, variants: Iterable[VariantBody], reader
         own["price"] = reader.amount(one.price, product.currency)
         own["former_price"] = reader.amount(one.former_price, product.currency) if one.former_price else ""
         own["is_counted"] = "on" if one.is_counted else ""
+        own["no_shipping"] = "" if one.needs_shipping else "on"
         if product.options:
             own |= {"picture": one.picture, "is_active": "on" if one.is_active else ""}
             own |= {f"value-{at}": value for at, value in enumerate(one.options)}
@@ -198,6 +199,7 @@ class ProductForm:
             is_active=not key or f"is_active{key}" in visit.form,
             picture=visit.text(f"picture{key}"),
             available=None,
+            needs_shipping=f"no_shipping{key}" not in visit.form,
         )
         return Row(variant, key, visit.number(f"delta{key}", 0))
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from services.contracts import credit
 from services.contracts.shop import (
@@ -24,7 +24,6 @@ from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.visit import Visit
 from services.pages.wording import N_
-from services.shared.web import paging
 
 _SHOP: Final = "/v1/shop"
 _NO_TEXT: Final = '"0"'  # as an ETag
@@ -41,15 +40,12 @@ class Step(NamedTuple):
 
 async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
     """Return the state of the shop, and its steps by name. Raises `Refusal`."""
-    setup, products = await asyncio.gather(
-        visit.orders.get(f"{_SHOP}/setup", SetupBody),
-        visit.orders.page("/v1/products", paging.Page[Any], 1, is_active="true"),
-    )
+    setup = await visit.orders.get(f"{_SHOP}/setup", SetupBody)
     has_mail = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
     takes_money = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
     steps = (
         Step("name", N_("Name and logo"), "/staff/setup#step-name", setup.has_name),
-        Step("products", N_("Products"), "/staff/setup#step-products", bool(products.data)),
+        Step("products", N_("Products"), "/staff/setup#step-products", bool(setup.survey.buyable)),
         Step("shipping", N_("Shipping costs"), "/staff/prices", setup.has_shipping),
         Step("tax", N_("Tax rates"), "/staff/prices", setup.has_tax),
         Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),

@@ -54,7 +54,14 @@ def order_total(case: Case) -> Iterator[Difference]:
     left = [amount - discount for amount, discount in zip(listed, discounts, strict=True)]
     rates = [0] if quote.is_export else sorted({line.rate for line in lines}, reverse=True)
     groups = [[place for place, line in enumerate(lines) if line.rate == rate] for rate in rates]
-    basis = left if any(left) else listed if any(listed) else [line.quantity for line in lines]
+    bases = (
+        [amount * line.needs_shipping for amount, line in zip(amounts, lines, strict=True)]
+        for amounts in (left, listed, [line.quantity for line in lines])
+    )
+    basis = next(filter(any, bases), [0] * len(lines))
+    if quote.shipping_price and not any(basis):
+        yield Difference(case.key, "no shipping costs, because no line needs shipping", quote.shipping_price)
+        return
     shares = _shares(quote.shipping_price, [sum(basis[place] for place in group) for group in groups])
     is_gross = quote.prices == "gross"
 

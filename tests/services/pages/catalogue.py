@@ -11,6 +11,7 @@ from babel.messages import Catalog, pofile
 from babel.messages.extract import extract_from_dir
 
 from services.contracts.imports import REASONS
+from services.contracts.obstacles import OBSTACLES
 from services.pages.reader import CATALOGUES, LANGUAGES
 
 _READERS = [("**.py", "python"), ("**.html", "jinja2.ext:babel_extract")]
@@ -19,7 +20,9 @@ _READERS = [("**.py", "python"), ("**.html", "jinja2.ext:babel_extract")]
 def messages() -> list[str]:
     """Return all texts that the pages mark for translation, in the order of the files."""
     found = extract_from_dir(CATALOGUES.parent, _READERS, {"**.html": {"silent": "false"}}, {"_": None, "N_": None})
-    return list(dict.fromkeys([*(str(message) for _, _, message, _, _ in found), *REASONS.values()]))
+    return list(
+        dict.fromkeys([*(str(message) for _, _, message, _, _ in found), *REASONS.values(), *OBSTACLES.values()])
+    )
 
 
 def translated(language: str) -> dict[str, str]:

@@ -15,6 +15,7 @@ from services.users.mail_jobs import RESET
 from tests.services.helpers.mail_server import TAKEN, MailServer
 from tests.services.helpers.shop import Shop, problem
 from tests.services.orders.catalogue.test_pictures import RED, plain, saved
+from tests.services.orders.catalogue.transfer.files import imported
 from tests.services.pages.conftest import Pages
 
 
@@ -92,3 +93,38 @@ async def test_tax_is_not_done_while_a_country_cannot_order(pages: Pages) -> Non
     for exports in ([], ["CH"]):
         assert (await orders.put("/v1/price-tables", json={**tables, "export_countries": exports}, headers=staff)).ok
         assert (await (await orders.get("/v1/shop/setup", headers=staff)).json())["has_tax"] is bool(exports)
+
+
+async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Pages) -> None:
+    await imported(
+        pages.store,
+        "Handle,Title,Variant SKU,Variant Price,Variant Taxable,Variant Tax Class,Variant Requires Shipping,"
+        "Variant Grams,Currency,Variant Inventory Qty,Variant Inventory Policy\n"
+        "bread,Bread,bread,10,false,,,,,1\nbook,Book,book,10,,reduced,,,,1\ncourse,Course,course,10,,,false,,,1\n"
+        "later,Later,later,10,,,,,,0,continue\ngone,Gone,gone,10,,,,,,0\n"
+        "anvil,Anvil,anvil,10,,,,9000,,1\nflag,Flag,flag,10,,,,,USD,1\n",
+    )
+    orders, admin = pages.paid.shop.orders, await pages.staff(Role.ADMIN)
+    tables = {
+        "home": "DE",
+        "tax_rates": [{"countries": ["DE", "AT"], "rate": 25_000}],
+        "shipping_rates": [{"countries": ["DE"], "currency": "EUR", "price": 500, "weight_max_g": 5000}],
+    }
+    assert (await orders.put("/v1/price-tables", json=tables, headers=pages.paid.staff.headers)).ok
+    for sku, total, tax in (("bread", 1500, 0), ("book", 1500, 300), ("course", 1000, 200), ("later", 1500, 300)):
+        quoted = await (await orders.post("/v1/quote", json={"lines": [{"sku": sku, "quantity": 1}]})).json()
+        assert (quoted["can_be_ordered"], quoted["total"], quoted["quote"].get("tax", 0)) == (True, total, tax), sku
+
+    survey = (await (await orders.get("/v1/shop/setup", headers=pages.paid.staff.headers)).json())["survey"]
+    assert {one["sku"]: one["code"] for one in survey["obstacles"]} == {
+        "anvil": "too_heavy", "book": "standard_rate", "flag": "no_shipping_currency", "gone": "sold_out",
+    }  # fmt: skip
+    assert survey["variants"] - survey["buyable"] == 3
+    await admin.open("/staff/setup")
+    assert admin.text("#step-tax .badge") == admin.text("#step-shipping .badge") == "To do"
+    while buttons := admin.page.select("#survey a"):  # each one opens a form that lacks only its figure
+        await admin.open(str(buttons[0]["href"]).partition("#")[0])
+        form = str(admin.page.select("details[open]")[0]["id"]).removeprefix("open-")
+        await admin.submit(form, {"rate" if form == "add-tax" else "price": "7"})
+        await admin.open("/staff/setup")
+    assert admin.text("#step-tax .badge") == admin.text("#step-shipping .badge") == "Done"

@@ -7,6 +7,7 @@
 | `shopify.py`, `woocommerce.py` | turn the rows of one product into an entry |
 | `product_file.py` | finds the format, and brings the rows of each product together |
 | `merging.py` | decides what an entry changes in the catalogue |
+| `changes.py` | lists these changes for the report |
 | `picture_sources.py` | gets pictures from a folder or from their addresses |
 | `importer.py` | writes the products, in batches |
 | `imports.py`, `api.py` | run an import of the back office as a durable job |

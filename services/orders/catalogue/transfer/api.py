@@ -85,7 +85,7 @@ class TransferApi:
 
     @get("/v1/imports/{id}/remarks", {200: Media(_CSV)}, access=Access.STAFF)
     async def read_import_remarks(self, call: Call, id: Id) -> web.Response:
-        """Read all refusals and warnings of an import, as a CSV file."""
+        """Read all refusals and warnings of an import, and its changes, as a CSV file."""
         await self._imports.read(id)
         return await self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
 

@@ -6,7 +6,7 @@ import re
 import unicodedata
 from collections.abc import Callable
 from decimal import ROUND_HALF_UP, Decimal
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import Struct, field
@@ -27,12 +27,14 @@ _THOUSANDS: Final = re.compile(r"(?<!\d)(?<![.,])([1-9]\d{0,2})[.,](\d{3})(?![\d
 
 
 class Row(Struct):
-    """A row of a file. `number` is that in a spreadsheet, where the header is 1. `cells` has the columns that we read,
-    by our names for them. `decimal_mark` is that of the file's prices, or empty if they do not tell it."""
+    """A row of a file. `number` is that in a spreadsheet, where the header is 1. `cells` has what the row says, by our
+    names of the columns: a blank cell is missing, and one that clears its field is empty. `decimal_mark` is that of the
+    file's prices, or empty if they do not tell it. `columns` has the title of each column that we read."""
 
     number: int
     cells: dict[str, str]
     decimal_mark: str = ""
+    columns: dict[str, str] = {}
 
     def __getitem__(self, name: str) -> str:
         return self.cells.get(name, "")
@@ -48,10 +50,14 @@ class Refused(Exception):
 
 
 class VariantEntry(Struct):
-    """A variant. `sku` is empty if the file has none. `fields` are those of the catalogue's variant for which the file
-    has a column. `picture` is an address or the name of a file. `stock_revision` comes from our own exports: the
-    revision at which the stock on hand had last changed. If the file says "taxable" and names no tax class, `fields`
-    has `is_taxed`."""
+    """A variant. `sku` and each of `options` are empty if the row has none. `picture` is an address or a file name.
+
+    - `fields`: those of the catalogue's variant that the row says. "Taxable" without a tax class is `is_taxed`.
+    - `defaults`: fields that the row only suggests. They apply to a new variant.
+    - `stock_revision`: from our own exports, the revision at which the stock on hand had last changed.
+    - `lone_price`: WooCommerce has a regular price and a sale price, and the row says only this one.
+    - `unfilled`: the variant as its row has it, if empty options were taken for "any value".
+    """
 
     row: int
     sku: str
@@ -60,21 +66,40 @@ class VariantEntry(Struct):
     picture: str | None = None
     stock: int | None = None
     stock_revision: int = 0
+    defaults: dict[str, Any] = {}
+    lone_price: Literal["", "regular", "sale"] = ""
+    unfilled: VariantEntry | None = None
     is_repeated: bool = False  # an earlier row has the same SKU
+    is_stock_shared: bool = False  # `stock` is a part of the product's
+    lacks_handle: bool = False  # only its title, or its place in the file, tells the product
+
+    @property
+    def says_nothing(self) -> bool:
+        """Whether the row is only about its product."""
+        return not (self.fields or any(self.options)) and self.stock is None and self.picture is None
 
 
 class Entry(Struct):
-    """A product. A field that is None, or missing in `fields`, has no column in the file, and keeps its value.
+    """A product. A field that is None, or missing in `fields`, is not said by the file, and keeps its value.
 
-    `handle` is empty if the format has none. Then `foreign_id` may have the id in the former shop. `categories` are
-    paths of names. `pictures` has the row of each address or file name. `currency` is that of the import."""
+    - `handle`: empty if the file has none. Then `foreign_id` may have the id in the former shop.
+    - `currency`: that of the file if `says_currency`, or else that of the import.
+    - `options`: their names, which may be empty. `places` has the position of each, if the format numbers them.
+    - `categories`: paths of names. `pictures`: the row of each address or file name.
+    - `lone_text`: WooCommerce has a summary and a description, and the file says only this one.
+    - `missing_parent`: the name of the product, if the file has only one of its variations.
+    """
 
     rows: list[int]
     handle: str = ""
     foreign_id: str = ""
     currency: str = ""
     fields: dict[str, Any] = field(default_factory=dict)
+    says_currency: bool = False
     options: tuple[str, ...] = ()
+    places: tuple[int, ...] = ()
+    lone_text: Literal["", "summary", "description"] = ""
+    missing_parent: str | None = None
     categories: list[tuple[str, ...]] | None = None
     pictures: dict[str, int] = field(default_factory=dict)
     alt_texts: dict[str, str] = field(default_factory=dict)
@@ -101,7 +126,7 @@ class Entry(Struct):
 
 
 def given(row: Row, **readers: Callable[[str], Any]) -> dict[str, Any]:
-    """Return the values of those of these columns that the file has."""
+    """Return the values of those of these cells that the row has."""
     return {name: read(row[name]) for name, read in readers.items() if name in row.cells}
 
 
@@ -166,6 +191,11 @@ def decimal_marks(cell: str) -> list[str]:
     return _DECIMAL_MARK.findall(cell[:100])
 
 
+def currency_in(row: Row) -> str:
+    """Return the code of the currency that a row names, or an empty text."""
+    return row["currency"].upper().replace("RMB", "CNY") if len(row["currency"]) == 3 else ""
+
+
 def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
     """Return a price in minor units, or 0 if the cell is empty. The other prices of the file tell what `1,299` means.
     If they do not, it is a thousand and more. A currency with three decimals has decimals there. Raises `Refused`."""
@@ -194,10 +224,11 @@ def pieces(entry: Entry, row: Row) -> int | None:
     return max(int(count), 0)
 
 
-def grams(entry: Entry, row: Row, unit: str) -> int:
-    """Return the weight of a row, or 0 if it has none that can be read."""
+def weight(entry: Entry, row: Row, unit: str) -> dict[str, int]:
+    """Return the field `weight_g`, if the row has a weight that can be read."""
     try:
-        return max(whole(number(row["weight"] or "0") * GRAMS[unit]), 0)
+        grams = max(whole(number(row["weight"] or "0") * GRAMS[unit]), 0)
     except Refused:
         entry.warn(row.number, "value_left_out", row["weight"])
-        return 0
+        return {}
+    return {"weight_g": grams} if "weight" in row.cells else {}

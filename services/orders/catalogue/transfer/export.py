@@ -15,7 +15,7 @@ from typing import Final
 import kvstore
 from services.contracts.catalogue import OPTIONS_MAX
 from services.contracts.currencies import decimal_text
-from services.contracts.imports import REASONS, Remark
+from services.contracts.imports import REASONS, FieldChange, Remark
 from services.orders.catalogue.categories import Categories, Tree
 from services.orders.catalogue.records import PRODUCTS, Product, Variant, decode_product, on_hand_key
 from services.orders.catalogue.transfer.entries import escaped
@@ -33,7 +33,7 @@ _HEADER: Final = {name: titles.split("|")[0] for name, titles in COLUMNS.items()
     for at in range(1, OPTIONS_MAX + 1)
     for name in ("option #", "value #")
 }
-REMARKS_HEADER: Final = BYTE_ORDER_MARK + b"Row,Result,Code,Value,Reason\r\n"
+REMARKS_HEADER: Final = BYTE_ORDER_MARK + b"Row,Result,Code,Value,Reason,Old,New\r\n"
 Cells = dict[str, object]
 
 
@@ -61,10 +61,13 @@ async def export(store: kvstore.Client, name_picture: Callable[[str], str]) -> A
             start = page.records[-1].key + b"\0"
 
 
-def remark_lines(remarks: Iterable[Remark]) -> bytes:
-    """Return remarks as rows of a CSV file, for `REMARKS_HEADER`."""
+def remark_lines(remarks: Iterable[Remark | FieldChange]) -> bytes:
+    """Return remarks and changes as rows of a CSV file, for `REMARKS_HEADER`."""
     return _lines(
-        (one.row, "refused" if one.is_refusal else "warning", one.code, one.value, REASONS[one.code]) for one in remarks
+        (one.row, "refused" if one.is_refusal else "warning", one.code, one.value, REASONS[one.code], "", "")
+        if isinstance(one, Remark)
+        else (one.row, "change", one.field, one.sku or one.product, "", one.old, one.new)
+        for one in remarks
     )
 
 
@@ -95,7 +98,6 @@ def _rows(
         "published": str(product.is_active).lower(),
         "status": "active" if product.is_active else "draft",
         "categories": ", ".join(paths),
-        "currency": product.currency,
         **{f"option {at}": name for at, name in enumerate(product.options or ("Title",), 1)},
     }
     for place, (variant, picture) in enumerate(zip_longest(product.variants, product.pictures), 1):
@@ -111,6 +113,8 @@ def _rows(
 def _variant(variant: Variant, currency: str, on_hand: kvstore.Record | None) -> Cells:
     return {
         "sku": _Code(variant.sku),
+        "currency": currency,
+        "needs_shipping": str(variant.needs_shipping).lower(),
         "barcode": _Code(variant.barcode),
         "weight": variant.weight_g,
         "tracker": "shopify" if variant.is_counted else "",

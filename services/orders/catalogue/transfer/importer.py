@@ -5,7 +5,8 @@ one. So an import may be killed at any moment, and the next one adds what is mis
 
 **Finding a product again.** It is found by its handle. If the file has no handles, it is found by its SKUs. If staff
 have changed the handle, it is found by its SKUs and its name. A renamed product without SKUs is found by its id in the
-former shop, but only if it looks alike: two shops have the same ids.
+former shop, but only if it looks alike: two shops have the same ids. A row of WooCommerce without a price
+may be a variable product without its variations. It is found by its name.
 
 **Stock.** The number in a file is set only if nobody has changed the stock since the last import set it, or since the
 export that the file comes from. The transaction compares this, so no order slips in between.
@@ -24,22 +25,26 @@ from msgspec.structs import astuple, replace
 
 import kvstore
 from services.contracts.catalogue import PRODUCT_CATEGORIES_MAX, SKU_CHARS_MAX
-from services.contracts.imports import VALUE_CHARS_MAX, Counts, Remark, RemarkCode
+from services.contracts.imports import VALUE_CHARS_MAX, Counts, FieldChange, Remark, RemarkCode
+from services.contracts.obstacles import Survey
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.descriptions import clean_html
-from services.orders.catalogue.inputs import Label, input_of
+from services.orders.catalogue.inputs import Label, handle_from, input_of
 from services.orders.catalogue.pictures import Pictures
 from services.orders.catalogue.records import (
     ITEMS,
+    Item,
     Product,
     adjustments_of,
     decode_adjustment,
     decode_item,
     handle_key,
     item_key,
+    item_of,
     on_hand_key,
 )
+from services.orders.catalogue.transfer.changes import changes
 from services.orders.catalogue.transfer.entries import Entry, Refused, is_valid
 from services.orders.catalogue.transfer.merging import (
     Merged,
@@ -52,7 +57,8 @@ from services.orders.catalogue.transfer.merging import (
 from services.orders.catalogue.transfer.picture_sources import PictureSources
 from services.orders.catalogue.transfer.product_file import ProductFile, made_up_sku
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
-from services.orders.prices.records import TABLES_KEY, decode_tables
+from services.orders.prices.pricing import Pricing
+from services.orders.prices.survey import Surveyor
 from services.shared.problems import Problem
 from services.shared.store.audit_log import StaffRequest
 from services.shared.store.ids import timestamp
@@ -65,25 +71,42 @@ _BATCH_ROWS: Final = 500
 _SKUS_READ_MAX: Final = 1000  # of one product. They fit into one request
 _SAME_ID_MAX: Final = 8  # SKUs that are looked at for a renamed product. Usually all are of one product
 _SHOWN_MAX: Final = 10  # remarks of each code in a `Report`
+_CHANGES_SHOWN_MAX: Final = 100  # in a `Report`, which is written again after each batch
 _NOT_KEPT: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
 _CHANGED_MEANWHILE: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
 _REFUSALS: Final[dict[str, RemarkCode]] = {"product_too_large": "too_large", "invalid_body": "invalid_value"}
 
 
 class Batch(Struct, frozen=True):
-    """Some products that are imported. `place` is that of the last one in the file."""
+    """Some products that are imported. `place` is that of the last one in the file. `survey` includes all earlier
+    batches."""
 
     place: int
     counts: Counts
     remarks: list[Remark]
+    changes: list[FieldChange]
+    survey: Survey
+
+
+class _Written(Struct, frozen=True):
+    """A product as it is written. `stock` has the items of the file, each with its units on hand afterwards."""
+
+    merged: Merged
+    write: ProductWrite
+    changes: list[FieldChange]
+    stock: list[tuple[Item, int]]
 
 
 class Report(Struct, frozen=True):
-    """The result of an import so far. It keeps the first remarks of each code, and counts the others."""
+    """The result of an import so far. It keeps the first remarks of each code and the first changes, and counts the
+    others."""
 
     counts: Counts = field(default_factory=Counts)
     remarks: list[Remark] = []
     more_remarks: dict[str, int] = {}
+    changes: list[FieldChange] = []
+    changed_fields: dict[str, int] = {}
+    survey: Survey = field(default_factory=Survey)
 
     def after(self, batch: Batch) -> Report:
         """Return the report with one more batch."""
@@ -95,7 +118,9 @@ class Report(Struct, frozen=True):
                 remarks.append(remark)
             else:
                 more[remark.code] += 1
-        return Report(replace(counts, rows=batch.counts.rows), remarks, dict(more))
+        shown = [*self.changes, *batch.changes][:_CHANGES_SHOWN_MAX]
+        fields = dict(Counter(self.changed_fields) + Counter(one.field for one in batch.changes))
+        return Report(replace(counts, rows=batch.counts.rows), remarks, dict(more), shown, fields, batch.survey)
 
 
 async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str = "") -> ProductFile:
@@ -123,18 +148,19 @@ class Importer:
         self._by = by
         self._began_ms = began_ms
         self._is_dry_run = is_dry_run
-        self._tax_classes: set[str] = set()  # empty if the shop has no taxes
         self._categories: dict[tuple[str, ...], int] = {}  # of one batch
 
-    async def batches(self, file: ProductFile, after: int = 0) -> AsyncGenerator[Batch, None]:
-        """Import the products behind the place `after`, and yield each batch when it is written. Raises `KvError`, and
-        `Problem` `invalid_token` if the session of the member of staff has ended."""
-        if tables := await self._store.get(TABLES_KEY):
-            self._tax_classes = {rate.tax_class for rate in decode_tables(tables.value).tax_rates}
+    async def batches(
+        self, file: ProductFile, after: int = 0, survey: Survey | None = None
+    ) -> AsyncGenerator[Batch, None]:
+        """Import the products behind the place `after`, and yield each batch when it is written. `survey` is that of
+        the products before. Raises `KvError`, and `Problem` `invalid_token` if the session of the member of staff has
+        ended."""
+        tables, survey = (await Pricing(self._store).read()).tables, survey or Survey()
         if not after:
             unread = _in_lines(file.unread_columns)
             remarks = [Remark.of(1, "unread_columns", some, is_refusal=False) for some in unread]
-            yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks)
+            yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks, [], survey)
         places = file.entries(after)
         while some := _next_batch(places):
             counts, remarks = Counts(rows=file.rows), []
@@ -142,7 +168,7 @@ class Importer:
             turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
             tasks = [asyncio.create_task(self._import(file, entry, counts, turns)) for _, entry in some]
             try:
-                await asyncio.gather(*tasks)
+                written = [one for one in await asyncio.gather(*tasks) if one is not None]
             finally:
                 for task in tasks:
                     task.cancel()
@@ -154,28 +180,34 @@ class Importer:
                 counts.rows_done += len(entry.rows)
                 counts.rows_refused += len(refused)
                 counts.warnings += sum(not one.is_refusal for one in own)
-            yield Batch(some[-1][0], counts, remarks)
+            surveyor = Surveyor(tables, survey)
+            for item, on_hand in (pair for one in written for pair in one.stock):
+                surveyor.add(item, on_hand)
+            survey = surveyor.survey
+            yield Batch(some[-1][0], counts, remarks, [change for one in written for change in one.changes], survey)
 
-    async def _import(self, file: ProductFile, entry: Entry, counts: Counts, turns: dict[int, asyncio.Lock]) -> None:
+    async def _import(
+        self, file: ProductFile, entry: Entry, counts: Counts, turns: dict[int, asyncio.Lock]
+    ) -> _Written | None:
         """Import one product, and count it. Entries that name the same product take `turns`."""
         if not entry.variants:
-            return
+            return None
         try:
-            product, write = await self._write(file, entry, turns)
+            written = await self._write(file, entry, turns)
         except Refused as refused:
             entry.refuse_all(refused)
-            return
-        has_new_pictures = await self._add_pictures(entry, product, write.product.id)
+            return None
+        write = written.write
+        has_new_pictures = await self._add_pictures(entry, written.merged, write.product.id)
         if not write.revision or (not write.operations and write.product.created_ms > self._began_ms):
             counts.created += 1
         elif write.operations or has_new_pictures:
             counts.updated += 1
         else:
             counts.unchanged += 1
+        return written
 
-    async def _write(
-        self, file: ProductFile, entry: Entry, turns: dict[int, asyncio.Lock]
-    ) -> tuple[Merged, ProductWrite]:
+    async def _write(self, file: ProductFile, entry: Entry, turns: dict[int, asyncio.Lock]) -> _Written:
         """Write a product without its new pictures. Raises `Refused`."""
         self._clean(entry)
         category_ids, remarks = await self._category_ids(entry), entry.remarks
@@ -185,10 +217,10 @@ class Importer:
             try:
                 async with turns[product_id] if product_id else asyncio.Lock():
                     before = await self._catalogue.product(product_id) if product_id else None
-                    product, write = await self._prepare(entry, before, taken, category_ids)
+                    written = await self._prepare(entry, before, taken, category_ids)
                     if not self._is_dry_run:
-                        await self._catalogue.commit(write, self._by)
-                    return product, write
+                        await self._catalogue.commit(written.write, self._by)
+                    return written
             except Problem as problem:
                 if problem.code in _REFUSALS or problem.code == "stock_too_large":
                     raise Refused(_REFUSALS.get(problem.code, "invalid_value"), entry.fields.get("name", "")) from None
@@ -198,11 +230,13 @@ class Importer:
 
     async def _prepare(
         self, entry: Entry, before: StoredProduct | None, taken: set[str], category_ids: list[int] | None
-    ) -> tuple[Merged, ProductWrite]:
+    ) -> _Written:
         name, is_single = entry.fields.get("name"), not entry.options and not entry.handle
-        if is_single and before is not None and before.product.options and name and name != before.product.name:
+        is_other = name != before.product.name if before is not None and (name or entry.foreign_id) else False
+        if is_single and is_other and before is not None and before.product.options:
             # The row describes one variant, such as "Tee - S". It does not replace what all variants share.
-            entry.warn(entry.rows[0], "no_place", name)
+            if entry.fields or entry.pictures or category_ids is not None:
+                entry.warn(entry.rows[0], "no_place", name or ", ".join(map(str, entry.fields.values())))
             entry.fields, entry.pictures, category_ids = {}, {}, None
         product = merged(entry, before.product if before else None, taken, category_ids)
         given = with_pictures(entry, product, known_pictures(entry, product.given))
@@ -210,13 +244,19 @@ class Importer:
             given = replace(given, handle=entry.handle)
         elif not entry.handle and given.name != before.product.name:
             entry.warn(entry.rows[0], "renamed", before.product.name)
-        for variant in given.variants:
-            if self._tax_classes and variant.tax_class not in self._tax_classes and variant.sku in product.variants:
-                entry.warn(product.variants[variant.sku].row, "no_tax_rate", variant.tax_class)
         stock, compare = await self._stock_changes(entry, product)
-        write = await self._catalogue.prepare(given, before, self._by, stock=stock, reason=REASON)
+        deltas = {sku: new - old for sku, (old, new) in stock.items() if new != old}
+        # Somebody who types another number wants it to be counted.
+        counted = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
+        variants = (replace(one, is_counted=True) if one.sku in counted else one for one in given.variants)
+        given = replace(given, variants=tuple(variants))
+        write = await self._catalogue.prepare(given, before, self._by, stock=deltas, reason=REASON)
         write.compare.extend(compare)
-        return product, write
+        items = [(item_of(write.product, one), stock[one.sku][1]) for one in write.product.variants if one.sku in stock]
+        if before is None:
+            return _Written(product, write, [], items)
+        paths = [one.path for one in (await self._catalogue.categories.tree()).bodies(before.product.category_ids)]
+        return _Written(product, write, changes(entry, product, (before.product, write.product), paths, stock), items)
 
     @staticmethod
     def _clean(entry: Entry) -> None:
@@ -249,7 +289,7 @@ class Importer:
                 if problem.code not in ("too_many_categories", "contended"):
                     raise
                 entry.warn(entry.rows[0], "value_left_out", " > ".join(path))
-        return ids
+        return ids if ids or not entry.categories else None
 
     async def _find(self, file: ProductFile, entry: Entry) -> tuple[int, set[str]]:
         """Return the id of an entry's product, or 0 if it is new. Also return those of its SKUs that others have."""
@@ -266,7 +306,15 @@ class Importer:
                 product_id = items[0].product_id
         elif not product_id and entry.sku_prefix and not all(one.sku for one in entry.variants):
             product_id = await self._find_renamed(entry)
+        if not product_id and entry.foreign_id and not entry.options and "price" not in entry.variants[0].fields:
+            product_id = await self._find_variable(entry.fields.get("name", ""))
         return product_id, {item.sku for item in items if item.product_id != product_id}
+
+    async def _find_variable(self, name: str) -> int:
+        """Return the id of the product with options that has this name, and the handle that is made from it, or 0."""
+        record = await self._store.get(handle_key(handle_from(name)))
+        owner = await self._catalogue.product(int(record.value)) if record is not None else None
+        return owner.product.id if owner is not None and owner.product.options and owner.product.name == name else 0
 
     async def _find_renamed(self, entry: Entry) -> int:
         """Return the id of the product whose SKUs were made for this entry under another name, or 0."""
@@ -277,11 +325,15 @@ class Importer:
                 return product_id
         return 0
 
-    async def _stock_changes(self, entry: Entry, product: Merged) -> tuple[dict[str, int], list[kvstore.Compare]]:
-        """Return what to add to the stock, by SKU, and comparisons that hold while this stock stays as it is."""
+    async def _stock_changes(
+        self, entry: Entry, product: Merged
+    ) -> tuple[dict[str, tuple[int, int]], list[kvstore.Compare]]:
+        """Return the stock before and after, by SKU, and comparisons that hold while the former stays as it is."""
         wanted = {sku: one.stock for sku, one in product.variants.items() if one.stock is not None}
-        records = dict(zip(wanted, await read_keys(self._store, map(on_hand_key, wanted)), strict=True))
-        other = {sku: record for sku, record in records.items() if record and int(record.value) != wanted[sku]}
+        levels = await read_keys(self._store, map(on_hand_key, product.variants))
+        records = dict(zip(product.variants, levels, strict=True))
+        held = {sku: int(record.value) if record else 0 for sku, record in records.items()}
+        other = {sku: record for sku, count in wanted.items() if (record := records[sku]) and held[sku] != count}
         prefixes = map(adjustments_of, other)
         newest = await read_ranges(
             self._store, [kvstore.Range(one, kvstore.prefix_end(one), limit=1) for one in prefixes]
@@ -294,11 +346,11 @@ class Importer:
             if not is_imported and record.mod_revision != product.variants[sku].stock_revision:
                 entry.warn(product.variants[sku].row, "stock_kept", record.value.decode())
                 del wanted[sku]
-        deltas = {sku: count - int(had.value if (had := records[sku]) else 0) for sku, count in wanted.items()}
-        deltas = {sku: delta for sku, delta in deltas.items() if delta}
+        changed = [sku for sku, count in wanted.items() if count != held[sku]]
         # A new SKU has no stock yet, and the write compares that it is new. So it needs no room in the transaction.
-        compared = [sku for sku in deltas if records[sku] is not None or sku in product.held]
-        return deltas, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in compared]
+        compared = [sku for sku in changed if records[sku] is not None or sku in product.held]
+        stock = {sku: (count, wanted.get(sku, count)) for sku, count in held.items()}
+        return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in compared]
 
     async def _add_pictures(self, entry: Entry, product: Merged, product_id: int) -> bool:
         """Add the pictures that the product lacks. Return whether it has got any."""

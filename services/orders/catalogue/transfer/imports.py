@@ -5,6 +5,7 @@
 | `latest` | `Import` |
 | `file/{id}/{number}` | a part of the file, compressed. It is deleted when all its rows are imported |
 | `remarks/{id}/{place}/{number}` | a list of `Remark`, compressed |
+| `remarks/{id}/{place}/{number}/changes` | a list of `FieldChange`, compressed |
 
 A shop has one import at a time, and a new one deletes the last. So these records do not grow.
 
@@ -31,8 +32,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.imports import ImportBody, ImportState, Remark
-from services.orders.catalogue.transfer.importer import Importer, Report, open_file
+from services.contracts.imports import FieldChange, ImportBody, ImportState, Remark
+from services.orders.catalogue.transfer.importer import Batch, Importer, Report, open_file
 from services.orders.catalogue.transfer.picture_sources import picture_sources
 from services.orders.catalogue.transfer.product_file import check_header
 from services.shared.problems import Problem
@@ -48,7 +49,9 @@ LATEST: Final = b"orders/import/latest"
 _FILES: Final = b"orders/import/file/"
 _REMARKS: Final = b"orders/import/remarks/"
 _PART_BYTES: Final = 512 * 1024  # half of the largest value
-_PART_REMARKS: Final = 500  # at most 450 KB
+_PART_REMARKS: Final = 250  # or changes: at most 700 KB
+_CHANGES: Final = b"/changes"
+_CHANGES_KEPT_MAX: Final = 100_000  # of one import. Their download is made in memory
 _DELETED_AT_ONCE: Final = 32  # parts, so 16 MiB
 _LOOK_EVERY_S: Final = 2.0  # an import notices within this time that it is stopped
 UNATTENDED_MS: Final = TOKEN_TTL_S * 1000 // 2
@@ -79,11 +82,13 @@ class Import(Struct, frozen=True, tag_field="v", tag=1):
         state = ImportState.STOPPED if self.state is ImportState.RUNNING and not self.is_running else self.state
         report, created_at = self.report, timestamp(self.created_ms)
         told = report.counts, report.remarks, report.more_remarks, self.failure
-        return ImportBody(self.id, state, self.is_dry_run, self.currency, *told, self.user_id, created_at)
+        effects = report.changes, report.changed_fields, report.survey
+        return ImportBody(self.id, state, self.is_dry_run, self.currency, *told, self.user_id, created_at, *effects)
 
 
 decode_import: Final = msgspec.json.Decoder(Import).decode
 _decode_remarks: Final = msgspec.json.Decoder(list[Remark]).decode
+_decode_changes: Final = msgspec.json.Decoder(list[FieldChange]).decode
 
 
 class _Stopped(Exception):
@@ -150,11 +155,11 @@ class Imports:
                 return found
         raise Problem("contended", "Somebody else kept changing the import: try again")
 
-    async def remarks(self, import_id: int) -> AsyncIterator[list[Remark]]:
-        """Yield all remarks of an import, in parts."""
+    async def remarks(self, import_id: int) -> AsyncIterator[list[Remark] | list[FieldChange]]:
+        """Yield all remarks and the changes of an import, in parts."""
         prefix = _keys_of(_REMARKS, import_id)
         async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
-            yield _decode_remarks(zlib.decompress(record.value))
+            yield (_decode_changes if record.key.endswith(_CHANGES) else _decode_remarks)(zlib.decompress(record.value))
 
     async def _write(self, new: Import, revision: int, by: StaffRequest) -> bool:
         """Write what staff have asked for. Return False if the record has changed meanwhile."""
@@ -245,13 +250,17 @@ class _Run:
         with closing(file):
             async with picture_sources() as sources:
                 importer = Importer(self._store, sources, self._by, found.created_ms, is_dry_run=found.is_dry_run)
-                async with aclosing(importer.batches(file, found.place)) as batches:
+                async with aclosing(importer.batches(file, found.place, found.report.survey)) as batches:
                     async for batch in batches:
-                        for at in range(0, len(batch.remarks), _PART_REMARKS):
-                            key = b"%b%010d/%06d" % (_keys_of(_REMARKS, found.id), batch.place, at)
-                            part = zlib.compress(encode(batch.remarks[at : at + _PART_REMARKS]), 1)
-                            await self._store.put(key, part)
+                        await self._keep_remarks(batch)
                         await self._record(place=batch.place, report=self._import.report.after(batch))
+
+    async def _keep_remarks(self, batch: Batch) -> None:
+        room = max(_CHANGES_KEPT_MAX - sum(self._import.report.changed_fields.values()), 0)
+        for told, ending in ((batch.remarks, b""), (batch.changes[:room], _CHANGES)):
+            for at in range(0, len(told), _PART_REMARKS):
+                key = b"%b%010d/%06d%b" % (_keys_of(_REMARKS, self._import.id), batch.place, at, ending)
+                await self._store.put(key, zlib.compress(encode(told[at : at + _PART_REMARKS]), 1))
 
     async def _copy_file(self, content: BinaryIO) -> None:
         prefix = _keys_of(_FILES, self._import.id)

@@ -29,12 +29,16 @@ _LONG: Final = frozenset({"description", "summary", "pictures", "tags", "categor
 _ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 pictures
 _CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps their zeros in a spreadsheet
 _PRICES: Final = ("price", "sale_price", "former_price")
+_CLEARABLE: Final = _LONG - {"pictures"} | {
+    "brand", "type", "taxonomy", "barcode", "former_price", "sale_price", "weight", "customer_limit", "tax_class",
+    "tracker", "stock", "alt", "variant_picture",
+}  # fmt: skip
 _NOTHING: Final = frozenset({"", "0", "false", "FALSE"})
 _UNIT: Final = re.compile(r"[(（]")
 _NO_ROW: Final[list[str]] = []
 _decode = msgspec.msgpack.Decoder(dict[str, str]).decode
-# `product` is the row that describes a row's product. A broken row has no cells. `seen` has the rows in which a handle,
-# a SKU or the name of a parent stands.
+# `product` is the row that describes a row's product. A broken row has the cell `broken`. `seen` has the rows in
+# which a handle, a SKU or the name of a parent stands.
 _TABLES: Final = """
     CREATE TABLE rows (number INTEGER PRIMARY KEY, product INTEGER, parent TEXT, cells BLOB);
     CREATE TABLE seen (kind TEXT, text TEXT, number INTEGER, PRIMARY KEY (kind, text, number)) WITHOUT ROWID;
@@ -62,14 +66,18 @@ class Header:
     def __init__(self, cells: list[str] | None) -> None:
         self.cells = cells = cells or []
         ours, theirs = _known(cells, shopify.COLUMNS), _known(cells, woocommerce.COLUMNS)
-        self.is_shopify = "handle" in ours.values() or ("name" in ours.values() and "name" not in theirs.values())
+        is_named = "name" in theirs.values()
+        self.is_shopify = "handle" in ours.values() or (
+            not is_named and ("name" in ours.values() or ("sku" in ours.values() and len(ours) > len(theirs)))
+        )
         self.columns = ours if self.is_shopify else _by_position(cells, theirs)
         found = set(self.columns.values())
-        if "handle" not in found and not (found & {"name", "sku"} and found & {"price", "sale_price", "stock"}):
+        is_update = "handle" in found or ("sku" in found and len(found) > 1)
+        if not is_update and not ("name" in found and found & {"price", "sale_price", "stock"}):
             detail = "The first row must name the columns, as the product exports of Shopify and WooCommerce do"
             raise Problem("invalid_file", f"{detail}. If this is a spreadsheet or a ZIP file, save it as CSV")
-        weight = next((cells[at] for at, name in self.columns.items() if name == "weight"), "")
-        self.weight_unit = woocommerce.weight_unit(weight)
+        self.titles = {name: cells[at] for at, name in self.columns.items()}
+        self.weight_unit = woocommerce.weight_unit(self.titles.get("weight", ""))
 
 
 def _known(cells: list[str], columns: Mapping[str, str]) -> dict[int, str]:
@@ -159,7 +167,9 @@ class ProductFile:
         )
         mark = min(self._decimal_marks) if len(self._decimal_marks) == 1 else ""
         for place, group in groupby(found, key=lambda one: one[0]):
-            rows = [Row(number, _decode(cells), mark) for _, number, cells in islice(group, _ROWS_MAX)]
+            rows = [
+                Row(number, _decode(cells), mark, self.header.titles) for _, number, cells in islice(group, _ROWS_MAX)
+            ]
             entry = self._entry(rows)
             for _, number, _ in group:  # the rest
                 entry.rows.append(number)
@@ -177,17 +187,19 @@ class ProductFile:
             # Some programs leave out the empty cells at the end of rows. If only the last row is short, it was cut off.
             is_cut = is_regular and following is _NO_ROW and len(cells or ()) <= max(self.header.columns)
             if cells is None or any(cells[width:]) or is_cut:
-                self._insert(Row(number, {}), number)
+                self._insert(Row(number, {"broken": ""}), number)
                 continue
             is_regular = len(cells) >= width and (is_regular or self.rows == 1)
             row = self._row(number, cells[:width])
             self._decimal_marks.update(mark for name in _PRICES for mark in decimal_marks(row[name]))
             if self.header.is_shopify:
-                handle = (row["handle"] or row["name"]).casefold()
-                product = self._first("handle", handle, number) if handle else product or number
-                self._insert(row, product)
-                if product == number and not is_valid(given := line(row["handle"] or row["name"]), Handle):
-                    self._first("made", handle_from(given), number)
+                if handle := shopify.handle_of(row):
+                    product = self._first("handle", handle.casefold(), number)
+                elif not shopify.continues(row):
+                    product = 0
+                self._insert(row, product or number)
+                if product == number and not is_valid(handle, Handle):
+                    self._first("made", handle_from(handle), number)
             elif woocommerce.is_variation(row):
                 self._insert(row, number, row["parent"])
             else:
@@ -200,13 +212,15 @@ class ProductFile:
                 self._first("sku", line(row["sku"]), number)
 
     def _row(self, number: int, cells: list[str]) -> Row:
-        columns, row = self.header.columns, Row(number, {})
+        columns, row = self.header.columns, Row(number, {}, columns=self.header.titles)
         self._unread.update(at for at, cell in enumerate(cells) if cell not in _NOTHING and at not in columns)
         for at, name in columns.items():
             whole = cells[at] if at < len(cells) else ""
             cell = whole.strip() if name in _LONG else whole.strip()[:_CELL_CHARS_MAX]
             if not cell:
-                row.cells[name] = ""
+                continue
+            if cell.lower() == sheet.CLEAR:
+                row.cells |= {name: ""} if name in _CLEARABLE else {"not_cleared": f"{row.columns[name]}: {cell}"}
             elif name in _CODES:
                 row.cells[name] = cell[1:] if cell[:1] == "'" else re.sub(r'\A="([^"]*)"\Z', r"\1", cell)
             else:
@@ -230,7 +244,7 @@ class ProductFile:
         return int(self._database.execute(counting, (text,)).fetchone()[0])
 
     def _entry(self, rows: list[Row]) -> Entry:
-        if not rows[0].cells:
+        if "broken" in rows[0].cells:
             entry = Entry([rows[0].number])
             entry.refuse_all(Refused("broken_row"))
             return entry
@@ -242,8 +256,9 @@ class ProductFile:
                 entry.handle = f"{made}-{_ending(entry.handle)}" if is_taken else made
         else:
             entry = woocommerce.entry_of(rows, self._currency, self.header.weight_unit, self._today)
-        entry.currency = self._currency
         for row in rows if entry.variants else ():
+            if row["not_cleared"]:
+                entry.warn(row.number, "value_left_out", row["not_cleared"])
             for cell in islice((cell for cell in row.cells.values() if "\ufffd" in cell), 1):
                 entry.warn(row.number, "damaged_text", cell)
         for variant in entry.variants:

@@ -27,7 +27,9 @@ _USUAL: Final = {
     "gb18030": re.compile(rb"[\xa1-\xa3\xb0-\xd7][\xa1-\xfe]"),
     "cp950": re.compile(rb"[\xa1-\xc6][\x40-\x7e\xa1-\xfe]"),
 }
-_FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|['\t\r]")  # Chinese spreadsheets take the wide signs too
+# Chinese spreadsheets take the wide signs too. A text that looks like `CLEAR` is protected in the same way.
+_FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|['\t\r]|\s*\[(?i:clear)]\s*\Z")
+CLEAR: Final = "[clear]"  # a cell that empties a field. An empty cell leaves it as it is
 _END: Final = "\ufdd0"  # no text has this character
 
 

@@ -14,13 +14,14 @@ from typing import Any, Final
 from urllib.parse import unquote
 
 from anyascii import anyascii
+from msgspec.structs import replace
 
 from services.contracts.catalogue import TEXT_CHARS_MAX
+from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.imports import RemarkCode
-from services.contracts.prices import STANDARD_CLASS
+from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
 from services.orders.catalogue.transfer import entries
 from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
-from services.orders.catalogue.transfer.shopify import UNTAXED_CLASS
 
 # Our name of each column, and its names in English, Chinese (simplified, traditional), German, French and Spanish.
 COLUMNS: Final = {
@@ -55,6 +56,7 @@ COLUMNS: Final = {
     "tags": "Tags|标签|標籤|Schlagwörter|Étiquettes|Etiquetas",
     "pictures": "Images|图片|圖片|Bilder|Imágenes",
     "parent": "Parent|父级|上層|Übergeordnetes Produkt|Superior",
+    "currency": "Currency",  # WooCommerce has none
     "position": "Position|位置|Posición",
     "brand": "Brands|Brand|品牌|Marken|Marques|Marcas",
     "option #": "Attribute # name|属性 # 名称|屬性 # 名稱|Attribut # Name|Nom de l'attribut #|Nombre del atributo #",
@@ -76,6 +78,8 @@ _NOT_SOLD: Final[dict[str, RemarkCode]] = {
     "external": "external_product",
     "subscription": "subscription",
 }
+_PLAIN_PRICE: Final = ("price", "价格", "價格")  # a column of this name has what customers pay, also in a sale
+_BACKORDERS: Final = ("1", "notify")
 _COMBINATIONS_MAX: Final = 100  # of a product whose variations take any value. Nobody chooses among more
 
 
@@ -93,13 +97,14 @@ def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
     entry = Entry([row.number for row in rows])
     parent = next((row for row in rows if not is_variation(row)), None)
     if parent is None:
-        entry.refuse_all(Refused("no_parent", rows[0]["parent"]))
-        return entry
+        entry.missing_parent, parent = rows[0]["parent"], Row(rows[0].number, {"id": rows[0]["parent"]})
     for word, code in _NOT_SOLD.items():
         if word in parent["type"].lower():
             entry.refuse_all(Refused(code, parent["name"]))
             return entry
     _describe(entry, parent)
+    own = next(filter(None, map(entries.currency_in, rows)), "")
+    entry.currency, entry.says_currency = own or currency, bool(own)
     variations = sorted((row for row in rows if row is not parent), key=_position)
     chosen = [_attributes(row) for row in variations]
     offered = {name: entries.names(values) for name, values in _attributes(parent).items()}
@@ -107,12 +112,14 @@ def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
     _warn_of_the_rest(entry, parent, variations, offered)
     for row, values in zip(variations or [parent], chosen or [{}], strict=True):
         try:
-            variant = _variant(entry, row, parent, currency, unit, today)
+            variant = _variant(entry, row, parent, entries.currency_in(row) or entry.currency, unit, today)
         except Refused as refused:
             entry.refuse(row.number, refused)
         else:
             variant.options = tuple(entries.unescaped(values.get(name, "")) for name in entry.options)
             entry.variants.append(variant)
+    if "variable" in parent["type"].lower() and not variations and not (parent["price"] or parent["sale_price"]):
+        entry.variants = [VariantEntry(parent.number, line(parent["sku"]), (), {})]
     _share_stock(entry, parent, variations)
     _fill_any(entry, offered)
     return entry
@@ -137,6 +144,9 @@ def _describe(entry: Entry, row: Row) -> None:
         entry.fields["brand"] = ", ".join(path[-1] for path in entries.paths(_name(row["brand"])))
     if "summary" in row.cells or "description" in row.cells:
         entry.fields["description"] = "\n".join(map(_paragraphs, filter(None, [row["summary"], row["description"]])))
+        entry.lone_text = (
+            "description" if "summary" not in row.cells else "" if "description" in row.cells else "summary"
+        )
     if "published" in row.cells:
         entry.fields["is_active"] = is_yes(row["published"]) and row["published"] != "2"  # 2 waits for a review
     if row["visibility"] == "hidden":
@@ -178,11 +188,18 @@ def _attributes(row: Row) -> dict[str, str]:
 
 def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, today: str) -> VariantEntry:
     """Raises `Refused`."""
-    fields: dict[str, Any] = given(row, barcode=line) | _prices(entry, row, currency, today)
-    if "weight" in row.cells:
-        fields["weight_g"] = entries.grams(entry, row if row["weight"] else parent, unit)
-    if "tax_class" in row.cells:
-        name = parent["tax_class"] if row["tax_class"] == "parent" else row["tax_class"]
+    if currency not in MINOR_DIGITS:
+        raise Refused("unknown_currency", currency)
+    fields = given(row, barcode=line) | _prices(entry, row, currency, today) | entries.weight(entry, row, unit)
+    one = VariantEntry(row.number, line(row["sku"]), (), fields, defaults=entries.weight(entry, parent, unit))
+    if "sale_price" in row.cells and not row["price"]:
+        one.lone_price = "sale"
+    elif "sale_price" not in row.cells and row["price"] and row.columns["price"].strip().lower() not in _PLAIN_PRICE:
+        one.lone_price = "regular"
+    if row["type"]:
+        fields["needs_shipping"] = "virtual" not in row["type"].lower()
+    name = (parent if row["tax_class"] == "parent" else row).cells.get("tax_class")
+    if name is not None and name != "parent":
         fields["tax_class"] = _TAX_CLASSES.get(name) or _tax_class(name)
     if parent["tax_status"] in ("none", "shipping"):
         fields["tax_class"] = UNTAXED_CLASS
@@ -192,17 +209,25 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
         fields["customer_limit"] = 1
     if row is not parent and "published" in row.cells:  # the variations of a draft have -1 as well
         fields["is_active"] = is_yes(row["published"]) or row["published"] == "-1"
-    stock = None if row["stock"] == "parent" else entries.pieces(entry, row)
-    if stock is None and not is_yes(row["in_stock"]):
-        stock = 0
-    if "stock" in row.cells or stock is not None:
-        fields["is_counted"] = stock is not None
-    if stock is not None and row["backorders"] in ("1", "notify"):
-        entry.warn(row.number, "no_backorders")
+    one.stock = None if row["stock"] == "parent" else entries.pieces(entry, row)
+    if one.stock is not None:
+        fields["is_counted"] = _is_counted(entry, row)
+    elif not is_yes(row["in_stock"]):
+        one.stock, fields["is_counted"] = 0, True
+    elif row.cells.get("stock") == "":
+        fields["is_counted"] = False
     if "downloadable" in row["type"]:
         entry.warn(row.number, "no_downloads", row["name"])
-    picture = next(iter(_pictures(row)), "") if row is not parent and "pictures" in row.cells else None
-    return VariantEntry(row.number, line(row["sku"]), (), fields, picture, stock)
+    if row is not parent:
+        one.picture = next(iter(_pictures(row)), None)
+    return one
+
+
+def _is_counted(entry: Entry, row: Row) -> bool:
+    """Return whether sales stop when the stock of this row is gone."""
+    if row["backorders"] in _BACKORDERS:
+        entry.warn(row.number, "no_backorders")
+    return row["backorders"] not in _BACKORDERS
 
 
 def _tax_class(name: str) -> str:
@@ -227,7 +252,8 @@ def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]
         entry.warn(row.number, "sale_dates", f"{row['sale_starts']} … {row['sale_ends']}")
     if has_sale and starts <= today and not is_unknown:
         return {"price": sale, "former_price": regular, "currency": currency}
-    return {"price": regular, "former_price": 0, "currency": currency} if row["price"] else {}
+    ended = {"former_price": 0} if "sale_price" in row.cells else {}
+    return {"price": regular, "currency": currency, **ended} if row["price"] else {}
 
 
 def _date(cell: str) -> str:
@@ -255,7 +281,8 @@ def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
         return
     entry.warn(parent.number, "shared_stock", parent["stock"])
     for at, variant in enumerate(sharing):
-        variant.stock, variant.fields["is_counted"] = each + (at < left), True
+        variant.stock, variant.is_stock_shared = each + (at < left), True
+        variant.fields["is_counted"] = _is_counted(entry, parent)
 
 
 def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
@@ -281,11 +308,13 @@ def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
                 added = [value for value, own in zip(options, one.options, strict=True) if not own]
                 sku = "-".join([one.sku, *added]) if at and one.sku else one.sku
                 stock = None if one.stock is None else one.stock // len(free) + (at < one.stock % len(free))
-                filled.append(VariantEntry(one.row, sku, options, one.fields, one.picture, stock))
+                filled.append(replace(one, sku=sku, options=options, stock=stock, unfilled=one))
         else:
             if any(len(some) > 1 for some in values):
                 entry.warn(one.row, "any_value_kept", one.sku)
-                one.fields["is_active"] = False
-            one.options = tuple(", ".join(some)[:TEXT_CHARS_MAX] for some in values)
-            filled.append(one)
+                one.fields.pop("is_active", None)
+                one.defaults["is_active"] = False
+            filled.append(
+                replace(one, options=tuple(", ".join(some)[:TEXT_CHARS_MAX] for some in values), unfilled=one)
+            )
     entry.variants = filled

@@ -41,7 +41,10 @@ def quote(given: Json) -> Json:
     discounted = [amount - discount for amount, discount in zip(amounts, discounts, strict=True)]
 
     groups = sorted(set(rates), key=Fraction, reverse=True)  # rule 3
-    basis = next(each for each in (discounted, amounts, [line["quantity"] for line in given["lines"]]) if any(each))
+    is_shipped = [line.get("needs_shipping", True) for line in given["lines"]]
+    for each in (discounted, amounts, [line["quantity"] for line in given["lines"]]):
+        if any(basis := [amount if counts else 0 for amount, counts in zip(each, is_shipped, strict=True)]):
+            break
     weights = [sum(amount for amount, its in zip(basis, rates, strict=True) if its == rate) for rate in groups]
     shares = largest_remainder(given.get("shipping", 0), weights)
 

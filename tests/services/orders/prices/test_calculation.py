@@ -22,7 +22,10 @@ RATES = ("0", "2.1", "5.5", "7", "9.975", "19", "20", "25.5", "100")
 
 
 def calculated(given: Json) -> tuple[Priced, list[OrderLine]]:
-    items = [Item(one["price"], one["quantity"], int(Fraction(one["rate"]) * PERCENT)) for one in given["lines"]]
+    items = [
+        Item(one["price"], one["quantity"], int(Fraction(one["rate"]) * PERCENT), one.get("needs_shipping", True))
+        for one in given["lines"]
+    ]
     off, is_export = Discount(**given.get("coupon", {})), given.get("tax_free", False)
     priced = calculate(items, PriceMode(given["prices"]), off, lambda _: given.get("shipping", 0), "", is_export)
     return priced, [
@@ -54,6 +57,8 @@ def random_input(random: Random) -> Json:
         {"price": random.randint(0, most), "quantity": random.choice((1, 1, 2, 3, 7, 12)), "rate": random.choice(rates)}
         for _ in range(random.choice((1, 2, 3, 5, 15)))
     ]
+    for line in random.sample(lines, random.randrange(len(lines))):
+        line["needs_shipping"] = random.random() < 0.6
     coupons = [{}, {"percent": random.randint(1, 100)}, {"percent": 100}, {"amount": random.randint(1, 9 * most + 1)}]
     return {
         "prices": random.choice(("gross", "net")),

@@ -146,9 +146,10 @@ async def test_quote_and_order_name_the_same_problem(seller: Seller) -> None:
     await seller.set("coupons/SOON", percent=5, starts_at="2999-01-01T00:00:00Z")
     await seller.set("coupons/BIG", percent=5, currency="EUR", goods_min=1191)
     await seller.set("coupons/YEN", amount=5, currency="JPY")
+    await seller.set("price-tables", **TABLES | {"tax_rates": TABLES["tax_rates"][:2]})
     cases: list[tuple[str, dict[str, Any]]] = [
         ("country_not_served", {"country": "FR"}),
-        ("no_tax_rate", {"country": "AT", "lines": lines(tea=1)}),
+        ("no_tax_rate", {"country": "AT"}),
         ("no_shipping_rate", {"lines": lines(tea=5)}),
         ("coupon_unknown", {"coupon": "NONE"}),
         ("coupon_unknown", {"coupon": "SOON"}),
@@ -160,6 +161,20 @@ async def test_quote_and_order_name_the_same_problem(seller: Seller) -> None:
         quoted, total = await seller.quote(**body), 1790 if "coupon" in body else None
         assert (quoted["problem"], quoted["can_be_ordered"], quoted["total"]) == (code, False, total)
         await problem(await seller.order(ada, **body), 422 if code == "coupon_unknown" else 409, code)
+
+
+async def test_goods_without_a_parcel_pay_no_shipping_and_bear_none_of_its_tax(seller: Seller) -> None:
+    ada, shipping = await seller.shop.customer(), [TABLES["shipping_rates"][0] | {"countries": ["DE"]}]
+    await seller.set("price-tables", **TABLES | {"shipping_rates": shipping})
+    book = {"name": "E-book", "price": 1070, "currency": "EUR", "tax_class": "reduced", "weight_g": 9000}
+    await seller.set("products/book", **book, is_counted=False, needs_shipping=False)
+    for country, total in (("DE", 1070), ("AT", 1070), ("NO", 1000)):  # no parcel goes to the last two
+        assert (await (await seller.order(ada, country, lines=lines(book=1))).json())["total"] == total
+    await problem(await seller.order(ada, "FR", lines=lines(book=1)), 409, "country_not_served")  # its tax is unknown
+    await problem(await seller.order(ada, "AT", lines=lines(book=1, cup=1)), 409, "country_not_served")
+    mixed = await (await seller.order(ada, lines=lines(book=1, cup=1))).json()
+    assert mixed["quote"]["shipping"] == [{"rate": 19000, "net": 504, "tax": 96, "gross": 600}]
+    assert await seller.is_clean()
 
 
 async def test_tables_and_coupons_that_contradict_themselves_are_refused(seller: Seller) -> None:

@@ -79,7 +79,7 @@ async def test_a_file_of_woocommerce(store: kvstore.Client) -> None:
     assert [(one.options, one.price, one.weight_g, one.is_counted) for one in cap.variants] == [
         (("Red, dark", size), 129_950, 227, False) for size in "SM"
     ]
-    assert found["song"].variants == (Variant("=song", 200),)
+    assert found["song"].variants == (Variant("=song", 200, needs_shipping=False),)
     assert not found["song"].is_active
     assert found["sale"].variants == (Variant("sale", 300, former_price=400),)
     assert not found["soon"].is_active

@@ -32,7 +32,12 @@ def test_chinese_headers_in_each_encoding(text: str, encodings: str) -> None:
         [one] = entry.variants
         assert entry.fields["name"][:3] == "紫砂茶", encoding
         assert [one.value for one in entry.remarks] == ["茶"] * (text == SIMPLIFIED)  # the SKU of the parent
-        assert (one.sku, one.stock, one.fields["price"], one.fields["weight_g"]) == ("茶 大", 5, 8800, 400)
+        assert (one.sku, one.stock, one.fields["price"], (one.defaults | one.fields)["weight_g"]) == (
+            "茶 大",
+            5,
+            8800,
+            400,
+        )
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,54 @@
+"""What keeps variants from being bought. The report of an import says it for a file, and Setup for the whole shop."""
+
+from __future__ import annotations
+
+from typing import Final, Literal
+
+from msgspec import Struct
+
+ObstacleCode = Literal[
+    "not_for_sale",
+    "sold_out",
+    "no_shipping_currency",
+    "too_heavy",
+    "below_least_price",
+    "no_payment",
+    "no_tax_rate",
+    "standard_rate",
+]
+OF_SHIPPING: Final = frozenset({"no_shipping_currency", "too_heavy", "below_least_price"})
+OF_TAX: Final = frozenset({"no_tax_rate", "standard_rate"})
+# The pages translate these sentences.
+OBSTACLES: Final[dict[ObstacleCode, str]] = {
+    "not_for_sale": "They are drafts or archived, or have no price. To sell one, tick “For sale” at the product.",
+    "sold_out": "They are sold out. Export the products, fill in the stock, and import that file.",
+    "no_shipping_currency": "The shop has no shipping costs in their currency. Add some.",
+    "too_heavy": "They weigh more than the shipping costs allow. Add shipping costs without a limit of weight.",
+    "below_least_price": "They cost less than the shipping costs demand. Add shipping costs without a least price.",
+    "no_payment": "No way to pay takes the amount or the currency of one unit. Offer bank transfer as well.",
+    "no_tax_rate": "Nobody can order them to this country, because it has no rate for their tax class. Add one.",
+    "standard_rate": "They are sold with the standard tax rate, because their tax class has no rate here. Add one.",
+}
+
+
+class Obstacle(Struct):
+    """A reason that applies to some `variants`, such as the one with `sku`. `value` is their tax class or their
+    currency, and `country` is where the tables lack something. Both may be empty."""
+
+    code: ObstacleCode
+    value: str
+    country: str
+    sku: str
+    variants: int = 1
+
+
+class Survey(Struct):
+    """Of some `variants`, a customer in the shop's own country can order one unit of those that are `buyable`. A
+    variant may have several obstacles. With `standard_rate`, or `no_tax_rate` of another country, it is buyable."""
+
+    variants: int = 0
+    buyable: int = 0
+    obstacles: list[Obstacle] = []
+
+    def has(self, codes: frozenset[str]) -> bool:
+        return any(one.code in codes for one in self.obstacles)

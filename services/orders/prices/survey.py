@@ -1,0 +1,106 @@
+"""Finds out which variants cannot be bought, and why. It asks `Tables.price`, as an order does."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from functools import cache
+from typing import Final
+
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.obstacles import Obstacle, ObstacleCode, Survey
+from services.contracts.prices import STANDARD_CLASS
+from services.orders.catalogue.records import ITEMS, PRODUCTS_CHANGED, Item, decode_item, on_hand_key
+from services.orders.prices.calculation import NO_DISCOUNT
+from services.orders.prices.pricing import Pricing
+from services.orders.prices.terms import Tables
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
+from services.shared.store.records import read_keys, revision_of
+
+_OBSTACLES_MAX: Final = 50  # a file may give each row a tax class of its own. Further ones are counted without a value
+_PAGE_ITEMS: Final = 500  # a process that serves customers pauses for no more than these
+_KEPT_S: Final = 60.0  # a survey of more than one page is used again for this time, though the stock changes
+
+
+class Surveyor:
+    """Counts variants into `survey`. `can_pay` gets an amount and its currency."""
+
+    def __init__(self, tables: Tables, survey: Survey, can_pay: Callable[[int, str], bool] | None = None) -> None:
+        self.survey = replace(survey, obstacles=[replace(one) for one in survey.obstacles])
+        self._tables, self._can_pay, self._at_ms = tables, can_pay, now_ms()
+        home, served = tables.countries.home or "", tables.countries.served
+        self._country = home if home in served or not served else served[0]
+        self._lacking = cache(self._country_without_rate)
+
+    def add(self, item: Item, on_hand: int) -> None:
+        self.survey.variants += 1
+        if not item.is_active:
+            self._count(item, "not_for_sale")
+            return
+        if is_sold_out := item.is_counted and on_hand < 1:
+            self._count(item, "sold_out")
+        if country := self._lacking(item.tax_class):
+            has_standard = self._tables.own_rate(country, STANDARD_CLASS, self._at_ms) is not None
+            self._count(item, "standard_rate" if has_standard else "no_tax_rate", item.tax_class, country)
+        try:
+            total = self._tables.price([(item, 1)], self._country, NO_DISCOUNT, self._at_ms).total
+        except Problem as problem:
+            if problem.code == "no_shipping_rate":  # a missing tax rate is counted above
+                self._count(item, self._why_not_shipped(item), item.currency, self._country)
+            return
+        if total and self._can_pay is not None and not self._can_pay(total, item.currency):
+            self._count(item, "no_payment", item.currency)
+        elif not is_sold_out:
+            self.survey.buyable += 1
+
+    def _country_without_rate(self, tax_class: str) -> str:
+        countries = (self._country, *self._tables.countries.served_without_shipping)
+        return next((one for one in countries if self._tables.own_rate(one, tax_class, self._at_ms) is None), "")
+
+    def _why_not_shipped(self, item: Item) -> ObstacleCode:
+        rows = [row for row in self._tables.shipping_rates(self._country) if row.currency == item.currency]
+        if any(item.weight_g <= (row.weight_max_g or item.weight_g) for row in rows):
+            return "below_least_price"
+        return "too_heavy" if rows else "no_shipping_currency"
+
+    def _count(self, item: Item, code: ObstacleCode, value: str = "", country: str = "") -> None:
+        found = self.survey.obstacles
+        is_full = len(found) >= _OBSTACLES_MAX
+        for one in found:
+            if one.code == code and (one.value == value or (is_full and not one.value)):
+                one.variants += 1
+                return
+        found.append(Obstacle(code, "" if is_full else value, country, item.sku))
+
+
+class ShopSurvey:
+    """Surveys the whole catalogue. One per process."""
+
+    def __init__(self, store: kvstore.Client, pricing: Pricing, can_pay: Callable[[int, str], bool]) -> None:
+        self._store, self._pricing, self._can_pay = store, pricing, can_pay
+        self._reading = asyncio.Lock()
+        self._last, self._versions, self._read_s = Survey(), (0, 0), 0.0
+
+    async def read(self) -> Survey:
+        """Return the survey of all variants. Raises `KvError`."""
+        async with self._reading:
+            tables = (await self._pricing.read()).tables
+            versions = tables.version, revision_of(await self._store.get(PRODUCTS_CHANGED))
+            is_kept = self._last.variants > _PAGE_ITEMS and time.monotonic() - self._read_s < _KEPT_S
+            if not is_kept or versions != self._versions:
+                self._last, self._versions, self._read_s = await self._scan(tables), versions, time.monotonic()
+            return self._last
+
+    async def _scan(self, tables: Tables) -> Survey:
+        surveyor, start = Surveyor(tables, Survey(), self._can_pay), ITEMS
+        while records := (await self._store.range(start, kvstore.prefix_end(ITEMS), limit=_PAGE_ITEMS)).records:
+            items = [item for item in (decode_item(one.value) for one in records) if not item.is_removed]
+            levels = await read_keys(self._store, [on_hand_key(item.sku) for item in items])
+            for item, level in zip(items, levels, strict=True):
+                surveyor.add(item, int(level.value) if level else 0)
+            start = records[-1].key + b"\0"
+        return surveyor.survey
