@@ -60,6 +60,8 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
             if has_own and one.sku in held:
                 values = variants[one.sku]["options"] | (dict(_key(values)) if one.options else {})
             elif held and one.lacks_handle and one.sku in taken and made_up_sku(entry, one) not in held:
+                entry.pictures = {source: row for source, row in entry.pictures.items() if row != one.row}
+                one.picture = None  # the row is of another product
                 raise Refused("unknown_variant", one.sku)
             if _key(values) in combinations:
                 if not (has_own and names):

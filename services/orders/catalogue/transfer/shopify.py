@@ -73,8 +73,8 @@ def _has_values(row: Row) -> bool:
 
 def entry_of(rows: list[Row], currency: str) -> Entry:
     """Return the product that these rows describe."""
-    said = {name: cell for row in reversed(rows) for name, cell in row.cells.items()}
-    first = next((row for row in rows if row["name"]), replace(rows[0], cells=said))
+    said = {name: cell for row in reversed(rows) if row["handle"] for name, cell in row.cells.items()}
+    first = next((row for row in rows if row["name"]), replace(rows[0], cells=said | rows[0].cells))
     entry = Entry([row.number for row in rows], "" if first["sku"] and not first["handle"] else handle_of(first))
     own = next(filter(None, map(entries.currency_in, (first, *rows))), "")
     entry.currency, entry.says_currency = own or currency, bool(own)

@@ -83,7 +83,10 @@ async def test_any_subset_of_the_rows_columns_and_cells_of_an_export_changes_not
         other = random.choice([name for name in rows[0] if "Price" in name.title()])
         columns = [name for name in rows[0] if name in (key, other) or random.random() < kept]
         some = [rows[at] for at in sorted(random.sample(range(len(rows)), random.randint(1, len(rows))))]
-        cut = [{name: row[name] * (name == key or random.random() >= blank) for name in columns} for row in some]
+        cut = [
+            {name: row[name] * (name in (key, "Handle") or random.random() >= blank) for name in columns}
+            for row in some
+        ]
         report = await imported(full, file := as_file(cut))
         assert (told(report), report.counts.created) == (set(), 0), file
         assert await catalogue(full) == before, file
