@@ -1,4 +1,4 @@
-"""What keeps variants from being bought. The report of an import says it for a file, and Setup for the whole shop."""
+"""The reasons why variants cannot be bought. An import reports them for its file, and Setup for the whole shop."""
 
 from __future__ import annotations
 

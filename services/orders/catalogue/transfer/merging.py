@@ -210,7 +210,7 @@ def _with_lone_price(entry: Entry, one: VariantEntry, price: int, former_price: 
 
 
 def _valid(entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], kind: type[Struct]) -> dict[str, Any]:
-    """Return the fields. One that is not valid, and dispensable, is as in `old`. Raises `Refused` for any other."""
+    """Return the fields. A dispensable field that is not valid is as in `old`. Raises `Refused` for any other."""
     while True:
         try:
             msgspec.convert(fields, kind)

@@ -30,7 +30,7 @@ _USUAL: Final = {
 # Chinese spreadsheets take the wide signs too. A text that looks like `CLEAR` is protected in the same way.
 _FORMULA: Final = re.compile(r"\s*[=+\-@＝＋－＠]|['\t\r]|\s*\[(?i:clear)]\s*\Z")
 CLEAR: Final = "[clear]"  # a cell that empties a field. An empty cell leaves it as it is
-_END: Final = "\ufdd0"  # no text has this character
+_END: Final = "\ufdd0"  # texts never have this character
 
 
 def defused(cell: str) -> str:
