@@ -35,6 +35,7 @@ GUARDED_ALONE = {
     "put_text",
     "delete_text",
     "send_test_mail",
+    "put_owner_mails",
     "replace_product",
     "add_picture",
     "replace_category",
@@ -102,6 +103,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.put("/v1/coupons/FREE", json={"percent": 100}, headers=mine),
         await orders.put("/v1/invoicing", json=INVOICING, headers=mine),
         await orders.put("/v1/shop", json={"name": "Mine"}, headers=mine),
+        await orders.put("/v1/shop/owner-mails", json={"email": "ada@example.com"}, headers=mine),
         await orders.put("/v1/shop/logo", data=saved(plain(RED)), headers=mine),
         await orders.delete("/v1/shop/logo", headers=mine),
         await orders.put("/v1/shop/texts/terms/en", json={"text": "Mine"}, headers=mine),
@@ -193,4 +195,5 @@ def test_each_look_at_a_person_is_recorded(endpoints: dict[str, Endpoint]) -> No
         "read_document_xml",
         "export_account",
         "export_orders",
+        "read_owner_mails",
     }

@@ -72,6 +72,9 @@ class Unsent(Struct, tag_field="v", tag=1):
     told_ms: dict[str, int] = {}
 
 
+decode_unsent: Final = msgspec.json.Decoder(Unsent).decode
+
+
 async def keep_summing_up(store: kvstore.Client) -> None:
     """Call `sum_up` regularly, until the task is cancelled."""
     while True:
@@ -92,7 +95,7 @@ async def sum_up(store: kvstore.Client) -> bool:
     if settings is None:
         return True
     kinds = (await personal_data(store, Service.ORDERS).decode(StoredOwner, settings.value)).kinds
-    unsent = msgspec.json.decode(stored.value, type=Unsent) if stored else Unsent()
+    unsent = decode_unsent(stored.value) if stored else Unsent()
     unchanged = encode(unsent)
     first = kvstore.append_key(EVENT_LOG.prefix, settings.create_revision)  # when the owner gave an address
     start = max(first, kvstore.key_after(unsent.after.encode()))

@@ -222,6 +222,7 @@ class ShopApi:
     @get("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)
     async def read_owner_mails(self, call: Call) -> web.Response:
         """Read which emails the owner gets, and where"""
+        await self._audit.record_view(call.staff)
         return json_response(encode(body_of(OwnerMailsBody, await read_owner(self._store))))
 
     @put("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)

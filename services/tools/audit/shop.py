@@ -1,11 +1,22 @@
-"""Checks the records of the shop's name, logo and legal texts."""
+"""Checks the records of the shop's name, logo and legal texts, and of what its owner is told."""
 
 from __future__ import annotations
 
 from typing import Final
 
-from services.contracts.shop import logo_hash
-from services.orders.shop.records import IDENTITY_KEY, LOGO_KEY, TEXTS, StoredShop, decode_shop, decode_text
+from services.contracts.shop import Alarm, logo_hash
+from services.orders.mails.owner import decode_unsent
+from services.orders.shop.records import (
+    IDENTITY_KEY,
+    LOGO_KEY,
+    TEXTS,
+    UNSENT_KEY,
+    StoredShop,
+    alarm_key,
+    decode_alarm,
+    decode_shop,
+    decode_text,
+)
 from services.tools.audit.findings import declare
 from services.tools.audit.view import View
 
@@ -21,3 +32,7 @@ async def check_shop(view: View) -> None:
         view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", found or "no logo")
     async for record in view.scan(TEXTS):
         view.decode(decode_text, record)
+    for record in filter(None, await view.get([alarm_key(alarm) for alarm in Alarm])):
+        view.decode(decode_alarm, record)
+    for record in filter(None, await view.get([UNSENT_KEY])):
+        view.decode(decode_unsent, record)
