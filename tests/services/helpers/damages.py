@@ -976,6 +976,14 @@ async def a_customer_with_a_token_of_staff(it: Damaged) -> str:
     return key
 
 
+@damage("admins_decision")
+async def staff_mark_their_own_order_as_paid(it: Damaged) -> str:
+    await _account(it, LARGEST, "staff")
+    key, own = "orders/audit/entry/0000000000000001/a", {"action": "mark_paid", "actor": LARGEST, "subject": LARGEST}
+    await it.put(key, {**await it.read((await it.keys("orders/audit/entry/"))[0]), **own, "origin_hash": ""})
+    return key
+
+
 async def _account(it: Damaged, user_id: int, role: str) -> str:
     user = {"id": user_id, "email": "", "name": "", "age": 0, "password_hash": "", "created_ms": now_ms()}
     await it.put(f"users/user/{user_id}", {"v": 1, **user, "role": role})

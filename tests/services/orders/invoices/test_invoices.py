@@ -30,6 +30,7 @@ from services.orders.order.records import ShipTo, address_key
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Charge
+from services.orders.payments.reconciliation_rules import reconcile
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -228,7 +229,7 @@ async def test_one_invoice_replaces_the_parts_also_if_two_number_them_at_once(
     await OrderStore(store).apply(order_id, pay_a_part)
     assert await issuing.issue_some(store)
     rest = Charge("ch_1", "EUR", 2870, 2870, 0)
-    await OrderStore(store).apply(order_id, lambda draft: payment_rules.captured(draft, 1, rest))
+    await OrderStore(store).apply(order_id, lambda draft: reconcile(draft, 1, rest))
     summaries_of = issuing.summaries_of
 
     async def overtaken(*arguments: Any) -> Any:
