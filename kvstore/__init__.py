@@ -69,6 +69,7 @@ from kvstore.protocol.errors import (
 )
 from kvstore.protocol.keys import Key, KeyPart, Position, Value, key_bytes, key_parts, parse_key, show_key
 from kvstore.protocol.model import (
+    RESTORED_AHEAD,
     AccessKey,
     AccessSecret,
     Add,
@@ -117,6 +118,7 @@ from kvstore.system.https import accept_tls
 __version__ = "1.0.0"
 
 __all__ = [
+    "RESTORED_AHEAD",
     "AccessDenied",
     "AccessKey",
     "AccessSecret",

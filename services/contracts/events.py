@@ -69,9 +69,22 @@ class SessionEnded(Struct, frozen=True):
 
 
 class AllSessionsEnded(Struct, frozen=True):
-    """The data of `session.all_ended`: the user service was restored. Refuse the tokens from before `ended_ms`."""
+    """The data of `session.all_ended`: the user service was restored. Refuse the tokens from before `ended_ms`.
+    Its backup has the changes until `known_until_ms`, which is 0 if that is not known."""
 
     ended_ms: _Moment
+    known_until_ms: _Moment = 0
+
+
+class AccountBlocked(Struct, frozen=True):
+    """The data of `account.blocked`. `mailbox` is the `mailbox_hash` of the account's email. 1.0.0 did not send it."""
+
+    user_id: Id
+    mailbox: Annotated[str, Meta(max_length=64)] = ""
+
+
+class AccountUnblocked(AccountBlocked, frozen=True):
+    """The data of `account.unblocked`."""
 
 
 class AccountErased(Struct, frozen=True):

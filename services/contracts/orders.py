@@ -202,6 +202,7 @@ class StaffOrderBody(Struct, frozen=True):
     attention_codes: tuple[str, ...]
     ship_to: PostalAddress | None
     contact: ContactBody | None
+    is_email_blocked: bool
 
 
 class WaitsFor(StrEnum):
@@ -458,18 +459,22 @@ class HoldReason(StrEnum):
     PAYMENT_RISKY = "payment_risky"
     FRAUD_WARNING = "fraud_warning"
     PAYMENT_INQUIRY = "payment_inquiry"
+    CUSTOMER_BLOCKED = "customer_blocked"
     HELD_BY_STAFF = "held_by_staff"
 
 
 class ShippingHold(StrEnum):
-    """Why goods that were paid cannot be shipped.
+    """Why an order cannot be shipped.
 
     - `held`: the order is on hold, and its attention codes say why. Only staff see this.
+    - `restored`: an admin has to confirm a restore first. A customer sees this only if the order is unpaid: the shop
+      may have lost its payment.
     - `refunded`: the price of a line that is still to be shipped was refunded. The other lines can be shipped.
     - `disputed`: the customer's bank has taken the money back.
     """
 
     HELD = "held"
+    RESTORED = "restored"
     REFUNDED = "refunded"
     DISPUTED = "disputed"
 

@@ -106,6 +106,7 @@ class Alarm(StrEnum):
     UNPAID_MAILS = "unpaid_mails"
     RESTORED = "restored"
     DAMAGED_RECORD = "damaged_record"
+    UNKNOWN_PAYMENT = "unknown_payment"
 
 
 class AlarmBody(Struct, frozen=True):
@@ -113,6 +114,37 @@ class AlarmBody(Struct, frozen=True):
 
     alarm: Alarm
     raised_at: Timestamp
+
+
+class LostBody(Struct, frozen=True):
+    """The time whose changes a restore has lost. `since` is null if the backup does not tell."""
+
+    since: Timestamp | None
+    until: Timestamp
+
+
+class RestoreBody(Struct, frozen=True):
+    """The restores that no admin has confirmed yet. `orders` and `accounts` are null if that service has none.
+    `are_payments_listed`: the providers' books were searched for unknown payments since the last restore."""
+
+    is_open: bool
+    noticed_at: Timestamp | None
+    orders: LostBody | None
+    accounts: LostBody | None
+    are_payments_listed: bool
+
+
+class UnknownPaymentBody(Struct, frozen=True):
+    """A payment of which only its provider knows. `charge` is its id there. `amount` is what the provider still has or
+    holds, in minor units."""
+
+    order_id: int
+    order_number: str
+    attempt: int
+    provider: str
+    charge: str
+    amount: int
+    currency: str
 
 
 class SetupBody(Struct, frozen=True):

@@ -25,10 +25,12 @@ from services.contracts.orders import (
     ShipmentBody,
     ShippingHold,
 )
+from services.contracts.states import OrderState
 from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules, staff_rights
 from services.orders.order.bodies import order_of, payment_body
 from services.orders.order.draft import Draft, FullOrder
+from services.orders.order.restores import Restore
 from services.orders.order.turns import turns_of
 from services.orders.payments import payment_rules
 from services.orders.payments.provider import Ability, Method
@@ -43,9 +45,11 @@ T = TypeVar("T")
 _ANOTHER_METHOD = Method(name="another", title="", flow=PaymentFlow.TOKEN, abilities=frozenset(Ability))
 
 
-def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool, needs_colleague: bool = False) -> OverviewBody:
+def overview_of(
+    found: FullOrder, now_ms: int, restore: Restore, *, is_staff: bool, needs_colleague: bool = False
+) -> OverviewBody:
     """Return an order with its parts, and with the actions that its customer or staff can take at this moment."""
-    trials = _Trials(found, now_ms)
+    trials = _Trials(found, now_ms, restore)
     owed = tuple(number for number in found.refunds if trials.allows(payment_rules.settle_outside, number, ""))
     trials.needs_colleague = needs_colleague
     actions = list(_of_customers(trials))
@@ -69,9 +73,9 @@ def overview_of(found: FullOrder, now_ms: int, *, is_staff: bool, needs_colleagu
     )
 
 
-def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int) -> PackingSlipBody:
+def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int, restore: Restore) -> PackingSlipBody:
     """Return the slip of the next parcel, or of the newest one if all is shipped."""
-    lines = _to_ship(_Trials(found, now_ms))
+    lines = _to_ship(_Trials(found, now_ms, restore))
     is_shipped = not lines and bool(found.shipments) and not any(line.open for line in found.order.lines)
     if is_shipped:
         lines = found.shipments[max(found.shipments)].lines
@@ -81,8 +85,9 @@ def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int) 
 class _Trials:
     """Tries rules on an order, each on a new draft."""
 
-    def __init__(self, found: FullOrder, now_ms: int) -> None:
+    def __init__(self, found: FullOrder, now_ms: int, restore: Restore) -> None:
         self.found = found
+        self.restore = restore
         self._now_ms = now_ms
         self.needs_colleague = False
         self.refunded = Refunded(Draft(found, now_ms))
@@ -152,7 +157,7 @@ def _to_ship(trials: _Trials) -> tuple[LineItem, ...]:
     """Return the pieces that can be shipped now."""
     lines = trials.found.order.lines
     paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.refunded.shippable(line)))
-    return paid if paid and trials.allows(fulfilment_rules.ship, paid, "", "") else ()
+    return paid if paid and not trials.restore.is_open and trials.allows(fulfilment_rules.ship, paid, "", "") else ()
 
 
 def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
@@ -196,6 +201,9 @@ def _shipping_hold(trials: _Trials, *, is_staff: bool) -> ShippingHold | None:
     order = trials.found.order
     if is_staff and order.holds:
         return ShippingHold.HELD
+    is_unpaid = order.state is OrderState.PENDING_PAYMENT
+    if trials.restore.doubts(order.id) if is_unpaid else is_staff and trials.restore.is_open:
+        return ShippingHold.RESTORED
     if not any(line.open and not trials.refunded.shippable(line) for line in order.lines):
         return None
     return ShippingHold.DISPUTED if order.disputes.taken and not order.refundable else ShippingHold.REFUNDED

@@ -30,13 +30,14 @@ from services.contracts.orders import (
     StatisticsBody,
     is_guest,
 )
-from services.contracts.states import AT_THE_PROVIDER
+from services.contracts.states import AT_THE_PROVIDER, OrderState
 from services.orders.actions import overview_of
 from services.orders.checkout.placement import GuestOrderInput, LineItemInput, OrderInput, OrderPlacement
 from services.orders.erasure import forget_guest
 from services.orders.erasure_reports import ErasureReports
 from services.orders.event_stream import EventFeed
 from services.orders.fulfilment import fulfilment_rules
+from services.orders.fulfilment.blocks import block_keys
 from services.orders.invoices.buyers import keep_buyer
 from services.orders.invoices.records import Buyer
 from services.orders.order import cancellation_rules
@@ -59,6 +60,7 @@ from services.orders.order.records import (
     part_key,
     proof_key,
 )
+from services.orders.order.restores import Restore, read_restore
 from services.orders.order.texts import open_texts
 from services.orders.payments.api import WaitQuery
 from services.orders.payments.methods import PaymentMethods
@@ -199,7 +201,7 @@ class OrderEndpoints:
         # The network address costs time, so it is read only if a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
         buyer = Asker(user_id, address, await network_number(self._personal, address) if has_card else 0)
-        place = partial(self._placement.place, call.command, buyer, body)
+        place = partial(self._placement.place, call.command, buyer, body, call.caller_if_any)
         if how is UNSET:
             return await place()
         how.check_allowed(call.caller_if_any)
@@ -260,7 +262,10 @@ class OrderEndpoints:
         """
         found = await self._orders.read_for(call.caller, id)
         needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, found)
-        overview = overview_of(found, now_ms(), is_staff=call.caller.is_staff, needs_colleague=needs_colleague)
+        order, is_staff = found.order, call.caller.is_staff
+        is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.is_first_paying
+        restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()  # the usual sale saves a read
+        overview = overview_of(found, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
         return json_response(encode(overview))
 
     @get("/order/{id}", {200: OrderTotalBody, 304: None}, access=Access.SIGNED_IN)
@@ -283,10 +288,12 @@ class OrderEndpoints:
         ship_to = await self._personal.decode(ShipTo, address.value) if address is not None else None
         codes = order.attention_codes
         contact = contact_body(id, ship_to) if ship_to is not None else None
-        body = encode(StaffOrderBody(order_of(order), codes[-1] if codes else None, codes, _shown(ship_to), contact))
+        blocked = await self._store.get(keys[0]) if (keys := await block_keys(self._store, ship_to)) else None
+        newest = codes[-1] if codes else None
+        body = encode(StaffOrderBody(order_of(order), newest, codes, _shown(ship_to), contact, blocked is not None))
         await self._audit.record_view(call.staff, order.user_id)
-        # The address is a record of its own, so the ETag has both revisions.
-        return tagged_response(call.request, body, record.mod_revision, revision_of(address))
+        # The address and the block are records of their own, so the ETag has their revisions too.
+        return tagged_response(call.request, body, record.mod_revision, revision_of(address) + revision_of(blocked))
 
     @post(
         "/v1/orders/{id}/cancel",
@@ -361,13 +368,13 @@ class OrderEndpoints:
     async def withdraw_link(self, call: Call, id: Id) -> Answer:
         """Withdraw the link to a guest's order
 
-        All tokens of the order stop working. The mails that are sent from now on have a new link.
+        All tokens of the order stop working. The guest gets a new link by email.
         """
 
         def withdraw(draft: Draft) -> None:
             if not is_guest(draft.order.user_id):
                 raise Problem("order_state", "This order belongs to an account, and has no link")
-            draft.set(withdrawn_links=draft.order.withdrawn_links + 1)
+            draft.set(withdrawn_links=max(draft.now_ms, draft.order.withdrawn_links + 1))
 
         return await self._orders.change(call.command, call.caller, id, withdraw)
 

@@ -39,6 +39,7 @@ from services.orders.mails.sending import OrderMails
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
+from services.orders.order.restores import watching_for_restores
 from services.orders.order.texts import open_texts
 from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.declines import Declines
@@ -50,6 +51,7 @@ from services.orders.prices.pricing import Pricing
 from services.orders.shop.api import ShopApi
 from services.orders.shop.records import read_shop
 from services.orders.staff.api import DeskEndpoints, NoteEndpoints
+from services.orders.staff.api_restore import RestoreEndpoints
 from services.orders.staff.index import OrderIndex
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch
@@ -121,7 +123,7 @@ def create_app(
         Idempotency(store, Service.ORDERS),
         limit,
         settings.allowance,
-        partial(verify_guest, store),
+        partial(verify_guest, store, orders.apply),
         partial(open_texts, store),
     )
     declines = Declines(settings.declined_cards) if settings.declined_cards else None
@@ -142,13 +144,14 @@ def create_app(
     api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search, reports), tag="Orders")
     api.add(ExportEndpoints(store, orders), tag="Orders")
     api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
-    api.add(FulfilmentEndpoints(orders), tag="Shipments and returns")
+    api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
     known = KnownShop(partial(read_shop, store))
     api.add(ShopApi(store, known, methods, pricing, settings.mailer, settings.templates), tag="The shop")
     api.add(WebhookEndpoints(store, methods), tag="Webhooks")
     api.add(UserEventEndpoints(store, tokens.ended, settings.users_secrets), tag="Webhooks")
     api.add(DeskEndpoints(store, orders, order_search, audit), tag="Work of staff")
+    api.add(RestoreEndpoints(store), tag="Work of staff")
     api.add(NoteEndpoints(OrderNotes(store)), tag="Work of staff")
     api.add(AuditEndpoints(store, Service.ORDERS, audit), tag="Work of staff")
     api.add(WorkEndpoints(store, Service.ORDERS), tag="Work of staff")
@@ -156,6 +159,7 @@ def create_app(
     app = new_app(store, api, access_log)
     app[STATE].warmed_up = search.was_filled
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
+    app.cleanup_ctx.append(partial(watching_for_restores, store))  # before the keys are written again
     app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
     app.cleanup_ctx.append(beside(keys.run))
     app.cleanup_ctx.append(beside(reports.run))

@@ -31,6 +31,7 @@ from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.catalogue.transfer.imports import IMPORT_JOB, Imports
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer, forget_order
+from services.orders.fulfilment.blocks import HOLD_BLOCKED_JOB, hold_orders_of_blocked
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
 from services.orders.invoices.issuing import (
     DOCUMENT_FAILED,
@@ -53,6 +54,7 @@ from services.orders.order.draft import (
 )
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Payment
+from services.orders.order.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.adapters.credit import StoreCredit
 from services.orders.payments.changes import CHANGES_JOB, read_changes
@@ -80,6 +82,7 @@ from services.orders.payments.provider import (
     request_key,
 )
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
+from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
 from services.shared.mail.mailers import MAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
@@ -139,21 +142,26 @@ class OrderJobs:
     of the queue, from 0 to 1."""
 
     def __init__(self, store: kvstore.Client, *providers: Provider, share: Callable[[], float] = lambda: 1.0) -> None:
+        self._store = store
         self._orders = OrderStore(store)
         self._providers = by_name(providers)
         self._paces = {name: Pace(one.method.calls_per_s, share) for name, one in self._providers.items()}
         self._inbox = Inbox(store)
+        unknown = UnknownPayments(store, self._providers, self._paces)
         self.handlers: Final[dict[str, Handler]] = {
             PAYMENT_JOB: self.do_payment,
             REFUND_JOB: self.do_refund,
             EXPIRY_JOB: self.do_expiry,
             RECONCILE_JOB: partial(reconcile_page, store),
+            HOLD_BLOCKED_JOB: partial(hold_orders_of_blocked, store, self._orders),
             OLD_PARCELS_JOB: partial(deliver_old_parcels, self._orders),
             ISSUE_JOB: partial(issue_documents, store),
             FAILED_JOB: partial(issue_failed, store, self._orders),
             FORGET_BUYER: partial(forget_buyer, store),
             IMPORT_JOB: Imports(store).run,
             CHANGES_JOB: self.do_changes,
+            UNKNOWN_PAYMENT_JOB: unknown.look_up,
+            LIST_PAYMENTS_JOB: unknown.list_page,
             FORGET_CUSTOMER: partial(forget_customer, store, self._orders),
             FORGET_ORDER: partial(forget_order, store, self._orders),
         }
@@ -171,7 +179,16 @@ class OrderJobs:
 
     async def do_expiry(self, run: JobRun) -> None:
         """Let an order expire."""
-        await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
+        if not await self._waits_for_admin(run, int(run.job.subject)):
+            await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
+
+    async def _waits_for_admin(self, run: JobRun, order_id: int) -> bool:
+        """Postpone a job that could end an unpaid order, if a restore may have lost its payment. Return whether it was
+        postponed."""
+        if not (await read_restore(self._store)).doubts(order_id):
+            return False
+        await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=now_ms() + PAUSE_MS)])
+        return True
 
     async def do_changes(self, run: JobRun) -> None:
         """Read a page of a provider's events."""
@@ -188,7 +205,7 @@ class OrderJobs:
         found = copied_order(run.job.arguments, run.revision) if is_new else None
         found = found or await self._orders.read(order_id)
         payment = found.payments.get(attempt) if found is not None else None
-        if found is None or payment is None:  # a webhook about a charge of somebody else
+        if found is None or payment is None:
             log.warning("no such payment", order_id=order_id, attempt=attempt)
             await run.finish()
             return
@@ -200,6 +217,8 @@ class OrderJobs:
             case PaymentState.AUTHORISING | PaymentState.UNKNOWN:
                 await self._authorised(run, found, payment, await self._authorise(run, payment))
             case PaymentState.REQUIRES_ACTION:
+                if payment.flow.is_by_hand and not payment.is_unwanted and await self._waits_for_admin(run, order_id):
+                    return
                 await self._authorised(run, found, payment, await self._present_result(payment))
             case PaymentState.CAPTURING:
                 await self._capture(run, found, payment)

@@ -3,13 +3,15 @@
 | event | is written, below `orders/` |
 |---|---|
 | `session.ended` | the session's marks (`services/shared/web/ended_sessions.py`) |
-| `session.all_ended` | the marks that refuse all older tokens |
+| `session.all_ended` | the marks that refuse all older tokens, and the restore (`order/restores.py`) |
+| `account.blocked`, `account.unblocked` | the mark of the mailbox, and the job of `fulfilment/blocks.py` |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
 | `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no mark: it may run twice |
 
 Rules
 1. An event is believed only with a signature, and is applied by one transaction.
-2. An event is applied only if its mark is missing. So events may come twice, late, and in any order.
+2. An event is applied only if its mark is missing. So events may come twice, late, and in any order. A block
+   and its end undo each other, so they are not applied a second time.
 3. An event of an unknown type is acknowledged, and has no effect.
 4. `orders/user-events` has the id of the event up to which none is missing. Each request names the last event that we
    have acknowledged. If that is a later one, our store was restored, and the answer asks for the events in between.
@@ -24,18 +26,21 @@ from typing import Final
 
 import msgspec
 from aiohttp import web
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts import events
 from services.orders.erasure import FORGET_CUSTOMER
+from services.orders.fulfilment.blocks import follow_account
 from services.orders.order.draft import FORGET_ORDER
+from services.orders.order.restores import RESTORE_KEY, Lost, read_restore, restore_in
 from services.shared.events.envelope import Event, decode_event, is_event_id, is_not_before
 from services.shared.events.rounds import AFTER_HEADER, NO_EVENT, REWIND_HEADER
 from services.shared.events.signatures import BadSignature, verify
 from services.shared.problems import Problem
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import erased_key
-from services.shared.store.records import write
+from services.shared.store.records import encode, write
 from services.shared.store.sessions import signed_out_key
 from services.shared.web.ended_sessions import EndedSessions
 from services.shared.web.endpoints import Call, post
@@ -44,10 +49,19 @@ from services.shared.work import jobs
 
 POSITION: Final = b"orders/user-events"
 
-Data = events.SessionEnded | events.AllSessionsEnded | events.AccountErased | events.GuestErased | events.ContactErased
+Data = (
+    events.SessionEnded
+    | events.AccountBlocked
+    | events.AllSessionsEnded
+    | events.AccountErased
+    | events.GuestErased
+    | events.ContactErased
+)
 _DATA: Final[dict[str, type[Data]]] = {
     events.SESSION_ENDED: events.SessionEnded,
     events.ALL_SESSIONS_ENDED: events.AllSessionsEnded,
+    events.ACCOUNT_BLOCKED: events.AccountBlocked,
+    events.ACCOUNT_UNBLOCKED: events.AccountUnblocked,
     events.ACCOUNT_ERASED: events.AccountErased,
     events.GUEST_ERASED: events.GuestErased,
     events.CONTACT_ERASED: events.ContactErased,
@@ -75,6 +89,8 @@ class UserEventEndpoints:
         """
         event, data = self._checked(call.request, await read_body(call.request))
         after = call.request.headers.get(AFTER_HEADER, "")
+        if isinstance(data, events.AllSessionsEnded):
+            await read_restore(self._store)  # our write of its record must not hide a restore of our own store
 
         async def body(txn: kvstore.Transaction) -> str | None:
             """Apply the event. Return our position if earlier events are missing."""
@@ -82,6 +98,8 @@ class UserEventEndpoints:
             record = await txn.get(POSITION)
             stored = record.value.decode(errors="replace") if record is not None else ""
             position = stored if is_event_id(stored) else NO_EVENT
+            if isinstance(data, events.AccountBlocked) and not _has(position, event.id):
+                await follow_account(self._store, txn, data)
             if after != NO_EVENT and not is_event_id(after):
                 return None  # nobody says what came before this event
             if not _has(position, after):
@@ -121,6 +139,10 @@ class UserEventEndpoints:
                 write(txn, await self._ended.marks([data.session_id]))
         elif isinstance(data, events.AllSessionsEnded):
             write(txn, await self._ended.marks_of_all(_issued_before_s(data)))
+            restore = restore_in(await txn.get(RESTORE_KEY))
+            if data.ended_ms > (restore.accounts.until_ms if restore.accounts else restore.confirmed_ms):
+                lost = Lost(data.known_until_ms, data.ended_ms).after(restore.accounts)
+                txn.put(RESTORE_KEY, encode(replace(restore, accounts=lost)))
         elif isinstance(data, events.AccountErased):
             mark = erased_key(Service.ORDERS, data.user_id)
             if await txn.get(mark) is None:

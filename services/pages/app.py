@@ -19,7 +19,7 @@ from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
 from services.pages.shop import account, cart, checkout, orders, product, products, second_factor, sign_in, terms
-from services.pages.staff import audit, categories, customers, imports, overview, packing, prices, setup
+from services.pages.staff import audit, categories, customers, imports, overview, packing, prices, restore, setup
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
@@ -49,6 +49,7 @@ _PARTS = (
     setup,
     staff_orders,
     packing,
+    restore,
     staff_products,
     staff_product,
     categories,

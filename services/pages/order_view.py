@@ -41,6 +41,7 @@ class OrderView(OverviewBody, frozen=True):
     ship_to: PostalAddress | None
     contact: ContactBody | None
     attention_codes: tuple[str, ...]
+    is_email_blocked: bool
     events: Page[EventBody]
     names: dict[str, str]
     documents: list[Summary]
@@ -112,15 +113,15 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
     """Return this page's order. Only staff can read it `with_details`. Raises `Refusal`."""
     get, path = visit.orders.get, order_path(visit)
 
-    async def details() -> tuple[ContactBody | None, tuple[str, ...]]:
+    async def details() -> tuple[ContactBody | None, tuple[str, ...], bool]:
         if not with_details:
-            return await visit.orders.find(f"{path}/contact", ContactBody), ()
+            return await visit.orders.find(f"{path}/contact", ContactBody), (), False
         found = await get(f"{path}/details", StaffOrderBody)
-        return found.contact, found.attention_codes
+        return found.contact, found.attention_codes, found.is_email_blocked
 
     # The overview comes first. So the address that staff see is never older than the version in their forms.
     overview = await get(f"{path}/overview", OverviewBody)
-    (contact, codes), events = await asyncio.gather(
+    (contact, codes, is_email_blocked), events = await asyncio.gather(
         details(),
         get(f"{path}/events", Page[EventBody], limit=_EVENTS_SHOWN, starting_after=visit.parameter("starting_after")),
     )
@@ -131,6 +132,7 @@ async def read_order(visit: Visit, *, with_details: bool = False) -> OrderView:
         ship_to=contact.ship_to if contact is not None else None,
         contact=contact,
         attention_codes=codes,
+        is_email_blocked=is_email_blocked,
         events=events,
         names=names,
         documents=documents,

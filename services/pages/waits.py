@@ -75,7 +75,10 @@ def in_full(view: OrderView, reader: Reader) -> list[Wait]:
 
 def _waits(view: OrderView, reader: Reader) -> Iterator[tuple[Party, str, dict[str, object]]]:
     for turn in view.turns:
-        yield turn.step.party, *_words(view, reader, turn)
+        if view.shipping_hold is ShippingHold.RESTORED and turn.step in (Step.TRANSFER, Step.PAY):
+            yield Party.SHOP, N_("The shop is checking payments after a fault. If you have paid, do not pay again."), {}
+        else:
+            yield turn.step.party, *_words(view, reader, turn)
     if view.disputes and view.disputes.open:
         disputed: dict[str, object] = {"amount": reader.money(view.disputes.open, view.order.currency)}
         yield Party.PROVIDER, N_("The bank has not decided the dispute about %(amount)s yet."), disputed
@@ -108,6 +111,8 @@ def _words(view: OrderView, reader: Reader, turn: Turn) -> tuple[str, dict[str, 
             return N_("The bank holds the money. The shop has to capture it before it ships."), {}
         case Step.GIVE_ADDRESS:
             return N_("The order needs a delivery address before it can be shipped."), {}
+        case Step.SHIP if view.shipping_hold is ShippingHold.RESTORED:
+            return N_("Shipping has stopped: the shop was restored from a backup."), {}
         case Step.SHIP if view.shipping_hold is ShippingHold.HELD:
             return N_("The order is on hold. Release it, or cancel it."), {}
         case Step.SHIP if view.shipping_hold is ShippingHold.DISPUTED:

@@ -118,6 +118,7 @@ ATTENTION: Final = {
     "payment_risky": N_("The payment provider suspects fraud. Check the payment there before you ship."),
     "fraud_warning": N_("The bank reports that the card may be stolen. If you refund now, you may avoid a chargeback."),
     "payment_inquiry": N_("The customer's bank asks about the payment. Answer it at the provider before you ship."),
+    "customer_blocked": N_("The customer's account or email is blocked. Cancel the order, or release it."),
     "held_by_staff": N_("Staff have put the order on hold. The notes may say why."),
     "money_came_back": N_("A refund that somebody made at the provider has failed. Check the refunds."),
     "dispute_won": N_("You have won the dispute, and have the money again. Cancelled or returned goods are refunded."),
@@ -142,6 +143,7 @@ ALARMS: Final = {
     "unpaid_mails": N_(
         "There were too many emails about unpaid orders, so the shop held some back. Check these orders."
     ),
+    "unknown_payment": N_("A payment provider has money for an order that the shop does not know."),
     "restored": N_("The shop was restored from a backup. The changes since that backup are lost."),
 }
 JOB_KINDS: Final = {
@@ -149,10 +151,13 @@ JOB_KINDS: Final = {
     "refund": N_("Send a refund to the provider"),
     "expire": N_("End an unpaid order"),
     "failed-documents": N_("Issue an invoice or a credit note that has failed"),
+    "hold-blocked": N_("Put the orders of a blocked customer on hold"),
     "old-parcels": N_("Mark old parcels as delivered"),
     "forget-guest": N_("Remove an erased customer from the orders"),
     "forget-customer": N_("Remove an erased customer from the orders"),
     "reconcile": N_("Compare payments with the provider's books"),
+    "unknown-payment": N_("Compare payments with the provider's books"),
+    "list-payments": N_("Compare payments with the provider's books"),
     "changes": N_("Compare payments with the provider's books"),
     "users.forget-activity": N_("Remove the activity of an erased customer"),
     **dict.fromkeys(("users.mail", "order-mail"), N_("Send a mail")),
@@ -236,7 +241,9 @@ REFUSALS: Final = {
     "node_down": N_("This node is down already."),
     "would_lose_quorum": N_("Another node is still down. Wait until it is back, or the cluster loses its majority."),
     "sale_running": N_("A flash sale is running already."),
-    "invalid_link": N_("This link is not complete, or it is too old. Open the link in your mail again."),
+    "invalid_link": N_(
+        "This link is not complete, is too old, or was replaced. Open the link in the newest email about your order."
+    ),
     "refund_owed": N_("Nothing is erased, because we may have to ask you about a refund. Try again when it is paid."),
     "not_quoted": N_("Nothing is ordered yet. Check the costs for this country and coupon, then order."),
     # of the services
@@ -312,6 +319,7 @@ REFUSALS: Final = {
     "too_many_carts": N_("You have too many carts. Order one of them first."),
     "too_many_refunds": N_("The order cannot have more refunds."),
     "customer_erased": N_("The customer's data is erased, so nothing can be added to it."),
+    "restore_changed": N_("This restore is confirmed, or another one has followed. Check the page again."),
     "order_held": N_("The order is on hold. Open it to see why."),
     "not_paid": N_("These goods are not paid yet."),
     "no_delivery_address": N_("The order has no delivery address. Add one first."),

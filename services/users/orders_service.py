@@ -1,7 +1,8 @@
 """The order service as a receiver of this service's events.
 
-The order service is a configured subscriber (`services/shared/events/rounds.py`). It gets ended sessions and erasures,
-in the order of the log. Nothing here depends on it: if it is away, the answers say so, and it gets the events later.
+The order service is a configured subscriber (`services/shared/events/rounds.py`). It gets ended sessions, blocks and
+erasures, in the order of the log. Nothing here depends on it: if it is away, the answers say so, and it gets the events
+later.
 """
 
 from __future__ import annotations
@@ -37,13 +38,19 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
         name=ORDERS,
         url=url.rstrip("/") + events.INBOX_PATH,
         secrets=secrets,
-        types=(events.SESSION_ENDED, events.ALL_SESSIONS_ENDED, *ERASURES),
+        types=(
+            events.SESSION_ENDED,
+            events.ALL_SESSIONS_ENDED,
+            events.ACCOUNT_BLOCKED,
+            events.ACCOUNT_UNBLOCKED,
+            *ERASURES,
+        ),
         is_outdated=_is_outdated,
     )
 
 
 def _is_outdated(event: Event) -> bool:
-    return event.type not in ERASURES and now_ms() - moment_ms(event) > _SESSIONS_MATTER_MS
+    return event.type == events.SESSION_ENDED and now_ms() - moment_ms(event) > _SESSIONS_MATTER_MS
 
 
 class OrdersService:

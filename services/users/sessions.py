@@ -54,7 +54,7 @@ from services.shared.store.audit_log import AuditLog, Origin
 from services.shared.store.ids import now_ms, parse_id
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
-from services.shared.store.personal_data import personal_data
+from services.shared.store.personal_data import keys_key, personal_data
 from services.shared.store.records import write
 from services.shared.store.sessions import session_ended
 from services.shared.web.tokens import Caller, Role, Tokens
@@ -289,7 +289,9 @@ class Sessions:
                 return 0
             now = now_ms()  # tokens have the real time
             write(txn, [kvstore.Put(_ALL_ENDED, b""), *await self._tokens.ended.marks_of_all(now // 1000)])
-            data = msgspec.to_builtins(events.AllSessionsEnded(now))
+            keys = await txn.get(keys_key(Service.USERS))
+            known_until_ms = 0 if keys is None else await EVENTS.last_before_restore(self._store, keys)
+            data = msgspec.to_builtins(events.AllSessionsEnded(now, known_until_ms))
             EVENTS.emit(txn, events.ALL_SESSIONS_ENDED, events.ALL_ACCOUNTS, data)
             return now // 1000
 

@@ -86,7 +86,7 @@ class SigningKey(Struct, frozen=True):
         if session_id:
             claims["sid"] = session_id
         if email:
-            claims |= {"mailbox": tokens.mailbox_hash(user_id, inbox_of(email)), "email_verified": is_email_verified}
+            claims |= {"mailbox": tokens.mailbox_hash(inbox_of(email)), "email_verified": is_email_verified}
         return jwt.encode(claims, Ed25519PrivateKey.from_private_bytes(self.secret), ALGORITHM, {"kid": self.kid})
 
 

@@ -65,6 +65,11 @@ async def test_the_shop_of_a_release_goes_on(
         await compare_erased(store, tmp_path / "erased-accounts")
         async with PaidShop(store, tmp_path, workers=0, with_users=True, all_methods=True, with_credit=True) as paid:
             await _has_all_data(paid, facts)
+            await paid.shop.told_orders()
+            restored = await paid.get("/v1/restore", paid.staff)
+            assert restored["is_open"] is (source == "backup")
+            if restored["is_open"]:
+                await paid.did(paid.staff, "/v1/restore/confirm", {"noticed_at": restored["noticed_at"]})
             paid.start_patient_worker()
             await _sells(paid, facts)
             assert (await audit(store, paid.books)).violations == []

@@ -28,6 +28,7 @@ from services.orders.erasure import FORGET_CUSTOMER, forget_order
 from services.orders.order.draft import FORGET_ORDER
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import address_key
+from services.orders.order.restores import read_restore
 from services.orders.user_events import POSITION
 from services.shared import private_files
 from services.shared.events import delivery, log, rounds
@@ -455,6 +456,10 @@ async def test_a_restore_of_users_ends_all_sessions_and_repeats_erasures(
         await shop.told_orders()
         assert sorted(await jobs_to_forget(shop.store)) == sorted((str(ada.id), str(eve.id)))
         assert len((await EVENTS.read(shop.store_of_users, "", 9, [events.ALL_SESSIONS_ENDED])).events) == 1
+        restore = await read_restore(shop.store)  # blocks may be lost, so shipping stops
+        assert (restore.orders is not None) is is_shared
+        assert restore.accounts is not None
+        assert 0 < restore.accounts.from_ms < restore.accounts.until_ms
         # The event alone refuses older tokens, also if the order service still knows their key.
         older = signed(await shop.signing_key(), iat=int(time.time()) - 60, exp=int(time.time()) + 60, sid="old")
         await problem(await shop.orders.get("/v1/orders", headers={"Authorization": older}), 401, "invalid_token")

@@ -3,6 +3,7 @@
 The transaction compares
 - that there is no idempotency record, and no order with the same id;
 - that the customer's account is not erased. This process may not know yet that the session has ended;
+- that the customer's mailbox is not blocked. Otherwise the order is placed on hold (`fulfilment/blocks.py`);
 - that each SKU's item is unchanged since its price was read. The cache may be stale: then the transaction fails,
   and the products are read and priced again;
 - that the tables of tax and shipping and the coupons are unchanged. They are cached in the same way;
@@ -33,13 +34,14 @@ from typing import Annotated, Any, ClassVar, Final
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec.structs import replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, QUANTITY_MAX
 from services.contracts.currencies import amount_text
 from services.contracts.emails import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
-from services.contracts.orders import LINES_MAX, is_guest
+from services.contracts.orders import LINES_MAX, HoldReason, is_guest
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
@@ -54,6 +56,7 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.orders.checkout.unpaid_limits import UnpaidLimits
+from services.orders.fulfilment.blocks import block_keys
 from services.orders.order.bodies import placed_body
 from services.orders.order.draft import creation
 from services.orders.order.records import (
@@ -78,9 +81,11 @@ from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
+from services.shared.store.records import read_keys
 from services.shared.store.sessions import session_ended
 from services.shared.web import tracing
 from services.shared.web.bodies import Name, RequestBody
+from services.shared.web.tokens import Caller
 
 _STOCK_MARGIN: Final = attrgetter("stock_margin")
 _PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
@@ -201,7 +206,7 @@ class OrderPlacement:
         self._unpaid = UnpaidLimits(store, catalogue, limits, methods)
         self._ids = Ids()
 
-    async def place(self, command: IdempotentRequest, buyer: Asker, given: OrderInput) -> Answer:
+    async def place(self, command: IdempotentRequest, buyer: Asker, given: OrderInput, caller: Caller | None) -> Answer:
         """Place an order. Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
         `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
@@ -214,6 +219,7 @@ class OrderPlacement:
         is_first, user_id = True, buyer.user_id
         terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []
+        blocks = await block_keys(self._store, personal, "" if caller is None else caller.mailbox)
 
         async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
             nonlocal is_first, products, given, terms
@@ -241,6 +247,10 @@ class OrderPlacement:
                 unchanged = self._unpaid.first_order(order, products)
                 if not unchanged:
                     products, unchanged = await self._unpaid.allow(order, products)
+            if found and any(await read_keys(self._store, blocks)):
+                order = replace(order, needs_attention=HoldReason.CUSTOMER_BLOCKED.value)
+            else:
+                unchanged += map(kvstore.absent, blocks)
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = msgspec.structs.replace(payment, network=buyer.network)

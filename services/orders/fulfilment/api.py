@@ -2,29 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated, ClassVar
 
 from aiohttp import web
 from msgspec import Meta
 
+import kvstore
 from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, OrderBody, ReturnBody, ShipmentBody
 from services.orders.api import LineItems, line_items
 from services.orders.checkout.placement import LineItemInput
 from services.orders.fulfilment import fulfilment_rules
-from services.orders.order.bodies import part_body
+from services.orders.fulfilment.blocks import block, block_keys
+from services.orders.order.bodies import order_body, part_body
+from services.orders.order.contacts import read_ship_to
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import Return, Shipment
+from services.orders.order.restores import read_restore
 from services.orders.payments.api import Number
 from services.orders.payments.provider import AMOUNT_MAX
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer
+from services.shared.store.audit_log import Change
+from services.shared.store.idempotency import Answer, Attempt
 from services.shared.store.ids import Id
-from services.shared.store.records import encode
+from services.shared.store.records import encode, revision_of
 from services.shared.web.answers import json_response
 from services.shared.web.bodies import Name, RequestBody, Text
 from services.shared.web.endpoints import Access, Call, Condition, get, post
 from services.shared.web.etags import tagged_response
+from services.shared.web.tokens import Role
 
 
 class TrackingInput(RequestBody, frozen=True):
@@ -36,11 +43,13 @@ class TrackingInput(RequestBody, frozen=True):
 
 class ShipmentInput(TrackingInput, frozen=True):
     """The pieces in a parcel, its carrier, and the carrier's tracking number. Without `lines`, the parcel has all
-    pieces that are still to be shipped."""
+    pieces that are still to be shipped. With `has_left`, an admin records a parcel that a restore has made the shop
+    forget."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
     lines: LineItems | None = None
+    has_left: bool = False
 
 
 class ReturnInput(RequestBody, frozen=True):
@@ -91,7 +100,8 @@ class ReceiptInput(RequestBody, frozen=True):
 
 
 class FulfilmentEndpoints:
-    def __init__(self, orders: OrderStore) -> None:
+    def __init__(self, store: kvstore.Client, orders: OrderStore) -> None:
+        self._store = store
         self._orders = orders
 
     @post(
@@ -108,8 +118,11 @@ class FulfilmentEndpoints:
         The order needs a delivery address. Use this also to replace the goods of a lost parcel: the new pieces are
         taken from the stock on hand.
         """
+        restore = await read_restore(self._store)
 
         def ship(draft: Draft) -> Shipment:
+            if restore.is_open and not (body.has_left and call.caller.role is Role.ADMIN):
+                raise Problem("order_held", "The shop was restored from a backup: an admin has to confirm that first")
             rest = tuple(LineItem(line.sku, line.open) for line in draft.order.lines if line.open)
             items = rest if body.lines is None else line_items(draft, body.lines)
             if not items:
@@ -147,6 +160,43 @@ class FulfilmentEndpoints:
         This ends the hold for all its reasons. Only admins may release their own order.
         """
         return await self._orders.change(call.command, call.caller, id, fulfilment_rules.release)
+
+    @post(
+        "/v1/orders/{id}/block-email", {200: OrderBody}, access=Access.ADMIN, idempotent=True, problems=("order_state",)
+    )
+    async def block_email(self, call: Call, id: Id) -> Answer:
+        """Block the email of an order
+
+        This is how a guest is blocked. All open and future orders with this mailbox are put on hold.
+        """
+        return await self._change_block(call, id, is_blocked=True)
+
+    @post(
+        "/v1/orders/{id}/unblock-email",
+        {200: OrderBody},
+        access=Access.ADMIN,
+        idempotent=True,
+        problems=("order_state",),
+    )
+    async def unblock_email(self, call: Call, id: Id) -> Answer:
+        """Unblock the email of an order
+
+        New orders with this mailbox are no longer put on hold, also if a blocked account has it. Holds stay.
+        """
+        return await self._change_block(call, id, is_blocked=False)
+
+    async def _change_block(self, call: Call, order_id: int, *, is_blocked: bool) -> Answer:
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            order = (await self._orders.read_for(call.caller, order_id)).order
+            keys = await block_keys(self._store, await read_ship_to(self._store, order_id))
+            if not keys:
+                raise Problem("order_state", "The order has no email")
+            stored = await self._store.get(keys[0])
+            writes: Sequence[kvstore.Operation] = block(keys[0], stored) if is_blocked else [kvstore.Delete(keys[0])]
+            unchanged = kvstore.unchanged(keys[0], revision_of(stored))
+            return Attempt(Answer(200, order_body(order)), [unchanged], writes, change=Change((order.user_id,)))
+
+        return await call.command.run(self._store, prepare)
 
     @post(
         "/v1/orders/{id}/shipments/{number}/tracking",

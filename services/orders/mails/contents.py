@@ -75,6 +75,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     },
     OrderMail.CANCELLED: {**_OF_ORDER, "has_paid": False, "is_disputed": False, "message": _MESSAGE},
     OrderMail.EXPIRED: {**_OF_ORDER, "has_paid": False},
+    OrderMail.NEW_LINK: _OF_ORDER,
     OrderMail.RETURN: {**_OF_ORDER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
     OrderMail.INVOICE_REISSUED: {**_OF_ORDER, "document_link": _DOCUMENT},
     OrderMail.REFUNDED: {

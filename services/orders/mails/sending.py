@@ -26,14 +26,16 @@ from kvstore import JobRun
 from services.contracts.emails import inbox_of
 from services.contracts.orders import is_guest
 from services.contracts.shop import KnownShop
+from services.contracts.states import OrderState
 from services.orders.mails.contents import CONFIRMATIONS, LINKS, OWNER_SUMMARY, values_of
 from services.orders.mails.owner import summary_values
 from services.orders.mails.seller import KnownPapers
-from services.orders.order.contacts import signed_token
+from services.orders.order.contacts import link_number, signed_token
 from services.orders.order.draft import full_order
 from services.orders.order.mail_jobs import Notice, OrderMail, is_outdated
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import Order, ShipTo, address_key, decode_order, order_key
+from services.orders.order.records import Order, ShipTo, address_key, decode_order, first_events, order_key
+from services.orders.order.restores import PAUSE_MS, Restore, read_restore
 from services.orders.order.texts import open_text
 from services.orders.payments.payment_rules import REASON_CANCELLED
 from services.orders.payments.reconciliation_rules import MONEY_CAME_BACK
@@ -99,6 +101,11 @@ class OrderMails:
         if record is None or address is None or contact is None:
             return []
         order = decode_order(record.value)
+        is_usual_sale = order.is_first_paying or (order.paid_ms and order.events == len(first_events(order)))
+        restore = Restore() if is_usual_sale else await read_restore(self._store)
+        if order.state is OrderState.PENDING_PAYMENT and restore.doubts(order_id):  # it may ask for money that has come
+            return [jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + PAUSE_MS, **job.arguments)]
+        order = replace(order, withdrawn_links=link_number(order, restore))
         # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
         if kind in _BEFORE_PAYING and not order.captured and not job.attempt:
             mailbox = await self._personal.pseudonym(f"mailbox {inbox_of(contact.email)}")

@@ -6,30 +6,35 @@ A guest has no account. The shop knows two things of a guest:
   address. So all limits for a customer count by this number. Several guests may have the same one. It gives no right.
 - **A token for each order.** It has the id of the order and its `user_id`, signed with a key of the shop. Its holder is
   the customer on the endpoints of this one order. Nothing is stored for it, so a mail can make it again.
-  It also has the order's `withdrawn_links`. So staff can end all tokens that were given out.
+  It also has the order's `withdrawn_links`. So staff can end all tokens that were given out. A restore may have lost
+  that, so it ends the tokens of all orders in the backup. The first use of such a token makes the shop send a new one.
 """
 
 from __future__ import annotations
 
 import hmac
 import re
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import kvstore
 from services.contracts.orders import GUEST_IDS, ContactBody
 from services.orders.order.bodies import contact_body
-from services.orders.order.records import ShipTo, address_key, decode_order, order_key
+from services.orders.order.draft import Draft
+from services.orders.order.records import Order, ShipTo, address_key, decode_order, order_key
+from services.orders.order.restores import RESTORE_KEY, Restore, read_restore, restore_in
 from services.orders.shop.damage import DAMAGED, report_damage
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
-from services.shared.store.records import read_keys
+from services.shared.store.records import read_keys, record_of
 from services.shared.web.client_addresses import counted_address
 from services.shared.web.tokens import GUEST_TOKEN_START, Caller, Role, token_problem
 
 TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years: so long a buyer in the EU may complain about goods
-_TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,9}})-[0-9a-f]{{32}}")
+_TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")
 
 
 async def read_ship_to(store: kvstore.Client, order_id: int) -> ShipTo | None:
@@ -70,9 +75,21 @@ async def signed_token(personal: PersonalData, order_id: int, user_id: int, with
     return f"{start}-{await personal.pseudonym(f'order link {start}')}"
 
 
-async def verify_guest(store: kvstore.Client, token: str) -> tuple[Caller, int]:
-    """Return the guest that a token names, and the id of the order. Raises `Problem`: `invalid_token`,
-    `token_expired`."""
+def link_number(order: Order, restore: Restore) -> int:
+    """Return the lowest `withdrawn_links` that a valid token of this order has."""
+    return max(order.withdrawn_links, restore.orders_ms if restore.has_restored(order.id) else 0)
+
+
+def _replace_link(restore: Restore, draft: Draft) -> None:
+    """Record that a restore has ended the order's link. This change sends the new one."""
+    draft.set(withdrawn_links=link_number(draft.order, restore))
+
+
+async def verify_guest(
+    store: kvstore.Client, apply: Callable[[int, Callable[[Draft], None]], Awaitable[bool]], token: str
+) -> tuple[Caller, int]:
+    """Return the guest that a token names, and the id of the order. `apply` is `OrderStore.apply`. Raises `Problem`:
+    `invalid_token`, `token_expired`."""
     found = _TOKEN.fullmatch(token)
     order_id, user_id, withdrawn_links = map(int, found.groups()) if found else (0, 0, 0)
     personal = personal_data(store, Service.ORDERS)
@@ -80,8 +97,16 @@ async def verify_guest(store: kvstore.Client, token: str) -> tuple[Caller, int]:
         token, await signed_token(personal, order_id, user_id, withdrawn_links)
     ):
         raise token_problem("invalid_token", "This is not the token of an order: check that the link is complete")
-    record = await store.get(order_key(order_id))  # only now, so that a forged token costs the store nothing
-    if record is not None and decode_order(record.value).withdrawn_links > withdrawn_links:
+    # The store is read only now, so that a forged token costs it nothing.
+    stored, restored = (await store.txn(success=list(map(kvstore.Range, (order_key(order_id), RESTORE_KEY))))).ranges
+    restore = restore_in(record_of(restored))
+    if restored.is_from_backup(record_of(restored)):
+        restore = await read_restore(store)
+    order = decode_order(stored.records[0].value) if stored.records else None
+    if order is not None and (lowest := link_number(order, restore)) > withdrawn_links:
+        if lowest > order.withdrawn_links:
+            with suppress(kvstore.Again):  # others kept changing the order. The next use of the link tries again
+                await apply(order_id, partial(_replace_link, restore))
         raise token_problem(
             "invalid_token", "The shop has withdrawn this link: use that of a newer mail, or ask the shop"
         )

@@ -599,11 +599,12 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     stored = encode(order)
     # With a payment it is the provider's turn, so nobody is told yet.
     new = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
+    news = news_for_shop(None, new) if new else order.needs_attention.split()
     writes: list[kvstore.Operation] = [
         kvstore.Put(order_key(order.id), stored),
         kvstore.Put(user_order_key(order.user_id, order.id, order.created_ms), b""),
         kvstore.Put(order_state_key(order.state, order.id), b""),
-        EVENT_LOG.append(placed(order), *(shop_news(order.id, news_for_shop(None, new)) if new else ())),
+        EVENT_LOG.append(placed(order), *(shop_news(order.id, news) if news else ())),
     ]
     if payment is not None:
         writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))
@@ -612,6 +613,8 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
             writes += recount({}, counts_of(order, (payment,)))
     elif order.state is OrderState.PENDING_PAYMENT:
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
+    if order.needs_attention:
+        writes.append(kvstore.Put(attention_key(order.id), order.needs_attention.encode()))
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
     if new and order.is_mailed:

@@ -40,6 +40,7 @@ class OrderMail(StrEnum):
     LINES_CANCELLED = "order-lines-cancelled"
     CANCELLED = "order-cancelled"
     EXPIRED = "order-expired"
+    NEW_LINK = "order-new-link"
     RETURN = "order-return"
     INVOICE_REISSUED = "order-invoice-reissued"
     REFUNDED = "order-refunded"
@@ -110,6 +111,8 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
             yield Notice(OrderMail.PAID)
     elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(found)):
         yield Notice(OrderMail.CANCELLED if order.state in _CANCELLED else OrderMail.EXPIRED)
+    if order.withdrawn_links:
+        yield Notice(OrderMail.NEW_LINK, 0, str(order.withdrawn_links))
     if cancelled := sum(line.cancelled for line in order.lines):
         yield Notice(OrderMail.LINES_CANCELLED, 0, str(cancelled))
     if order.edition:

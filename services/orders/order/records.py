@@ -150,7 +150,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `coupon_max`: the coupon's `limit` at that time, or when a late transfer was accepted, or 0.
     - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
     - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
-    - `withdrawn_links`: how often staff have withdrawn the link of a guest (`contacts.py`).
+    - `withdrawn_links`: the links of a guest that have a lower number are withdrawn (`contacts.py`).
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
     - `edition`: how often staff have issued its invoice again.
     - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import kvstore
 from services.contracts.states import IN_FLIGHT, LIVE, RefundState
 from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import InboxMark, decode_payment, decode_refund, inbox_key, part_key
-from services.orders.payments.provider import News, Operation, WebhookEvent, parts_of_key
-from services.orders.shop.damage import readable
+from services.orders.order.records import InboxMark, decode_payment, decode_refund, inbox_key, order_key, part_key
+from services.orders.payments.provider import News, Operation, WebhookEvent, parts_of_key, payment_key
+from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB
+from services.orders.shop.damage import DAMAGED, readable, report_damage
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
@@ -32,7 +33,8 @@ class Inbox:
 
     async def take(self, provider: str, event: WebhookEvent) -> None:
         """Have a worker ask the provider, unless the event has come before, or tells a result that is stored. After a
-        restore, the store may not know the event's request. Then the worker compares the charge with the payment.
+        restore, the store may not know the event's request. Then the worker compares the charge with the payment,
+        or lists it as unknown.
 
         A warning holds the order at once, also if the payment has no result yet. Raises `Again`."""
         order_id, attempt, name, count = parts_of_key(event.key)
@@ -54,7 +56,13 @@ class Inbox:
         if mark is not None or (is_stored and event.news is not News.CHANGE):
             return
         if (warning := event.warning) is not None:  # before the mark, so that a crash cannot lose it
-            await self._orders.apply(order_id, lambda draft: draft.hold(warning))
+            try:
+                await self._orders.apply(order_id, lambda draft: draft.hold(warning))
+            except DAMAGED:  # such an order cannot be shipped either
+                await report_damage(self._store, order_key(order_id))
         job = jobs.put(Service.ORDERS, kind, subject, once=True)
+        if part is None and await self._store.get(part_key("payment", order_id, attempt)) is None:
+            about: dict[str, Any] = {"provider": provider, "key": payment_key(event.key), "charge": event.charge_id}
+            job = jobs.put(Service.ORDERS, UNKNOWN_PAYMENT_JOB, subject, **about)
         received = kvstore.Put(key, encode(InboxMark(event.kind, event.key, now_ms())), lease=await self._lease.take())
         await self._store.txn(compare=[kvstore.absent(key)], success=[received, job])

@@ -15,6 +15,7 @@ from services.orders.order.contacts import read_contacts
 from services.orders.order.draft import FullOrder
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import order_key
+from services.orders.order.restores import read_restore
 from services.orders.shop.damage import DAMAGED, report_damage
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch, StaffQuery
@@ -80,7 +81,9 @@ class DeskEndpoints:
         found = [one for one in await asyncio.gather(*map(read, ids)) if one is not None]
         contacts = await read_contacts(self._store, ids)
         await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
-        return json_response(encode([packing_slip_of(one, contacts.get(one.order.id), now_ms()) for one in found]))
+        restore = await read_restore(self._store)
+        slips = [packing_slip_of(one, contacts.get(one.order.id), now_ms(), restore) for one in found]
+        return json_response(encode(slips))
 
 
 class NoteEndpoints:

@@ -39,6 +39,7 @@ from services.orders.order.records import (
     order_key,
     user_orders_of,
 )
+from services.orders.order.restores import read_restore
 from services.orders.shop.damage import readable
 from services.orders.staff.index import OrderIndex, Snapshot
 from services.shared.problems import Problem, parameter_problem
@@ -239,9 +240,10 @@ class OrderSearch:
             ListedOrderBody(order_of(order), contacts.get(order.id), order.attention_codes, order.version)
             for order in page.data
         ]
-        return OrderListBody(
-            listed, page.has_more, page.next_cursor, index.counts(), index.is_complete, found.is_approximate
-        )
+        counts = index.counts()
+        if counts[WaitsFor.SHIPMENT] and (await read_restore(self._store)).is_open:
+            counts[WaitsFor.SHIPMENT] = 0
+        return OrderListBody(listed, page.has_more, page.next_cursor, counts, index.is_complete, found.is_approximate)
 
     async def _orders(self, wanted: _Criteria, index: Snapshot, found: _Candidates) -> Page[Order]:
         query = wanted.query
@@ -270,6 +272,8 @@ class OrderSearch:
     async def _candidates(self, wanted: _Criteria, index: Snapshot) -> _Candidates:
         """Return the candidates from the index that leaves the fewest."""
         query = wanted.query
+        if query.waits_for is WaitsFor.SHIPMENT and (await read_restore(self._store)).is_open:
+            return _NOTHING
         if query.number is not None:
             order_id = parse_order_number(query.number)
             return _NOTHING if order_id is None else _Candidates([b""], [order_id], False)

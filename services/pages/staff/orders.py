@@ -182,6 +182,16 @@ async def release(visit: Visit) -> None:
     visit.say(N_("The hold is released."))
 
 
+async def block_email(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/block-email"))
+    visit.say(N_("Orders with this email are put on hold."))
+
+
+async def unblock_email(visit: Visit) -> None:
+    await visit.command(order_path(visit, "/unblock-email"))
+    visit.say(N_("The email is unblocked. Orders that are on hold stay so."))
+
+
 async def change_tracking(visit: Visit) -> None:
     await visit.command(_part(visit, "shipments", "tracking"), tracking_of(visit))
     visit.say(N_("The tracking is saved."))
@@ -226,7 +236,7 @@ async def reissue_invoice(visit: Visit) -> None:
 
 async def withdraw_link(visit: Visit) -> None:
     await visit.command(order_path(visit, "/withdraw-link"))
-    visit.say(N_("The link no longer works. Later mails have a new one."))
+    visit.say(N_("The link no longer works. The guest gets a new one by email."))
 
 
 async def receive(visit: Visit) -> None:
@@ -276,6 +286,8 @@ _ACTIONS: Final[dict[str, Action]] = {
     "mark-failed": _with_note("refunds", "mark-failed", N_("The refund is marked as failed.")),
     "hold": hold,
     "release": release,
+    "block-email": block_email,
+    "unblock-email": unblock_email,
     "ship": ship,
     "tracking": change_tracking,
     "deliver": deliver,

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from urllib.parse import quote
 
 from services.contracts.orders import OrderListBody, StatisticsBody, WaitsFor
-from services.contracts.shop import AlarmBody
+from services.contracts.shop import AlarmBody, RestoreBody
 from services.pages.backend import Refusal, Service
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
@@ -75,12 +75,13 @@ async def show_overview(visit: Visit) -> View:
     reader = visit.reader
     day = day_of(visit, "day") or reader.now().date()
     period = {"placed_from": reader.midnight(day), "placed_to": reader.midnight(day, 1)}
-    (urgent, lists), statistics, queues, (_, steps), alarms = await asyncio.gather(
+    (urgent, lists), statistics, queues, (_, steps), alarms, restore = await asyncio.gather(
         work(),
         visit.orders.get("/v1/order-statistics", StatisticsBody, interval_minutes=60, **period),
         _queues(visit),
         read_steps(visit),
         visit.orders.get("/v1/shop/alarms", list[AlarmBody]),
+        visit.orders.get("/v1/restore", RestoreBody),
     )
     revenue: Counter[str] = Counter()
     for interval in statistics.intervals:
@@ -88,6 +89,7 @@ async def show_overview(visit: Visit) -> View:
     return View(
         "staff/overview.html",
         alarms=alarms,
+        restore=restore,
         urgent=urgent,
         lists=lists,
         queues=queues,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.orders import SLIPS_MAX, OrderListBody, PackingSlipBody
+from services.contracts.shop import RestoreBody
 from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
@@ -20,7 +21,7 @@ async def show_packing(visit: Visit) -> View:
         "/v1/staff-orders", OrderListBody, waits_for="shipment", oldest_first="true", limit=_ORDERS_SHOWN,
         starting_after=after,
     )  # fmt: skip
-    return View("staff/packing.html", page=page)
+    return View("staff/packing.html", page=page, restore=await visit.orders.get("/v1/restore", RestoreBody))
 
 
 def tracking_of(visit: Visit) -> dict[str, str | None]:

@@ -128,6 +128,13 @@ class EventLog:
         events = self.events_of(newest.records[0]) if newest.records else []
         return events[-1] if events else None
 
+    async def last_before_restore(self, store: kvstore.Client, restored: kvstore.Record) -> int:
+        """Return the time of the newest event that a backup has, in milliseconds, or 0 if it has none. `restored` is
+        any record of that backup."""
+        end = kvstore.append_key(self.prefix, restored.mod_revision + kvstore.RESTORED_AHEAD)
+        last = self.last_of(await store.range(self.prefix, end, limit=1, reverse=True))
+        return 0 if last is None else moment_ms(last)
+
     async def move_stray(self, store: kvstore.Client, records: Iterable[kvstore.Record]) -> bool:
         """Move the first stray one of these records out of the log. Return whether there was one."""
         stray = next(filter(_is_stray, records), None)

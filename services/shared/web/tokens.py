@@ -78,12 +78,12 @@ class Caller(NamedTuple):
 
     def has_mailbox(self, inbox: str) -> bool:
         """Return whether the account's email reaches this mailbox, which is a result of `emails.inbox_of`."""
-        return self.mailbox == mailbox_hash(self.user_id, inbox)
+        return self.mailbox == mailbox_hash(inbox)
 
 
-def mailbox_hash(user_id: int, inbox: str) -> str:
+def mailbox_hash(inbox: str) -> str:
     """Return the claim by which a service recognises a user's mailbox. The token does not show the address."""
-    return hashlib.blake2b(f"{user_id} {inbox}".encode(), digest_size=12).hexdigest()
+    return hashlib.blake2b(inbox.encode(), digest_size=12).hexdigest()
 
 
 class _Claims(Struct, frozen=True):

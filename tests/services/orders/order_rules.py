@@ -36,6 +36,7 @@ from services.orders.fulfilment import fulfilment_rules
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import Draft, FullOrder
 from services.orders.order.records import EventRecord, Order, OrderLine, Payment, ShipTo, StockHeld, decode_event
+from services.orders.order.restores import Restore
 from services.orders.payments import payment_rules, reconciliation_rules
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import RequiresAction
@@ -190,7 +191,7 @@ class OrderRules(RuleBasedStateMachine):
     def the_actions_can_be_told(self) -> None:
         """Rules are tried in states in which nobody would give their command. They must refuse, and not fail."""
         found = self.full_order()
-        overview_of(found, self.now_ms, is_staff=True)
+        overview_of(found, self.now_ms, Restore(), is_staff=True)
         assert found == self.full_order()
 
     @rule(capture=st.sampled_from(CaptureMode), card=st.sampled_from(["tok", "tok", "another"]))

@@ -248,7 +248,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
         "staff-customers": "/staff/customers", "staff-customer": account, "staff-jobs": "/staff/jobs",
         "staff-prices": "/staff/prices?change=tax-0", "staff-coupons": "/staff/coupons",
         "staff-coupon": "/staff/coupons/FIVE", "staff-setup": "/staff/setup",
-        "staff-packing": "/staff/packing",
+        "staff-packing": "/staff/packing", "staff-restore": "/staff/restore",
         "staff-slips": f"/staff/packing/slips?order={returning}",
         "demo": "/demo", "mails": "/demo/mails?to=ada@example.com", "staff-invoices": "/staff/invoices",
         "staff-audit": "/staff/audit?action=ship_order",  # the whole log grows with each look at it

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from services.orders.order.restores import RESTORE_KEY, Lost, Restore
+from services.shared.store.ids import now_ms
+from services.shared.store.records import encode
+from services.shared.web.tokens import Role
 from tests.services.helpers.paid_shop import ADDRESS
 from tests.services.orders.test_delivery_addresses import paid_for
 from tests.services.pages.conftest import Pages
@@ -34,3 +38,18 @@ async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages
     assert "No order has all" not in staff.text()
     assert "Zoë Quill" in (await staff.open("/staff/orders?q=Mrs+Quill")).text("table")
     assert "No order has all" in staff.text()
+
+
+async def test_an_admin_checks_the_shop_after_a_restore(pages: Pages) -> None:
+    admin = await pages.staff(Role.ADMIN)
+    left, doubtful, waiting = [await paid_for(pages.paid, ship_to=ADDRESS) for _ in range(3)]
+    lost = Lost(now_ms() - 3_600_000, now_ms() + 1)
+    await pages.store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
+    for path in ("/staff", "/staff/packing", "/staff/restore"):
+        assert "Orders: all changes between" in (await admin.open(path)).text("#restored")
+    await admin.submit(f"has-left-{left['id']}")
+    await (await admin.open(f"/staff/orders/{doubtful['id']}")).submit("hold")
+    await (await admin.open("/staff/restore")).submit("confirm")
+    assert admin.text("#to-pack a") == waiting["number"]
+    await (await admin.open(f"/staff/orders/{doubtful['id']}")).submit("release")
+    assert "ship" in admin.forms()

@@ -16,6 +16,7 @@ from services.orders.order.records import address_key
 from services.orders.payments.declines import Declines
 from services.orders.payments.results import PaymentResults
 from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.tools.audit.run import audit
@@ -71,7 +72,8 @@ async def test_a_token_gives_the_rights_of_a_customer_on_one_order(
     assert (await audit(store)).violations == []
     await paid.did(paid.staff, f"{other}/withdraw-link")
     await problem(await get(other, headers=neighbour.headers), 401, "invalid_token")
-    newer = await contacts.signed_token(personal_data(store, Service.ORDERS), int(other.rpartition("/")[2]), ada.id, 1)
+    order_id = int(other.rpartition("/")[2])
+    newer = await contacts.signed_token(personal_data(store, Service.ORDERS), order_id, ada.id, now_ms() + 1)
     await paid.get(other, Person(ada.id, "", newer))  # as in a later mail
     monkeypatch.setattr(contacts, "TOKEN_LASTS_MS", -1000)
     await problem(await get(path, headers=ada.headers), 401, "token_expired")

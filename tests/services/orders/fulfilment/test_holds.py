@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import uuid
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 import kvstore
+from services.orders.fulfilment import blocks
 from services.orders.payments import changes
+from services.shared.web.tokens import Role
 from services.tools.audit.run import audit
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
@@ -20,6 +25,13 @@ SALE: dict[str, Any] = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADD
 
 async def sold(paid: PaidShop, buyer: Person) -> dict[str, Any]:
     return await paid.did(buyer, "/v1/orders?wait=10", SALE)
+
+
+async def guest_order(paid: PaidShop, email: str) -> dict[str, Any]:
+    body, key = SALE | {"contact": {"email": email}}, {"Idempotency-Key": uuid.uuid4().hex}
+    response = await paid.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=key)
+    assert response.status == 201, await response.text()
+    return dict(await response.json())
 
 
 async def codes_of(paid: PaidShop, order: dict[str, Any]) -> list[str]:
@@ -109,3 +121,43 @@ async def test_each_warning_of_stripe_holds_the_order_once(store: kvstore.Client
         await send(result)
         await paid.becomes(order, state="confirmed")
         await is_held(paid, order, "payment_risky")
+
+
+async def test_a_block_holds_all_orders_of_the_mailbox_until_they_are_released(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def as_guest(email: str) -> dict[str, Any]:
+        return dict((await guest_order(paid, email))["order"])
+
+    async def change_block(method: str, body: dict[str, str] | None = None) -> None:
+        response = await paid.shop.users.request(
+            method, f"/v1/users/{thief.id}/block", json=body, headers=admin.at_users
+        )
+        assert response.ok, await response.text()
+        await paid.shop.told_orders()
+
+    monkeypatch.setattr(blocks, "_PAGE", 2)
+    async with PaidShop(store, tmp_path, with_users=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        thief, admin = await paid.shop.register(), await paid.shop.admin()
+        alias = thief.email.upper().replace("@", "+2@")
+        earlier, own, honest = await as_guest(alias), await sold(paid, thief), await as_guest("ada@example.com")
+        await change_block("PUT", {"reason": "stolen cards"})
+        await is_held(paid, own, "customer_blocked")
+        await is_held(paid, earlier, "customer_blocked")
+        sign = (await paid.shop.signing_key()).sign
+        second_account = Person(7, alias, sign(7, Role.CUSTOMER, email=alias))
+        for later in (await as_guest(thief.email), await sold(paid, second_account)):
+            assert later["state"] == "confirmed"
+            await is_held(paid, later, "customer_blocked")
+        await change_block("DELETE")
+        free = await as_guest(thief.email)
+        assert await to_pack(paid) == [honest["id"], free["id"]]
+
+        await paid.did(admin, f"/v1/orders/{honest['id']}/block-email")
+        await is_held(paid, honest, "customer_blocked")
+        await is_held(paid, await as_guest("Ada@example.com"), "customer_blocked")
+        await paid.did(admin, f"/v1/orders/{honest['id']}/unblock-email")
+        assert await codes_of(paid, await as_guest("ada@example.com")) == []
+        await paid.stop_workers()
+        assert (await audit(store)).violations == []

@@ -1,0 +1,103 @@
+"""Puts the orders of a blocked customer on hold, also those that they place as a guest or with another account.
+
+`orders/blocked/{pseudonym of a mailbox}` lists who has blocked this mailbox: the ids of blocked accounts, and 0 for an
+admin who has blocked the email of an order. An erasure leaves it, because a thief must not get a new start by one.
+
+The transaction that places an order compares the marks of its mailboxes, and places it on hold if there is one. It is
+not refused: the thief would learn of the block, and use another email. The transaction that writes a mark also writes
+a job, which finds the orders from before it.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+import kvstore
+from kvstore import JobRun
+from services.contracts import events
+from services.contracts.emails import inbox_of
+from services.contracts.orders import ContactBody, HoldReason
+from services.contracts.states import OrderState
+from services.orders.order.contacts import read_contacts
+from services.orders.order.draft import Draft
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import STATE_INDEX, ShipTo, order_key, user_orders_of
+from services.orders.shop.damage import DAMAGED, report_damage
+from services.shared.store.ids import ID_MAX
+from services.shared.store.owners import Service, from_reserve
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode, write
+from services.shared.web.tokens import mailbox_hash
+from services.shared.work import jobs
+
+HOLD_BLOCKED_JOB: Final = "hold-blocked"
+_BLOCKED: Final = b"orders/blocked/"
+_PAGE: Final = 200  # orders in one run of the job. Their addresses fit into one result of the store
+_decode_ids: Final = msgspec.json.Decoder(frozenset[int]).decode
+
+
+async def block_keys(store: kvstore.Client, contact: ShipTo | ContactBody | None, of_account: str = "") -> list[bytes]:
+    """Return the keys of the marks that would hold an order. `of_account` is the `mailbox_hash` of its account."""
+    of_contact = mailbox_hash(inbox_of(contact.email)) if contact is not None and contact.email else ""
+    personal = personal_data(store, Service.ORDERS)
+    return [_BLOCKED + (await personal.pseudonym(f"blocked {one}")).encode() for one in {of_contact, of_account} if one]
+
+
+def block(key: bytes, stored: kvstore.Record | None, user_id: int = 0) -> list[kvstore.Put]:
+    """Return the writes that block a mailbox for an account, or with 0 for an admin. `stored` is its present mark."""
+    return [kvstore.Put(key, encode(sorted(_ids_in(stored) | {user_id}))), _job(key.decode(), user_id)]
+
+
+async def follow_account(store: kvstore.Client, txn: kvstore.Transaction, event: events.AccountBlocked) -> None:
+    """Record within `txn` that an account was blocked or unblocked. Holds stay until a person releases them."""
+    for key in await block_keys(store, None, event.mailbox):
+        stored = await txn.get(key)
+        if not isinstance(event, events.AccountUnblocked):
+            write(txn, [*block(key, stored, event.user_id), from_reserve(Service.ORDERS)])
+        elif others := _ids_in(stored) - {event.user_id}:
+            write(txn, [kvstore.Put(key, encode(sorted(others))), from_reserve(Service.ORDERS)])
+        else:
+            txn.delete(key)
+
+
+async def hold_orders_of_blocked(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
+    """The handler of `HOLD_BLOCKED_JOB`. It reads a page of the account's orders, or of all open ones."""
+    arguments = run.job.arguments
+    key, user_id, step = str(arguments["key"]), int(arguments["user_id"]), int(arguments["step"])
+    # Unpaid orders come before confirmed ones. Otherwise an order that is paid meanwhile could be missed.
+    states = (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED)
+    indexes = [user_orders_of(user_id), *(b"%b%b/" % (STATE_INDEX, state.encode()) for state in states)]
+    if user_id not in _ids_in(await store.get(key.encode())):  # the block has ended
+        await run.finish()
+        return
+    start = str(arguments["after"]).encode() or indexes[step]
+    page = await store.range(start, kvstore.prefix_end(indexes[step]), limit=_PAGE, keys_only=True)
+    ids = [int(record.key.rpartition(b"/")[2]) for record in page.records]
+    if step:
+        contacts = await read_contacts(store, [ID_MAX - one for one in ids])
+        ids = [one for one, contact in contacts.items() if key.encode() in await block_keys(store, contact)]
+    for order_id in ids:
+        try:
+            await orders.apply(order_id, _hold)
+        except DAMAGED:  # such an order cannot be shipped either
+            await report_damage(store, order_key(order_id))
+    if page.more:
+        await run.finish(success=[_job(key, user_id, step, kvstore.key_after(page.records[-1].key).decode())])
+    else:
+        await run.finish(success=[_job(key, user_id, step + 1)] if step + 1 < len(indexes) else [])
+
+
+def _hold(draft: Draft) -> None:
+    if draft.order.is_under_way and any(line.open for line in draft.order.lines):
+        draft.hold(HoldReason.CUSTOMER_BLOCKED)
+
+
+def _ids_in(stored: kvstore.Record | None) -> frozenset[int]:
+    return frozenset() if stored is None else _decode_ids(stored.value)
+
+
+def _job(key: str, user_id: int, step: int = 0, after: str = "") -> kvstore.Put:
+    subject = f"{key.rpartition('/')[2]}-{user_id}-{step}"
+    return jobs.put(Service.ORDERS, HOLD_BLOCKED_JOB, subject, key=key, user_id=user_id, step=step, after=after)

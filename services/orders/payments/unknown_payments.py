@@ -1,0 +1,152 @@
+"""Finds the payments that a provider has taken for this shop, but of which the shop has no record.
+
+A restore loses the orders and payments since the backup, and the provider keeps their money. Such a payment is found by
+its next event (`inbox.py`), and by one pass through the providers' books after each restore (`order/restores.py`).
+
+`orders/unknown-payment/{order}/{attempt}` has an `UnknownPaymentBody`. It goes when an event says that the money went
+back, and otherwise with its lease. The list leaves it out if the shop has learnt of the payment since.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+import kvstore
+from kvstore import Again, JobRun
+from services.contracts.shop import Alarm, UnknownPaymentBody
+from services.orders.order.draft import PAYMENT_JOB, payment_subject
+from services.orders.order.records import decode_payment, part_key
+from services.orders.order.restores import LIST_PAYMENTS_JOB, RESTORE_KEY, read_stored_restore
+from services.orders.payments.pace import Pace
+from services.orders.payments.provider import (
+    Books,
+    ChargeEntry,
+    Lookup,
+    Provider,
+    ProviderUnknown,
+    Succeeded,
+    is_request_key,
+    parts_of_key,
+)
+from services.orders.shop.alarms import raise_alarm
+from services.orders.shop.damage import readable
+from services.shared.store.ids import first_id, order_number
+from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, read_keys
+from services.shared.web.paging import Page, PageQuery, page_of
+from services.shared.work import jobs
+
+UNKNOWN_PAYMENT_JOB: Final = "unknown-payment"  # its arguments are `provider`, `key` and `charge`
+UNKNOWN_PAYMENTS: Final = b"orders/unknown-payment/"
+_DAY_S: Final = 24 * 3600
+_KEPT_S: Final = 120 * _DAY_S  # by then the customer has asked the shop, or their bank
+PAGES_MAX: Final = 1000  # of one provider: 100,000 charges. The auditor has no such limit
+_PAID_WITHIN_MS: Final = 30 * _DAY_S * 1000  # an order from before the backup may have been paid after it
+_decode: Final = msgspec.json.Decoder(UnknownPaymentBody).decode
+
+
+class UnknownPayments:
+    """The handlers of the two jobs. One per worker process."""
+
+    def __init__(self, store: kvstore.Client, providers: Mapping[str, Provider], paces: Mapping[str, Pace]) -> None:
+        self._store = store
+        self._providers = providers
+        self._paces = paces
+        self._lease = SharedLease(store, _KEPT_S, _DAY_S)
+
+    async def look_up(self, run: JobRun) -> None:
+        """Ask the provider about the payment that an event has named."""
+        name, key, charge = (str(run.job.arguments[one]) for one in ("provider", "key", "charge"))
+        if name not in self._providers:
+            raise Again("provider_missing")
+        await self._paces[name].turn()
+        try:
+            result = await self._providers[name].find(Lookup(key, charge=charge))
+        except ProviderUnknown as error:
+            raise Again("provider_unknown") from error
+        entries = [ChargeEntry(key, result.charge)] if isinstance(result, Succeeded) else []
+        await run.finish(success=await self._compare(name, entries))
+
+    async def list_page(self, run: JobRun) -> None:
+        """Compare the next page of the providers' books with the payments. The providers follow each other by name."""
+        arguments = run.job.arguments
+        restore, unchanged = await read_stored_restore(self._store)
+        if run.job.subject != str(restore.orders_ms):  # a newer restore has its own job
+            await run.finish()
+            return
+        name, pages = str(arguments.get("provider", "")), int(arguments.get("pages", 0))
+        is_cut, from_ms = bool(arguments.get("is_cut")), int(arguments["from_ms"])
+        writes: list[kvstore.Operation] = []
+        later = sorted(other for other in self._providers if other > name and self._has_own_books(other))
+        following: dict[str, Any] | None = {"provider": later[0]} if later else None
+        books: object = self._providers.get(name)
+        if isinstance(books, Books):
+            await self._paces[name].turn()
+            try:
+                page = await books.charges(str(arguments.get("after", "")))
+            except ProviderUnknown as error:
+                raise Again("provider_unknown") from error
+            ours = [entry for entry in page if is_request_key(entry.key)]
+            writes = await self._compare(name, ours)
+            if page and not _goes_back_beyond(ours, from_ms - _PAID_WITHIN_MS):
+                if pages + 1 < PAGES_MAX:
+                    following = {"provider": name, "after": page[-1].charge.id, "pages": pages + 1}
+                else:
+                    is_cut = True
+        elif name:
+            is_cut = True
+        if following is not None:
+            job = jobs.put(
+                Service.ORDERS, LIST_PAYMENTS_JOB, run.job.subject, from_ms=from_ms, is_cut=is_cut, **following
+            )
+            await run.finish(success=[*writes, job])
+            return
+        done = kvstore.Put(RESTORE_KEY, encode(replace(restore, are_payments_listed=not is_cut)))
+        if not await run.finish([unchanged], [*writes, done]):
+            raise Again("contended", 0.0)
+
+    def _has_own_books(self, name: str) -> bool:
+        """Return whether a provider moves money outside the shop, and is the first of those with the same books."""
+        method = self._providers[name].method
+        is_outside = not (method.flow.is_by_hand or method.flow.needs_account)
+        return is_outside and name == min(method.names_on_books & self._providers.keys())
+
+    async def _compare(self, provider: str, entries: Sequence[ChargeEntry]) -> list[kvstore.Operation]:
+        """Return the writes for these charges. If money of a known payment went back unnoticed, it is reconciled."""
+        numbers = [parts_of_key(entry.key)[:2] for entry in entries]
+        known = await read_keys(self._store, [part_key("payment", *one) for one in numbers])
+        writes: dict[tuple[int, int], kvstore.Operation] = {}
+        for (order_id, attempt), entry, record in zip(numbers, entries, known, strict=True):
+            charge, key = entry.charge, b"%b%016d/%06d" % (UNKNOWN_PAYMENTS, order_id, attempt)
+            amount = 0 if charge.is_voided else (charge.captured or charge.authorised)
+            amount -= charge.refunded + charge.charged_back
+            write: kvstore.Operation = kvstore.Delete(key)
+            if record is None and amount > 0:
+                number = order_number(order_id)
+                body = UnknownPaymentBody(order_id, number, attempt, provider, charge.id, amount, charge.currency)
+                write = kvstore.Put(key, encode(body), lease=await self._lease.take())
+                await raise_alarm(self._store, Alarm.UNKNOWN_PAYMENT)
+            for payment in await readable(self._store, [record], decode_payment):
+                if payment.refunded != charge.refunded + charge.charged_back:
+                    write = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order_id, attempt), once=True)
+            writes[order_id, attempt] = write
+        return list(writes.values())
+
+
+def _goes_back_beyond(entries: Sequence[ChargeEntry], moment_ms: int) -> bool:
+    """Return whether a list has the newest charge first, and this page has only orders from before a moment."""
+    ids = [parts_of_key(entry.key)[0] for entry in entries]
+    return bool(ids) and ids[0] > ids[-1] and max(ids) < first_id(moment_ms)
+
+
+async def unknown_payments(store: kvstore.Client, query: PageQuery) -> Page[UnknownPaymentBody]:
+    """Return a page of the unknown payments, the newest order first. Raises `Problem` `invalid_parameter`."""
+    page = await page_of(store, UNKNOWN_PAYMENTS, query, reverse=True)
+    found = [_decode(record.value) for record in page.data]
+    known = await read_keys(store, [part_key("payment", one.order_id, one.attempt) for one in found])
+    return page.showing(one for one, record in zip(found, known, strict=True) if record is None)

@@ -1,0 +1,45 @@
+"""The page on which an admin checks the shop after a restore."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.contracts.orders import OrderListBody
+from services.contracts.shop import RestoreBody, UnknownPaymentBody
+from services.pages.rendering import View
+from services.pages.routing import Page, Who
+from services.pages.staff.packing import tracking_of
+from services.pages.visit import Visit
+from services.pages.wording import N_
+from services.shared.web import paging
+
+_SHOWN: Final = 50
+
+
+async def show_restore(visit: Visit) -> View:
+    get, orders = visit.orders.get, None
+    restore = await get("/v1/restore", RestoreBody)
+    payments = await get(
+        "/v1/unknown-payments", paging.Page[UnknownPaymentBody], limit=_SHOWN,
+        starting_after=visit.parameter("payments_after"),
+    )  # fmt: skip
+    if restore.orders is not None:
+        orders = await get(
+            "/v1/staff-orders", OrderListBody, state="confirmed", placed_to=restore.orders.until, limit=_SHOWN,
+            starting_after=visit.parameter("starting_after"),
+        )  # fmt: skip
+    return View("staff/restore.html", restore=restore, payments=payments, orders=orders)
+
+
+async def record_parcel(visit: Visit) -> None:
+    await visit.command(f"/v1/orders/{visit.number('order')}/shipments", {"has_left": True, **tracking_of(visit)})
+    visit.say(N_("The parcel is shipped."))
+
+
+async def confirm(visit: Visit) -> str:
+    await visit.command("/v1/restore/confirm", {"noticed_at": visit.text("noticed_at")})
+    visit.say(N_("Orders can be shipped again."))
+    return "/staff/packing"
+
+
+PAGES: Final = [Page("/staff/restore", show_restore, Who.STAFF, {"has-left": record_parcel, "confirm": confirm})]

@@ -1,0 +1,157 @@
+"""The shop after a real restore of a backup, while the provider keeps its books."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+from services.orders.order.restores import RESTORE_KEY, read_restore
+from services.orders.payments.inbox import Inbox
+from services.orders.payments.provider import News, WebhookEvent
+from services.shared.store.ids import now_ms, parse_moment
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.work import jobs
+from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.psp import API_KEY
+from tests.services.helpers.shop import Outbox, Person, problem
+from tests.services.orders.fulfilment.test_holds import SALE, guest_order, sold, to_pack
+from tests.services.test_between_services import restored
+from tests.stores import embedded_store
+
+
+@asynccontextmanager
+async def shop_from(backup: Path, outbox: Outbox | None = None) -> AsyncIterator[PaidShop]:
+    """Restore a backup, and start a shop on it whose provider has the books beside the file."""
+    async with (
+        embedded_store(await restored(backup)) as store,
+        PaidShop(store, backup.parent, all_methods=True, mailer=outbox) as paid,
+    ):
+        yield paid
+
+
+async def unknown_orders(paid: PaidShop) -> list[int]:
+    return [one["order_id"] for one in (await paid.get("/v1/unknown-payments", paid.staff))["data"]]
+
+
+async def confirm(paid: PaidShop, admin: Person) -> None:
+    await paid.did(admin, "/v1/restore/confirm", {"noticed_at": (await paid.get("/v1/restore", admin))["noticed_at"]})
+
+
+async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_checked(
+    tmp_path: Path, cheap_hashes: None
+) -> None:
+    by_transfer: dict[str, Any] = SALE | {"payment": {"provider": "bank_transfer"}}
+    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        left, waiting = await sold(paid, paid.buyer), await sold(paid, paid.buyer)
+        transfer = await paid.did(paid.buyer, "/v1/orders?wait=10", by_transfer)
+        assert not (await paid.get("/v1/restore", paid.staff))["is_open"]
+        await store.backup(tmp_path / "first")
+        backed_up_ms = now_ms()
+        await paid.did(paid.staff, f"/v1/orders/{left['id']}/shipments", {})
+        lost = await sold(paid, paid.buyer)
+
+    async with shop_from(tmp_path / "first") as paid:
+        first = await paid.get("/v1/restore", paid.staff)
+        assert parse_moment(transfer["created_at"]) <= parse_moment(first["orders"]["since"]) <= backed_up_ms  # type: ignore[operator]
+        assert "restored" in str(await paid.get("/v1/shop/alarms", paid.staff))
+        await sold(paid, paid.buyer)
+        assert await to_pack(paid) == []
+        await paid.shop.store.backup(tmp_path / "second")  # nobody has confirmed the first restore
+
+    async with shop_from(tmp_path / "second") as paid:
+        store, admin, ship = paid.shop.store, await paid.shop.admin(), f"/v1/orders/{left['id']}/shipments"
+        assert (await paid.get("/v1/restore", admin))["orders"]["since"] == first["orders"]["since"]
+        assert (await paid.get(f"/v1/packing-slips?orders={left['id']}", admin))[0]["lines"] == []
+        await problem(await paid.say(admin, ship, {}), 409, "order_held")
+        await problem(await paid.say(paid.staff, ship, {"has_left": True}), 409, "order_held")
+        await paid.did(admin, ship, {"has_left": True})
+
+        async def are_listed() -> bool:
+            return bool((await paid.get("/v1/restore", admin))["are_payments_listed"])
+
+        await until(are_listed, PATIENCE_S, "the list of unknown payments", poll_s=0.02)
+        assert await unknown_orders(paid) == [lost["id"]]
+
+        await paid.end_time_to_pay(transfer)
+        await store.txn(success=[jobs.put(Service.ORDERS, "payment", f"{transfer['id']}-1")])
+
+        async def no_job_is_due() -> bool:
+            return not (await paid.get("/v1/due-jobs", admin))["count"]
+
+        await until(no_job_is_due, PATIENCE_S, "the end of the jobs", poll_s=0.02)
+        overview = await paid.get(f"/v1/orders/{transfer['id']}/overview", admin)
+        assert (overview["payments"][0]["state"], overview["shipping_hold"]) == ("requires_action", "restored")
+        received = {"amount": transfer["total"], "reference": "statement 1"}
+        await paid.did(admin, f"/v1/orders/{transfer['id']}/payments/1/mark-paid", received)
+        assert await to_pack(paid) == []
+
+        seen = {"noticed_at": first["noticed_at"]}
+        await problem(await paid.say(paid.staff, "/v1/restore/confirm", seen), 403, "forbidden")
+        await problem(await paid.say(admin, "/v1/restore/confirm", seen), 409, "restore_changed")
+        await confirm(paid, admin)
+        assert (await to_pack(paid))[:-1] == [waiting["id"], transfer["id"]]
+        await paid.did(paid.staff, f"/v1/orders/{waiting['id']}/shipments", {})
+        await paid.stop_workers()
+        assert (await audit(store)).violations == []
+
+
+async def test_the_event_of_an_unknown_payment_lists_it_until_it_is_refunded(paid: PaidShop) -> None:
+    async def at_provider(path: str, key: str, **body: object) -> Any:
+        headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": key}
+        body |= {"amount": 700, "currency": "EUR"}
+        async with paid.session.post(paid.psp.make_url(path), json=body, headers=headers) as response:
+            assert response.ok, await response.text()
+            return await response.json()
+
+    async def is_listed(ids: list[int]) -> bool:
+        return await unknown_orders(paid) == ids
+
+    made = await at_provider("/v1/charges", "77:1:authorise", token="tok_ok", reference="lost", capture=True)
+    charge = made["charge"]["id"]
+    event = WebhookEvent("late", "charge.captured", "77:1:authorise", charge, now_ms(), News.RESULT)
+    await Inbox(paid.shop.store).take("sandbox", event)
+    await until(lambda: is_listed([77]), PATIENCE_S, "the payment in the list", poll_s=0.02)
+    assert "unknown_payment" in str(await paid.get("/v1/shop/alarms", paid.staff))
+    await at_provider(f"/v1/charges/{charge}/refunds", "at-the-desk")
+    await until(lambda: is_listed([]), PATIENCE_S, "an empty list", poll_s=0.02)
+
+
+async def test_a_withdrawn_link_does_not_come_back_and_the_guest_gets_a_new_one(
+    tmp_path: Path, cheap_hashes: None
+) -> None:
+    outbox = Outbox()
+    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, mailer=Outbox()) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        placed = await guest_order(paid, "ada@example.com")
+        path = f"/v1/orders/{placed['order']['id']}"
+        await store.backup(tmp_path / "backup")
+        await paid.did(paid.staff, f"{path}/withdraw-link")
+
+    async with shop_from(tmp_path / "backup", outbox) as paid:
+        await confirm(paid, await paid.shop.admin())
+        for _ in range(2):
+            stolen = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
+            await problem(stolen, 401, "invalid_token")
+        token = re.findall(r"token=(\S+)", (await outbox.next("order-new-link")).text)[0]
+        assert (await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {token}"})).status == 200
+
+
+async def test_an_upgrade_is_no_restore_but_a_backup_of_the_release_before_is_one(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store:
+        await personal_data(store, Service.ORDERS).poll()
+        await store.backup(tmp_path / "backup")
+        assert not (await read_restore(store)).is_open
+    async with embedded_store(await restored(tmp_path / "backup")) as store:
+        assert all(one.is_open for one in await asyncio.gather(read_restore(store), read_restore(store)))
+        await store.delete(RESTORE_KEY)
+        await personal_data(store, Service.ORDERS).unlock()  # as 1.0.0 did after its own restore
+        assert not (await read_restore(store)).is_open
