@@ -39,3 +39,10 @@ async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
     assert "5,refused,grouped_product,Set," in staff.html
     await staff.open("/staff/export")
     assert "cap-co,Cap & Co," in staff.html
+
+    await upload(await staff.open("/staff/import"), "SKU,Stock\nsale,2\n", dry_run="yes")
+    await staff.waits_for("The file is checked")
+    assert "7 → 2" in staff.text("#changes")
+    assert "can buy: 1 of 1" in staff.text("#survey")
+    await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
+    assert "2,change,stock,sale,,7,2" in staff.html
