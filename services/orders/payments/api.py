@@ -23,6 +23,7 @@ from services.contracts.orders import (
     LINES_BYTES_MAX,
     LINES_MAX,
     CaptureMode,
+    HoldReason,
     PaymentBody,
     PaymentFlow,
     PaymentMethodBody,
@@ -31,8 +32,9 @@ from services.contracts.orders import (
 )
 from services.contracts.states import AT_THE_PROVIDER
 from services.orders.catalogue.records import Currency, Sku
+from services.orders.fulfilment.blocks import block_keys
 from services.orders.order.bodies import part_body
-from services.orders.order.contacts import network_number
+from services.orders.order.contacts import network_number, read_ship_to
 from services.orders.order.draft import PAYMENT_JOB, Draft, payment_subject
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.order.records import Payment, Refund, part_key
@@ -331,9 +333,16 @@ class PaymentEndpoints:
         code = (await self._orders.read_for(call.caller, id)).order.quote.coupon
         coupon = await self._store.get(coupon_key(code)) if code else None
         limit = decode_coupon(coupon.value).limit if coupon else 0
-        return await self._orders.change(
-            call.command, call.caller, id, payment_rules.accept_late, attempt, body.amount, body.reference, limit
-        )
+        blocks = await block_keys(self._store, await read_ship_to(self._store, id))
+        is_blocked = any([await self._store.get(key) for key in blocks])
+
+        def accept(draft: Draft) -> Payment:
+            payment = payment_rules.accept_late(draft, attempt, body.amount, body.reference, limit)
+            if is_blocked:  # a block does not hold the orders that have ended
+                draft.hold(HoldReason.CUSTOMER_BLOCKED)
+            return payment
+
+        return await self._orders.change(call.command, call.caller, id, accept)
 
     @post(
         "/v1/orders/{id}/refunds",

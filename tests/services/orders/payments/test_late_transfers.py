@@ -109,6 +109,13 @@ async def test_a_transfer_is_not_accepted_if_the_customer_has_cancelled_or_is_er
     await problem(await accept(paid, order), 409, "customer_erased")
 
 
+async def test_the_reopened_order_of_a_blocked_customer_is_on_hold(paid: PaidShop) -> None:
+    order = await ended(paid, contact={"email": paid.buyer.email})
+    await paid.did(await paid.shop.admin(), path(order, "/block-email"))
+    assert (await accept(paid, order)).status == 200
+    await codes_become(paid, order, "customer_blocked")
+
+
 async def test_a_transfer_is_accepted_though_its_cart_was_ordered_again(paid: PaidShop) -> None:
     cart = await paid.did(paid.buyer, "/v1/carts")
     line, headers = f"/v1/carts/{cart['id']}/lines/cup", paid.buyer.headers
