@@ -228,6 +228,11 @@ async def another_sum_of_pending_refunds(it: Damaged) -> str:
     return await it.set(it.order("second attempt"), refunds_pending=0)
 
 
+@damage("order_disputes")
+async def a_won_dispute_that_never_was(it: Damaged) -> str:
+    return await it.set(it.order("returned"), disputes={"won": 100})
+
+
 @damage("order_money")
 async def paid_twice(it: Damaged) -> str:
     return await it.set(it.order("returned"), authorised=10000, captured=10000)
