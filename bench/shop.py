@@ -34,6 +34,7 @@ from bench.websystem import (
     send,
     wait_ready,
 )
+from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -115,6 +116,7 @@ class Shop:
             async with kvstore.connect(",".join(self._cluster.endpoints)) as store:
                 if self.workload is Workload.ORDERS:
                     await store.put(COPY_KEY, encode(people.ring.public()))
+                    await store.put(BUDGET_KEY, encode(StoredBudget(100, STOCK)))  # nobody pays these orders
                     return
                 await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(people.ring, SHOP))
                 for at in range(0, len(people.customers), _ACCOUNTS_AT_ONCE):

@@ -40,7 +40,7 @@ PRODUCT_CREATED: Final = "product.created"
 PRODUCT_UPDATED: Final = "product.updated"
 
 _MACHINES: Final = (ORDER, PAYMENT, REFUND, SHIPMENT, RETURN)
-_REMARKS: Final = ("address_changed", "lines_cancelled", "lines_lost", "needs_attention", "attended")
+_REMARKS: Final = ("address_changed", "email_confirmed", "lines_cancelled", "lines_lost", "needs_attention", "attended")
 
 ORDER_TYPES: Final = (
     ORDER_PLACED,

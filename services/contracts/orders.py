@@ -413,6 +413,7 @@ class OrderAction(StrEnum):
     PAY = "pay"
     CANCEL = "cancel"
     CHANGE_ADDRESS = "change_address"
+    CONFIRM_EMAIL = "confirm_email"
     REQUEST_RETURN = "request_return"
     CAPTURE = "capture"
     MARK_PAID = "mark_paid"

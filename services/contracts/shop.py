@@ -66,6 +66,19 @@ class TextBody(Struct, frozen=True):
     text: str
 
 
+class Budget(Struct, frozen=True):
+    """The most that all unpaid orders of the shop may take together.
+
+    - `stock_percent`: the share of the stock that bank transfers and cash on delivery may reserve. 100 means no limit.
+    - `orders`: how many may be open. The default is enough for 50 a day, whose cash takes three weeks to come.
+    - `emails_per_hour`: about these orders. Mail servers notice hundreds of unwanted ones a day.
+    """
+
+    stock_percent: int = 25
+    orders: int = 1000
+    emails_per_hour: int = 50
+
+
 class MailDelivery(StrEnum):
     """Where mails go: nowhere, into files on the machine, or to a mail server."""
 

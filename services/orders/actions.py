@@ -112,6 +112,8 @@ class _Trials:
 def _of_customers(trials: _Trials) -> Iterator[ActionBody]:
     if trials.allows(payment_rules.pay, _ANOTHER_METHOD, "", CaptureMode.AUTOMATIC):
         yield ActionBody(OrderAction.PAY)
+    if not trials.found.order.is_proved and trials.allows(payment_rules.prove):
+        yield ActionBody(OrderAction.CONFIRM_EMAIL)
     if trials.allows(cancellation_rules.cancel, ""):
         yield ActionBody(OrderAction.CANCEL)
     if trials.allows(fulfilment_rules.change_address, b""):

@@ -90,7 +90,8 @@ _decode_body = Decoder(OrderBody).decode
 _OF_PLACING: Final = (
     "unknown_product", "product_unavailable", "insufficient_stock", "mixed_currencies", "total_too_large",
     "total_changed", "product_changed", "too_many_pieces", "unpaid_limit", "forbidden", "payment_method_unavailable",
-    "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value", *QuoteProblem,
+    "amount_too_small", "too_many_declines", "payment_needs_account", "unusable_value", "unpaid_budget",
+    "email_not_verified", *QuoteProblem,
 )  # fmt: skip
 
 
@@ -197,7 +198,8 @@ class OrderEndpoints:
 
     async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Answer:
         how = body.payment
-        has_card = how is not UNSET and (bool(how.token) or self._methods.takes_cards(how.provider))
+        flow = None if how is UNSET else self._methods.flow_of(how.provider)
+        has_card = flow is not None and flow.takes_cards
         # The network address costs time, so it is read only if a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
         buyer = Asker(user_id, address, await network_number(self._personal, address) if has_card else 0)

@@ -27,6 +27,7 @@ from services.orders.catalogue.search import ProductSearch
 from services.orders.catalogue.transfer.api import TransferApi
 from services.orders.checkout.api import CartApi
 from services.orders.checkout.bodies import Quotes
+from services.orders.checkout.budget import UnpaidBudget
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.erasure_reports import ErasureReports
@@ -111,8 +112,9 @@ def create_app(
     methods = PaymentMethods(settings.providers, (settings.templates.shop_url, *settings.return_origins))
     pricing = Pricing(store)
     pay_within_ms = int(settings.pay_within_s * 1000)
+    budget, has_mails = UnpaidBudget(store), settings.mailer is not None
     placement = OrderPlacement(
-        store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, has_mails=settings.mailer is not None
+        store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, budget, has_mails=has_mails
     )
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
@@ -143,7 +145,7 @@ def create_app(
     reports = ErasureReports(store, settings.users_url, settings.users_secrets)
     api.add(OrderEndpoints(store, placement, orders, feed, results, methods, order_search, reports), tag="Orders")
     api.add(ExportEndpoints(store, orders), tag="Orders")
-    api.add(PaymentEndpoints(store, orders, results, methods), tag="Payments and refunds")
+    api.add(PaymentEndpoints(store, orders, results, methods, budget), tag="Payments and refunds")
     api.add(FulfilmentEndpoints(store, orders), tag="Shipments and returns")
     api.add(InvoiceApi(store, orders), tag="Invoices")
     known = KnownShop(partial(read_shop, store))

@@ -80,17 +80,6 @@ def provider_options(command: F) -> F:
     help="The most pieces of one product in an order.",
 )
 @click.option(
-    "--unpaid-orders",
-    type=click.IntRange(1),
-    default=Limits().unpaid_orders,
-    show_default=True,
-    help="A customer with this many unpaid orders in a day cannot order scarce products.",
-)
-@click.option(
-    "--unpaid-pieces", type=click.IntRange(1), default=Limits().unpaid_pieces, show_default=True,
-    help="The most pieces of a scarce product that a customer's unpaid orders may hold.",
-)  # fmt: skip
-@click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
     help="The most cards of one customer that may be declined in an hour. A network address may have five times as"
     " many. 0: no limit.",
@@ -103,8 +92,6 @@ def main(
     return_origins: tuple[str, ...],
     pay_within_minutes: float,
     order_pieces: int,
-    unpaid_orders: int,
-    unpaid_pieces: int,
     declined_cards: int,
     customer_kib_per_day: int,
     webhook_networks: tuple[IPv4Network | IPv6Network, ...],
@@ -135,7 +122,6 @@ def main(
 
     if users_url:
         check_service_url("--users-url", users_url, options["insecure"])
-    limits = Limits(order_pieces=order_pieces, unpaid_orders=unpaid_orders, unpaid_pieces=unpaid_pieces)
     mailer, templates = open_mail(options, EXAMPLES)
     settings = Settings(
         mailer=mailer,
@@ -146,7 +132,7 @@ def main(
         providers=load_providers(providers, psp_url),
         return_origins=return_origins,
         pay_within_s=pay_within_minutes * 60,
-        limits=limits,
+        limits=Limits(order_pieces=order_pieces),
         declined_cards=declined_cards,
         allowance=allowance("orders", customer_kib_per_day),
         webhook_networks=webhook_networks,

@@ -30,6 +30,7 @@ from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
 from services.orders.catalogue.transfer.imports import IMPORT_JOB, Imports
+from services.orders.checkout.budget import UnpaidBudget
 from services.orders.erasure import FORGET_CUSTOMER, forget_customer, forget_order
 from services.orders.fulfilment.blocks import HOLD_BLOCKED_JOB, hold_orders_of_blocked
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
@@ -42,7 +43,6 @@ from services.orders.invoices.issuing import (
     issue_failed,
 )
 from services.orders.invoices.records import ISSUE_JOB
-from services.orders.order import cancellation_rules
 from services.orders.order.draft import (
     EXPIRY_JOB,
     FORGET_ORDER,
@@ -144,6 +144,7 @@ class OrderJobs:
     def __init__(self, store: kvstore.Client, *providers: Provider, share: Callable[[], float] = lambda: 1.0) -> None:
         self._store = store
         self._orders = OrderStore(store)
+        self._budget = UnpaidBudget(store)
         self._providers = by_name(providers)
         self._paces = {name: Pace(one.method.calls_per_s, share) for name, one in self._providers.items()}
         self._inbox = Inbox(store)
@@ -180,7 +181,7 @@ class OrderJobs:
     async def do_expiry(self, run: JobRun) -> None:
         """Let an order expire."""
         if not await self._waits_for_admin(run, int(run.job.subject)):
-            await self._orders.finish(run, int(run.job.subject), cancellation_rules.expire)
+            await self._budget.do_expiry(run)
 
     async def _waits_for_admin(self, run: JobRun, order_id: int) -> bool:
         """Postpone a job that could end an unpaid order, if a restore may have lost its payment. Return whether it was

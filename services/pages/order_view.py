@@ -97,6 +97,11 @@ class OrderView(OverviewBody, frozen=True):
         return payment.flow if payment is not None and payment.state is PaymentState.REQUIRES_ACTION else None
 
     @property
+    def waits_for_confirmation(self) -> bool:
+        """Whether the customer has to confirm the order by its email before transferring the money."""
+        return self.waiting_flow is PaymentFlow.TRANSFER and self.action("confirm_email") is not None
+
+    @property
     def progress(self) -> int:
         """How far the order is: 1 placed, 2 paid, 3 shipped, 4 delivered. 0 if it has ended early."""
         if self.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
@@ -153,6 +158,12 @@ async def cancel_order(visit: Visit) -> None:
     body = {"reason": _reason(visit), "written_off": visit.pieces("written_off", may_be_none=True)}
     await visit.command(order_path(visit, "/cancel"), body)
     visit.say(N_("The order is being cancelled."))
+
+
+async def confirm_order(visit: Visit) -> str:
+    await visit.command(order_path(visit, "/confirm-email"), {"code": visit.text("code")})
+    visit.say(N_("The order's email is confirmed."))
+    return visit.request.path
 
 
 async def change_address(visit: Visit) -> None:

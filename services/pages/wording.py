@@ -79,6 +79,7 @@ ORDER_EVENTS: Final = {
     "order.dispute_lost": N_("The bank decided the dispute for the customer"),
     "order.address_changed": N_("The delivery address was changed"),
     "order.needs_attention": N_("The order needs attention"),
+    "order.email_confirmed": N_("The email is confirmed"),
     "order.attended": N_("Staff have handled the order"),
 }
 # These events would tell a customer nothing.
@@ -300,7 +301,9 @@ REFUSALS: Final = {
     "insufficient_stock": N_("There are not enough pieces in stock."),
     "too_many_pieces": N_("One order cannot have this many pieces. Take fewer."),
     "too_many_lines": N_("The cart is full. Order it, or remove a product."),
-    "unpaid_limit": N_("You have too many unpaid orders. Pay or cancel one first."),
+    "unpaid_limit": N_("One of these products is limited for each customer. Pay or cancel your open order first."),
+    "unpaid_budget": N_("We cannot reserve so much without payment now. Pay in another way, or order less."),
+    "email_not_verified": N_("For this way to pay, confirm your email in your account's settings, and order with it."),
     "mixed_currencies": N_("All products of a cart must have the same currency."),
     "cart_ordered": N_("This cart is ordered already. You find the order in your account."),
     "payment_in_progress": N_("A payment is in progress already. Wait for its result."),

@@ -202,8 +202,13 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/orders/prices/test_selling.py::test_guessing_codes_is_limited",
         "services/orders/prices/test_selling.py::test_500_buyers_at_once_get_exactly_100_of_100_coupons",
     ),
+    "unpaid-stock": ("services/orders/checkout/test_budget.py",),
+    "unpaid-mails": (
+        "services/orders/mails/test_mail_budget.py::test_the_shop_sends_only_its_budget_but_always_receipts",
+        "services/orders/mails/test_mail_budget.py::test_days_and_further_emails_begin_when_the_mailbox_is_proved",
+    ),
     "mail-flood": (
-        "services/orders/mails/test_order_mails.py::test_a_stranger_cannot_flood_a_mailbox",
+        "services/orders/mails/test_mail_budget.py::test_a_stranger_cannot_flood_a_mailbox",
         "services/shared/mail/test_mail.py::test_a_mail_arrives_as_text_and_html_at_one_receiver",
     ),
     "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),

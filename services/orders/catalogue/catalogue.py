@@ -62,13 +62,12 @@ _NUMBERED_MAX: Final = 5  # products with the same name get the handles `mug`, `
 
 class StoredItem(Struct, frozen=True):
     """An item, with the keys and the comparison that an order of it needs. They are made once for each record, and not
-    for each order. `stock_margin` is explained in `orders/checkout/unpaid_limits.py`."""
+    for each order."""
 
     item: Item
     on_hand_key: bytes
     reserved_key: bytes
     unchanged: kvstore.Compare
-    stock_margin: int = 0
 
 
 class StockLevel(Struct, frozen=True):
@@ -255,21 +254,9 @@ class Catalogue:
             if record is None:
                 self._cached.pop(sku, None)
                 continue
-            item, before = decode_item(record.value), self._cached.get(sku)
-            if item.customer_limit:
-                stock_margin = 0
-            elif not item.is_counted:
-                stock_margin = STOCK_MAX  # it is never scarce
-            else:
-                stock_margin = before.stock_margin if before is not None and before.item.is_counted else 0
+            item = decode_item(record.value)
             unchanged = kvstore.unchanged(record.key, record.mod_revision)
-            self._cached[sku] = StoredItem(item, on_hand_key(sku), reserved_key(sku), unchanged, stock_margin)
-
-    def learn_stock_margin(self, sku: str, stock_margin: int) -> None:
-        """Update `stock_margin` of a cached item."""
-        stored = self._cached.get(sku)
-        if stored is not None and stored.stock_margin != stock_margin and stored.item.is_counted:
-            self._cached[sku] = replace(stored, stock_margin=stock_margin)
+            self._cached[sku] = StoredItem(item, on_hand_key(sku), reserved_key(sku), unchanged)
 
     # --- stock --------------------------------------------------------------------------------------------------------
 

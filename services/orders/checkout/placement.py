@@ -10,10 +10,10 @@ The transaction compares
 - that the cart is unchanged, if the order is placed from one.
 
 It writes
-- the stock of each product: `Add(on_hand, -quantity, min=…)` and `Add(reserved, +quantity, max=…)`. The quantities of
-  one product are summed first. If there is too little stock, the store refuses the whole transaction. The bounds also
-  make sure that unpaid orders leave enough for other customers (`unpaid_limits.py`). If the stock of a product is not
-  counted, nothing is written for it;
+- the stock of each product: `Add(on_hand, -quantity, min=0)` and `Add(reserved, +quantity)`. The quantities of one
+  product are summed first. If there is too little stock, the store refuses the whole transaction. If the stock of a
+  product is not counted, nothing is written for it;
+- the counts of unpaid orders, unless the order is paid at once. The store refuses them above the budget (`budget.py`);
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
 - the order with its prices, its delivery address, its index entries, and the job for its expiry. If the request has
   a payment, that payment and its job take the place of the job for expiry;
@@ -28,24 +28,23 @@ other's transactions fail.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from operator import attrgetter
+from collections.abc import Mapping, Sequence
 from typing import Annotated, Any, ClassVar, Final
 
-import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
 from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, QUANTITY_MAX
 from services.contracts.currencies import amount_text
 from services.contracts.emails import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
-from services.contracts.orders import LINES_MAX, HoldReason, is_guest
+from services.contracts.orders import LINES_MAX, HoldReason, PaymentFlow, is_guest
 from services.contracts.states import ORDER, OrderEvent
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.records import Currency, Item, Sku, allocated_key
+from services.orders.checkout.budget import UnpaidBudget
 from services.orders.checkout.carts import (
     CartLine,
     Carts,
@@ -55,21 +54,23 @@ from services.orders.checkout.carts import (
     ordered,
     read_cart,
 )
-from services.orders.checkout.unpaid_limits import UnpaidLimits
+from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.fulfilment.blocks import block_keys
 from services.orders.order.bodies import placed_body
+from services.orders.order.contacts import is_own_mailbox
 from services.orders.order.draft import creation
 from services.orders.order.records import (
     TOTAL_MAX,
     Order,
     OrderLine,
     Payment,
+    Reservation,
     ShipTo,
     StockHeld,
     decode_order,
     order_key,
 )
-from services.orders.order.unpaid_counts import too_many_unpaid
+from services.orders.order.unpaid_counts import bounded, over_budget
 from services.orders.payments.api import PaymentInput
 from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.payment_rules import new_payment
@@ -87,7 +88,6 @@ from services.shared.web import tracing
 from services.shared.web.bodies import Name, RequestBody
 from services.shared.web.tokens import Caller
 
-_STOCK_MARGIN: Final = attrgetter("stock_margin")
 _PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
 
 
@@ -191,6 +191,7 @@ class OrderPlacement:
         pay_within_ms: int,
         limits: Limits,
         methods: PaymentMethods,
+        budget: UnpaidBudget,
         *,
         has_mails: bool = False,
     ) -> None:
@@ -203,12 +204,15 @@ class OrderPlacement:
         self._limits = limits
         self._methods = methods
         self._has_mails = has_mails
-        self._unpaid = UnpaidLimits(store, catalogue, limits, methods)
+        self._budget = budget
+        self._customer_limits = CustomerLimits(store, methods)
         self._ids = Ids()
 
     async def place(self, command: IdempotentRequest, buyer: Asker, given: OrderInput, caller: Caller | None) -> Answer:
-        """Place an order. Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
-        `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`,
+        """Place an order. `caller` is None for a guest.
+
+        Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
+        `unknown_product`, `product_unavailable`, `product_changed`, `too_many_pieces`, `unpaid_limit`, `unpaid_budget`,
         `insufficient_stock`, `mixed_currencies`, `total_too_large`, `total_changed`, `idempotency_key_reused`,
         `contended`, `invalid_token`, `unusable_value`, and those of `Pricing.terms` and `Terms.price`."""
         if (given.lines is UNSET) is (given.cart_id is UNSET):
@@ -216,6 +220,7 @@ class OrderPlacement:
         if given.cart_id is UNSET and given.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
         personal = _personal_part(given)
+        is_proved = not self._has_mails or is_own_mailbox(caller, personal)
         is_first, user_id = True, buyer.user_id
         terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []
@@ -231,7 +236,7 @@ class OrderPlacement:
             requested = await self._requested_lines(given, user_id)
             may_be_stale, is_first = is_first, False
             try:
-                products, order, payment = await self._price(given, requested, user_id, terms)
+                products, order, payment = await self._price(given, requested, user_id, terms, is_proved)
             except Problem as problem:
                 if not may_be_stale:
                     raise
@@ -240,24 +245,27 @@ class OrderPlacement:
                 self._catalogue.forget(line.sku for line in requested.lines)
                 if problem.code == "unknown_product" and given.lines is not UNSET:
                     requested = RequestedLines(await self._with_canonical_skus(given.lines))
-                    given = msgspec.structs.replace(given, lines=requested.lines)
-                products, order, payment = await self._price(given, requested, user_id, terms)
+                    given = replace(given, lines=requested.lines)
+                products, order, payment = await self._price(given, requested, user_id, terms, is_proved)
             unchanged: list[kvstore.Compare] = []
-            if is_guest(user_id) or not all(map(_STOCK_MARGIN, products)):
-                unchanged = self._unpaid.first_order(order, products)
-                if not unchanged:
-                    products, unchanged = await self._unpaid.allow(order, products)
             if found and any(await read_keys(self._store, blocks)):
                 order = replace(order, needs_attention=HoldReason.CUSTOMER_BLOCKED.value)
             else:
                 unchanged += map(kvstore.absent, blocks)
+            if limited := {one.item.sku: one.item.customer_limit for one in products if one.item.customer_limit}:
+                unchanged.append(await self._customer_limits.check(order, limited))
+            limits: dict[bytes, int] = {}
+            if order.reservation is not None and order.reservation is not Reservation.PAYING:
+                limits = await self._budget.limits(order, order.reservation)
+            elif payment is not None and payment.flow in (PaymentFlow.REDIRECT, PaymentFlow.QR):
+                await self._budget.check_size(order)
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
-                payment = msgspec.structs.replace(payment, network=buyer.network)
+                payment = replace(payment, network=buyer.network)
             created = creation(order, ship_to, payment)
-            return self._attempt(created, requested, products, order, unchanged, terms)
+            return self._attempt(created, requested, products, order, unchanged, terms, limits)
 
-        return await command.run(self._store, prepare, self._first_answer)
+        return await self._budget.with_alarm(command.run(self._store, prepare, self._first_answer))
 
     async def _first_answer(self, order_id: int, expires_ms: int) -> bytes:
         """Return the body with which an order was answered when it was placed."""
@@ -268,7 +276,7 @@ class OrderPlacement:
     async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:
         """Return the lines with their SKUs as the shop typed them."""
         skus = await self._catalogue.canonical_skus([line.sku for line in lines])
-        return tuple(msgspec.structs.replace(line, sku=sku) for line, sku in zip(lines, skus, strict=True))
+        return tuple(replace(line, sku=sku) for line, sku in zip(lines, skus, strict=True))
 
     async def _requested_lines(self, given: OrderInput, user_id: int) -> RequestedLines:
         """Return the lines to order. Raises `Problem`: `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`."""
@@ -296,7 +304,7 @@ class OrderPlacement:
         return products
 
     async def _price(
-        self, given: OrderInput, requested: RequestedLines, user_id: int, terms: Terms
+        self, given: OrderInput, requested: RequestedLines, user_id: int, terms: Terms, is_proved: bool
     ) -> tuple[list[StoredItem], Order, Payment | None]:
         """Return the products, the order with their prices, and its payment. Raises `Problem`, also if the provider
         does not take this total."""
@@ -310,16 +318,18 @@ class OrderPlacement:
         _check_for_sale(products, requested)
         country = "" if given.ship_to is UNSET else given.ship_to.country
         order = self._order(products, demand, user_id, requested, terms, country)
-        if self._has_mails and given.contact is not UNSET:
-            order = msgspec.structs.replace(order, is_mailed=True)
         if given.expected_total not in (UNSET, order.total):
             raise _total_changed(order, "expected_total")
         if given.expected_currency not in (UNSET, order.currency):
             raise _total_changed(order, "expected_currency")
-        payment, how = None, given.payment
-        if how is not UNSET and order.total:
-            method = self._methods.chosen(how.provider, how.token, how.capture, how.return_url, "/payment")
-            payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
+        how, is_mailed = given.payment, self._has_mails and given.contact is not UNSET
+        if how is UNSET or not order.total:
+            reservation = Reservation.MINUTES if order.total else None
+            return products, replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation), None
+        method = self._methods.chosen(how.provider, how.token, how.capture, how.return_url, "/payment")
+        reservation = Reservation.DAYS if method.flow.is_by_hand else Reservation.PAYING
+        order = replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation)
+        payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
         return products, order, payment
 
     def _order(
@@ -399,52 +409,44 @@ class OrderPlacement:
         order: Order,
         unchanged: Sequence[kvstore.Compare],
         terms: Terms,
+        limits: Mapping[bytes, int],
     ) -> Attempt:
         """Return the transaction that places the order with the writes `created`. It fails if a product, the terms or
         the cart have changed, if another order has the same id, or if the account is erased."""
         erased = erased_key(Service.ORDERS, order.user_id)
         compare = [kvstore.absent(order_key(order.id)), kvstore.absent(erased), terms.tables.unchanged, *unchanged]
         success: list[kvstore.Operation] = []
-        counted: list[StoredItem] = []
         for stored, line in zip(products, order.lines, strict=True):
             compare.append(stored.unchanged)
-            if not line.is_counted:
-                continue
-            counted.append(stored)
-            if order.total:
-                success.append(kvstore.Add(stored.on_hand_key, -line.quantity, min=stored.stock_margin))
-                success.append(kvstore.Add(stored.reserved_key, line.quantity, max=stored.stock_margin or None))
-            else:
-                success.append(kvstore.Add(stored.on_hand_key, -line.quantity, min=0))
-                success.append(kvstore.Add(allocated_key(line.sku), line.quantity))
+            if line.is_counted:
+                held_key = stored.reserved_key if order.total else allocated_key(line.sku)
+                success += (
+                    kvstore.Add(stored.on_hand_key, -line.quantity, min=0),
+                    kvstore.Add(held_key, line.quantity),
+                )
         if terms.offer is not None:
             success += take_coupon(order, terms.offer.coupon.limit)
         success += created
         if requested.cart is not None:
             compare.append(requested.cart.unchanged)
             success += cart_operations(ordered(requested.cart, order.id), requested.lease)
+        if limits:
+            success = bounded(success, limits)
 
-        def refused(refusal: kvstore.Refused) -> Problem | None:
+        def refused(refusal: kvstore.Refused) -> Problem:
             if refusal.code != "out_of_range":
                 raise refusal
-            if problem := too_many_unpaid(success[refusal.operation[0]]):
-                return problem
+            if isinstance(add := success[refusal.operation[0]], kvstore.Add) and add.key in limits:
+                return over_budget()
+            counted = [line for line in order.lines if line.is_counted]
             position, is_second = divmod(refusal.operation[0], 2)
             if position == len(counted):
                 return used_up(by_customer=bool(is_second))
-            if order.total and counted[position].stock_margin:
-                for stored in counted:  # the store names only the first, and the others may be as stale
-                    self._catalogue.learn_stock_margin(stored.item.sku, 0)
-                return None
-            return _insufficient([line for line in order.lines if line.is_counted][position], requested)
-
-        def done(result: kvstore.TxnResult) -> None:
-            if order.total and unchanged:
-                self._unpaid.learn(counted, result.results)
+            return _insufficient(counted[position], requested)
 
         body = placed_body(order, order.expires_ms)
         answer = Answer(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
-        return Attempt(answer, compare, success, [kvstore.Range(erased)], refused, done)
+        return Attempt(answer, compare, success, [kvstore.Range(erased)], refused)
 
 
 def _personal_part(given: OrderInput) -> ShipTo | None:
@@ -455,9 +457,9 @@ def _personal_part(given: OrderInput) -> ShipTo | None:
         if contact is not UNSET or given.bill_to is not UNSET:
             raise field_problem("/ship_to", "missing", "An order with a contact or a billing address needs a ship_to")
         return None
-    ship_to = msgspec.structs.asdict(checked_address(given.ship_to, "/ship_to"))
+    ship_to = asdict(checked_address(given.ship_to, "/ship_to"))
     if given.bill_to is not UNSET:
-        bill_to = PostalAddress(**msgspec.structs.asdict(checked_address(given.bill_to, "/bill_to")))
+        bill_to = PostalAddress(**asdict(checked_address(given.bill_to, "/bill_to")))
     if contact is UNSET:
         return ShipTo(**ship_to, bill_to=bill_to)
     email = checked_email(contact.email, "/contact/email")

@@ -22,7 +22,6 @@ from services.orders.mails.seller import Papers
 from services.orders.order.draft import FullOrder
 from services.orders.order.mail_jobs import Notice, OrderMail
 
-LINKS: Final = "order-links"  # the mail with the links to several orders
 OWNER_SUMMARY: Final = "owner-summary"
 TEST_MAIL: Final = "test"
 # Each of these may be the customer's first email of an order. They have the address, the seller and the terms.
@@ -62,7 +61,7 @@ _MESSAGE: Final = "We are sorry."
 _DOCUMENT: Final = "https://shop.example/orders/1/documents"
 # The values of each template, to try it.
 EXAMPLES: Final[dict[str, dict[str, Any]]] = {
-    OrderMail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False},
+    OrderMail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False},
     OrderMail.PAYMENT_DUE: {**_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY},
     OrderMail.PAY_AGAIN: {**_OF_ORDER, "pay_by": _PAY_BY},
     OrderMail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
@@ -83,7 +82,6 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     },
     OrderMail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
     TEST_MAIL: {},
-    LINKS: {"orders": [{"number": "1234", "link": "https://shop.example/"}]},
     OWNER_SUMMARY: {
         "alarms": ["restored"],
         "topics": [
@@ -137,6 +135,7 @@ def values_of(
     match kind:
         case OrderMail.RECEIVED:
             values["is_due_on_delivery"] = order.is_due_on_delivery
+            values["needs_confirmation"] = order.waits_for_proof
         case OrderMail.PAYMENT_DUE:
             values["instructions"] = found.payments[number].instructions
         case OrderMail.SHIPPED:

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Final
 
 import kvstore
+from services.contracts.emails import inbox_of
 from services.contracts.orders import GUEST_IDS, ContactBody
 from services.orders.order.bodies import contact_body
 from services.orders.order.draft import Draft
@@ -54,6 +55,18 @@ async def read_contacts(store: kvstore.Client, order_ids: Sequence[int]) -> dict
         except DAMAGED:
             await report_damage(store, address_key(order_id))
     return contacts
+
+
+def is_own_mailbox(caller: Caller | None, contact: ShipTo | None) -> bool:
+    """Return whether the caller has an account with a verified email, and the order has no other contact than that."""
+    if caller is None or not caller.is_email_verified:
+        return False
+    return contact is None or not contact.email or caller.has_mailbox(inbox_of(contact.email))
+
+
+async def proof_code(personal: PersonalData, order_id: int) -> str:
+    """Return the code with which a customer proves that they read the emails of an order. Only an email may have it."""
+    return await personal.pseudonym(f"order proof {order_id}")
 
 
 async def network_number(personal: PersonalData, address: str) -> int:

@@ -20,7 +20,7 @@ Every draft does this:
 - It tells the customer and the shop of each turn of theirs, and of each outcome (`mail_jobs.py`).
 - It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
 - It gives the coupon back when the order expires, is cancelled without any captured money, or by the shop.
-- It counts the orders that wait for cash on delivery or a transfer (`unpaid_counts.py`).
+- It counts the unpaid orders (`unpaid_counts.py`).
 - It lists a declined card (`declined_cards.py`).
 - It encrypts the texts that a person has typed (`texts.py`).
 - It removes the personal data if the customer is erased, and no goods or money are due (`forget_contact`).
@@ -59,6 +59,7 @@ from services.orders.order.records import (
     Payment,
     Proof,
     Refund,
+    Reservation,
     Return,
     ReturnWait,
     Shipment,
@@ -81,7 +82,7 @@ from services.orders.order.records import (
     user_order_key,
 )
 from services.orders.order.texts import clear_texts, is_same_text, new_text_key, seal_text
-from services.orders.order.unpaid_counts import BY_HAND, counts_of, recount
+from services.orders.order.unpaid_counts import bounded, recount
 from services.orders.prices.records import give_back_coupon, take_coupon
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
@@ -209,6 +210,7 @@ class Draft:
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
         self._stock: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])  # changes, by SKU
         self._events: list[EventRecord] = []
+        self.limits: Mapping[bytes, int] = {}  # of the budget, which the change must keep
 
     # --- for rules ----------------------------------------------------------------------------------------------------
 
@@ -250,7 +252,7 @@ class Draft:
         """Move the order itself to its next state. `data` is for the event. Raises `Problem` `order_state`."""
         state = ORDER.next(self.order.state, event)
         if self.order.state is OrderState.PENDING_PAYMENT and not self._before.order.is_first_paying:
-            self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expires_ms)
+            self.unschedule(EXPIRY_JOB, str(self.order.id), self.order.expiry_due_ms)
         self.set(state=state)
         self.add_event(f"order.{state}", **data)
 
@@ -459,6 +461,11 @@ class Draft:
             changes[target] += quantity
         self.set(stock=held)
 
+    def reserve(self, reservation: Reservation, limits: Mapping[bytes, int]) -> None:
+        """Count the order in the budget in this way. The store refuses the change above one of the `limits`."""
+        self.set(reservation=reservation)
+        self.limits = limits
+
     def schedule(self, kind: str, subject: str, *, at_ms: int = 0, once: bool = False) -> None:
         """Write a durable job that is due now or at `at_ms`. With `once` it gets one attempt (`jobs.put`)."""
         job = jobs.put(Service.ORDERS, kind, subject, due_ms=max(self.now_ms, at_ms), once=once)
@@ -482,7 +489,8 @@ class Draft:
             return []
         if self.order.forget_by_ms and not self.needs_contact:
             self.forget_contact()
-        order, before = replace(self.order, updated_ms=self.now_ms), self._before.order
+        reservation = self.order.reservation if self.order.is_unpaid else None
+        order, before = replace(self.order, updated_ms=self.now_ms, reservation=reservation), self._before.order
         has_gone_back = order.refunded != before.refunded or order.disputes is not before.disputes
         if self._actor or has_gone_back or order.needs_attention != before.needs_attention:
             order = replace(order, changes=order.changes + 1)
@@ -509,8 +517,9 @@ class Draft:
         if order.payments and not before.payments:
             job = _first_payment_job(order, len(stored), self.payments[1], has_address=self.has_address)
             self._writes[job.key] = job
-        if before.is_first_paying and not order.is_first_paying and order.state is OrderState.PENDING_PAYMENT:
-            self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
+        is_waiting = order.state is OrderState.PENDING_PAYMENT and order.live_payment  # otherwise `settle` has done it
+        if before.is_first_paying and not order.is_first_paying and is_waiting:
+            self.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expiry_due_ms)
         if order.state is not before.state:
             if order.quote.coupon and _holds_coupon(order) != _holds_coupon(before):
                 writes += take_coupon(order, order.coupon_max) if _holds_coupon(order) else give_back_coupon(order)
@@ -520,11 +529,8 @@ class Draft:
             key = attention_key(order.id)
             needed = order.needs_attention.encode()
             writes.append(kvstore.Put(key, needed) if needed else kvstore.Delete(key))
-        for payment in self.payments.values():  # a loop, because a call would cost every sale more
-            if payment.flow in BY_HAND:
-                counted = counts_of(before, self._before.payments.values())
-                writes += recount(counted, counts_of(order, self.payments.values()))
-                break
+        if reservation or before.reservation is not Reservation.PAYING:  # the call would cost every sale more
+            writes += recount(before, order)
         if order.is_mailed:
             writes += [mail_job(self.order, one, self._message()) for one in news_for_customer(self._before, self)]
         happened = self._order_events()
@@ -532,7 +538,8 @@ class Draft:
             happened.append(stock_of_order(order.id, stock))
         if happened:
             writes.append(EVENT_LOG.append(*happened, *shop_news(order.id, news_for_shop(self._before, self))))
-        return [*writes, *self._writes.values()]
+        writes += self._writes.values()
+        return bounded(writes, self.limits) if self.limits else writes
 
     def _message(self) -> str:
         """Return the reason that staff have given for a cancellation in this change. A customer's own is not mailed."""
@@ -609,12 +616,12 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     if payment is not None:
         writes.append(kvstore.Put(part_key("payment", order.id, 1), encode(payment)))
         writes.append(_first_payment_job(order, len(stored), payment, has_address=bool(ship_to)))
-        if payment.flow in BY_HAND:
-            writes += recount({}, counts_of(order, (payment,)))
     elif order.state is OrderState.PENDING_PAYMENT:
         writes.append(jobs.put(Service.ORDERS, EXPIRY_JOB, str(order.id), due_ms=order.expires_ms))
     if order.needs_attention:
         writes.append(kvstore.Put(attention_key(order.id), order.needs_attention.encode()))
+    if order.reservation is not Reservation.PAYING:
+        writes += recount(None, order)
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
     if new and order.is_mailed:
@@ -635,7 +642,9 @@ def settle(draft: Draft) -> None:
     if order.state is OrderState.PENDING_PAYMENT and (payment is None or taken):
         # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an
         # order still waits for payment though money was taken, the amount was too small. It is refunded.)
-        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
+        # A payment at once that has failed no longer excuses the order from the budget, so that job is due now.
+        is_due = order.reservation is Reservation.PAYING
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=0 if is_due else order.expires_ms)
     if order.refunds_pending:
         return
     if order.state is OrderState.CANCELLING:

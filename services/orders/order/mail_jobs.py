@@ -94,6 +94,11 @@ def mail_job(order: Order, notice: Notice, message: str = "") -> kvstore.Put:
 
 def _of_customer(found: WithParts) -> Iterator[Notice]:
     order = found.order
+    if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
+        # This may be the address of a stranger's victim. It gets one email, with the link that proves the mailbox.
+        if not order.with_payment or (_is_past_checkout(found) and not order.is_first_paying):
+            yield Notice(OrderMail.RECEIVED)
+        return
     for turn in turns_of(found):
         if turn.step is Step.TRANSFER:
             yield Notice(OrderMail.PAYMENT_DUE, turn.number)

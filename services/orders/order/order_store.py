@@ -29,7 +29,7 @@ from services.orders.order.bodies import order_body, part_body
 from services.orders.order.contacts import read_ship_to
 from services.orders.order.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
 from services.orders.order.records import DECODERS, Order, Part, Payment, Refund, decode_order, order_key, part_key
-from services.orders.order.unpaid_counts import too_many_unpaid
+from services.orders.order.unpaid_counts import over_budget
 from services.orders.prices.records import USES
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
@@ -133,7 +133,7 @@ class OrderStore:
             operations = draft.operations()
 
             def refused(refusal: kvstore.Refused) -> Problem:
-                return _short_of(refusal, operations, draft.order)
+                return _short_of(refusal, operations, draft)
 
             change = NO_CHANGE if command.staff is None else _change_of(found, draft, is_flagged=is_flagged)
             return Attempt(answer, [draft.unchanged], operations, refused=refused, change=change)
@@ -196,16 +196,16 @@ def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
     return Change((found.order.user_id,), before=before, after=after)
 
 
-def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], order: Order) -> Problem:
+def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], draft: Draft) -> Problem:
     """Return the problem to answer with if the store refused because a product is not on hand, or because of the
-    limits on unpaid orders. Raises `refusal` if it refused for another reason."""
+    budget for unpaid orders. Raises `refusal` if it refused for another reason."""
     if refusal.code == "out_of_range":
         refused = operations[refusal.operation[0]]
-        if problem := too_many_unpaid(refused):
-            return problem
+        if isinstance(refused, kvstore.Add) and refused.key in draft.limits:
+            return over_budget()
         if isinstance(refused, kvstore.Add) and refused.key.startswith(USES):
             return Problem("coupon_used_up", "The order's coupon is used up: raise its limit, or send the money back")
-        for line in order.lines:
+        for line in draft.order.lines:
             if isinstance(refused, kvstore.Add) and refused.key == on_hand_key(line.sku):
                 detail = f"There are fewer than {-refused.delta} pieces of {line.sku} on hand: restock, or refund them"
                 return Problem("insufficient_stock", detail)

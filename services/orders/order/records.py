@@ -17,7 +17,7 @@
 | `payment-declined/{time}/…` | nothing: see `declined_cards.py` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
 | `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
-| `unpaid/…` | an integer: see `unpaid_counts.py` |
+| `budget/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/budget.py` |
 | `inbox/{provider}/{event}` | `InboxMark`, under a lease |
 | `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `job_handlers.py` |
 
@@ -68,6 +68,7 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
+PAYING_MS: Final = 5 * 60_000  # time enough to type a card into the provider's page, and to confirm it at the bank
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
 # --- an order and its parts -------------------------------------------------------------------------------------------
@@ -79,6 +80,14 @@ class StockHeld(StrEnum):
     RESERVED = "reserved"
     ALLOCATED = "allocated"
     NONE = "none"
+
+
+class Reservation(StrEnum):
+    """How long an unpaid order keeps its goods from other customers. `checkout/budget.py` explains each kind."""
+
+    PAYING = "paying"
+    MINUTES = "minutes"
+    DAYS = "days"
 
 
 class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
@@ -168,7 +177,9 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent mails when it was placed. So its changes cause mails.
-    - `is_proved`: the customer has shown that they read the emails to the contact, or the shop sends none.
+    - `reservation`: None unless the order is unpaid. Orders of 1.0.0 have none, and do not count in the budget.
+    - `is_proved`: the customer has shown that they read the emails to the contact. Also true if the shop sends none,
+      and for orders of 1.0.0.
     - `with_payment`: the transaction that placed the order also stored its first payment.
     - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
     - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.
@@ -207,7 +218,8 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     paid_ms: int = 0
     is_due_on_delivery: bool = False
     is_mailed: bool = False
-    is_proved: bool = False
+    is_proved: bool = True
+    reservation: Reservation | None = None
     quote: Quote = Quote()
     coupon_limit: int = 0
     coupon_max: int = 0
@@ -230,6 +242,22 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         """Whether the order was placed with its payment, and nothing has happened since. Such an order cannot expire,
         so it has no job for that yet. Most orders never need one."""
         return self.with_payment and self.events == 2
+
+    @property
+    def is_unpaid(self) -> bool:
+        """Whether the order has goods, and the shop waits for their money."""
+        return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
+
+    @property
+    def waits_for_proof(self) -> bool:
+        """Whether the customer has chosen a bank transfer, and gets days for it only after proving the mailbox."""
+        return self.reservation is Reservation.DAYS and not self.is_proved
+
+    @property
+    def expiry_due_ms(self) -> int:
+        """When the job for the order's expiry is due."""
+        is_paying = self.reservation is Reservation.PAYING
+        return min(self.expires_ms, self.created_ms + PAYING_MS) if is_paying else self.expires_ms
 
     @property
     def is_under_way(self) -> bool:
@@ -319,7 +347,6 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `expires_ms`: the end of the time to pay, as the provider is told it. 0 if the flow is `token`.
     - `reference`: the proof with which staff marked it as paid, such as the number of a bank statement.
     - `network`: the number of the network address from which a card came, or 0 (`declines.py`).
-    - `unpaid_max`: that of its `Method`.
     - `charge`: the provider's id of the charge.
     - `captures`, `capture_amount`: how often the shop has asked for a capture, and for how much the last time.
     - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
@@ -364,7 +391,6 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     poll_ms: int = 0
     given_twice: int = 0
     network: int = 0
-    unpaid_max: int = 0
 
     @property
     def number(self) -> int:

@@ -1,14 +1,11 @@
-"""The limits on orders that wait for cash on delivery or for a bank transfer.
+"""The counts of the unpaid orders. The transaction that changes an order also changes its counts.
+`checkout/budget.py` has their limits.
 
-Such an order holds goods and a coupon for days, or for ever, and costs its customer nothing. Accounts cost nothing
-either. So the store counts these orders. The transaction that changes an order also changes its counts, and the store
-refuses it above a limit.
-
-| key, after `orders/unpaid/` | counts the unpaid orders | at most |
-|---|---|---|
-| `cash/{user}` | of an account with cash on delivery, also those that were written off | `UNPAID_CASH_MAX` |
-| `cash` | of all accounts with cash on delivery | `Method.unpaid_max` |
-| `coupon/{CODE}` | with a limited coupon, for which cash or a transfer was ever chosen | half of the coupon's limit |
+| key, after `orders/budget/count/` | counts |
+|---|---|
+| `orders` | the orders whose `reservation` is `minutes` or `days` |
+| `minutes`, `days` | their units of counted stock, until these are delivered |
+| `coupon/{CODE}` | those of these orders that have this coupon, if it has a limit |
 """
 
 from __future__ import annotations
@@ -17,47 +14,51 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 import kvstore
-from services.contracts.orders import PaymentFlow
-from services.contracts.states import LIVE, TAKEN, OrderState
-from services.orders.order.records import Order, Payment
+from services.orders.order.records import Order, Reservation
 from services.shared.problems import Problem
 
-UNPAID: Final = b"orders/unpaid/"
-UNPAID_CASH: Final = UNPAID + b"cash/"
-UNPAID_CASH_MAX: Final = 5  # a carrier may need some weeks to hand the cash over, and a customer may order each week
-BY_HAND: Final = frozenset(flow for flow in PaymentFlow if flow.is_by_hand)
-_ALL_CASH: Final = UNPAID + b"cash"
-_COUPONS: Final = UNPAID + b"coupon/"
-_UNPAID: Final = LIVE - TAKEN
+COUNTS: Final = b"orders/budget/count/"
+ORDERS_KEY: Final = COUNTS + b"orders"
 
 
-def counts_of(order: Order, payments: Iterable[Payment]) -> dict[bytes, int | None]:
-    """Return the keys of the counts that include an order with these payments, each with its limit or None."""
-    found: dict[bytes, int | None] = {}
-    is_unpaid = not order.captured and order.state not in (OrderState.CANCELLED, OrderState.EXPIRED)
-    for payment in payments:
-        if payment.flow is PaymentFlow.ON_DELIVERY and (payment.state in _UNPAID or order.is_written_off):
-            found[b"%b%d" % (UNPAID_CASH, order.user_id)] = UNPAID_CASH_MAX
-            if payment.state in _UNPAID:
-                found[_ALL_CASH] = payment.unpaid_max or None
-        # Also a transfer that was given up counts: the order keeps its longer time to pay.
-        if payment.flow in BY_HAND and order.coupon_max and is_unpaid and order.owed:
-            found[_COUPONS + order.quote.coupon.encode()] = (order.coupon_max + 1) // 2
-    return found
+def units_key(reservation: Reservation) -> bytes:
+    return COUNTS + reservation.encode()
 
 
-def recount(before: Mapping[bytes, int | None], after: Mapping[bytes, int | None]) -> list[kvstore.Add]:
-    """Return the writes for a change of an order. The arguments are results of `counts_of`."""
-    added = [kvstore.Add(key, 1, max=most) for key, most in after.items() if key not in before]
-    return added + [kvstore.Add(key, -1) for key in before if key not in after]
+def coupon_count_key(code: str) -> bytes:
+    return COUNTS + b"coupon/" + code.encode()
 
 
-def too_many_unpaid(refused: kvstore.Operation) -> Problem | None:
-    """Return the problem for a write that the store refused as out of range, or None if it is another write."""
-    if not (isinstance(refused, kvstore.Add) and refused.key.startswith(UNPAID)):
-        return None
-    if refused.key.startswith(UNPAID_CASH):
-        detail = f"You have {UNPAID_CASH_MAX} orders with cash on delivery that are not paid yet: pay in another way"
-        return Problem("unpaid_limit", detail)
-    what = "cash on delivery" if refused.key == _ALL_CASH else "this coupon"
-    return Problem("payment_method_unavailable", f"Too many orders with {what} are not paid yet: pay in another way")
+def units_of(order: Order) -> int:
+    """Return the units that an unpaid order keeps from other customers."""
+    return sum(line.quantity - line.cancelled - line.delivered for line in order.lines if line.is_counted)
+
+
+def counts_of(order: Order) -> dict[bytes, int]:
+    """Return what an order adds to each count, by key."""
+    if order.reservation is None or order.reservation is Reservation.PAYING:
+        return {}
+    coupon = {coupon_count_key(order.quote.coupon): 1} if order.coupon_max else {}
+    return {ORDERS_KEY: 1, units_key(order.reservation): units_of(order), **coupon}
+
+
+def recount(before: Order | None, after: Order) -> list[kvstore.Add]:
+    """Return the writes for a new or changed order."""
+    old, new = counts_of(before) if before else {}, counts_of(after)
+    return [kvstore.Add(key, delta) for key in old | new if (delta := new.get(key, 0) - old.get(key, 0))]
+
+
+def bounded(operations: Iterable[kvstore.Operation], limits: Mapping[bytes, int]) -> list[kvstore.Operation]:
+    """Return a transaction's writes so that the store refuses them if a number would be above its limit after them."""
+    left, writes = dict(limits), list[kvstore.Operation]()
+    for one in operations:
+        if isinstance(one, kvstore.Add) and one.key in left:
+            writes.append(kvstore.Add(one.key, one.delta, one.min, left.pop(one.key)))
+        else:
+            writes.append(one)
+    return writes + [kvstore.Add(key, 0, max=most) for key, most in left.items()]
+
+
+def over_budget() -> Problem:
+    detail = "The shop cannot reserve these goods without payment now: pay at once, order fewer, or try again later"
+    return Problem("unpaid_budget", detail)

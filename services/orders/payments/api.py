@@ -10,6 +10,7 @@ they come before that answer: the job that sent the request stays until the answ
 
 from __future__ import annotations
 
+import hmac
 import time
 from typing import Annotated, Any, ClassVar, Final
 
@@ -24,6 +25,7 @@ from services.contracts.orders import (
     LINES_MAX,
     CaptureMode,
     HoldReason,
+    OrderBody,
     PaymentBody,
     PaymentFlow,
     PaymentMethodBody,
@@ -32,12 +34,13 @@ from services.contracts.orders import (
 )
 from services.contracts.states import AT_THE_PROVIDER
 from services.orders.catalogue.records import Currency, Sku
+from services.orders.checkout.budget import UnpaidBudget
 from services.orders.fulfilment.blocks import block_keys
 from services.orders.order.bodies import part_body
-from services.orders.order.contacts import network_number, read_ship_to
+from services.orders.order.contacts import is_own_mailbox, network_number, proof_code, read_ship_to
 from services.orders.order.draft import PAYMENT_JOB, Draft, payment_subject
 from services.orders.order.order_store import OrderStore, may_see
-from services.orders.order.records import Payment, Refund, part_key
+from services.orders.order.records import Payment, Refund, Reservation, part_key
 from services.orders.payments import payment_rules
 from services.orders.payments.inbox import Inbox
 from services.orders.payments.methods import PaymentMethods
@@ -49,7 +52,7 @@ from services.orders.payments.provider import (
 )
 from services.orders.payments.results import WAIT_MAX_S, PaymentResults
 from services.orders.prices.records import coupon_key, decode_coupon
-from services.shared.problems import Problem
+from services.shared.problems import Problem, unusable_value
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.owners import Service
@@ -94,6 +97,12 @@ class PaymentInput(RequestBody, frozen=True):
         """Raise `Problem` `forbidden` if the caller may not pay in this way. None is a guest."""
         if self.capture is CaptureMode.MANUAL and not (caller and caller.is_staff):
             raise Problem("forbidden", "Only staff may use manual capture")
+
+
+class ProofInput(RequestBody, frozen=True):
+    """`code` is the parameter `confirm` of the link in the order's first email."""
+
+    code: Annotated[str, Meta(max_length=100, pattern=r"\A[0-9a-f]*\Z")] = ""
 
 
 class MethodsQuery(Query, frozen=True):
@@ -173,8 +182,15 @@ class FailureInput(RequestBody, frozen=True):
 
 class PaymentEndpoints:
     def __init__(
-        self, store: kvstore.Client, orders: OrderStore, results: PaymentResults, methods: PaymentMethods
+        self,
+        store: kvstore.Client,
+        orders: OrderStore,
+        results: PaymentResults,
+        methods: PaymentMethods,
+        budget: UnpaidBudget,
     ) -> None:
+        self._store = store
+        self._budget = budget
         self._personal = personal_data(store, Service.ORDERS)
         self._store = store
         self._methods = methods
@@ -201,7 +217,8 @@ class PaymentEndpoints:
             "payment_in_progress",
             "too_many_payments",
             "too_many_declines",
-            "unpaid_limit",
+            "unpaid_budget",
+            "email_not_verified",
             "payment_needs_account",
             "payment_method_unavailable",
             "amount_too_small",
@@ -222,7 +239,13 @@ class PaymentEndpoints:
         With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later. Only the
         customer can pay with the customer's store credit.
         """
-        has_card = bool(body.token) or self._methods.takes_cards(body.provider)
+        flow = self._methods.flow_of(body.provider)
+        has_card = flow is not None and flow.takes_cards
+        limits, is_proved = None, False
+        if flow is not None and flow.is_by_hand:
+            order = (await self._orders.read_for(call.caller, id)).order
+            limits = await self._budget.limits(order, Reservation.DAYS)
+            is_proved = call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))
         network = await network_number(self._personal, client_address(call.request)) if has_card else 0
 
         def pay(draft: Draft) -> Payment:
@@ -230,13 +253,35 @@ class PaymentEndpoints:
             method = self._methods.chosen(body.provider, body.token, body.capture, body.return_url)
             if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
                 raise Problem("forbidden", f"Only the customer may pay with {method.name}: pay in another way")
+            if is_proved:
+                payment_rules.prove(draft)
+            if limits is not None and draft.order.reservation is not Reservation.DAYS:
+                draft.reserve(Reservation.DAYS, limits)
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
             return draft.put(payment, network=network)
 
         async def change() -> Answer:
-            return await self._orders.change(call.command, call.caller, id, pay)
+            return await self._budget.with_alarm(self._orders.change(call.command, call.caller, id, pay))
 
         return await (self._results.with_card(call.caller.user_id, network, change) if has_card else change())
+
+    @post(
+        "/v1/orders/{id}/confirm-email",
+        {200: OrderBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        problems=("order_state", "unusable_value"),
+    )
+    async def confirm_email(self, call: Call, id: Id, body: ProofInput) -> Answer:
+        """Confirm the email of an unpaid order
+
+        Until then, a bank transfer does not extend the time to pay, and the order gets only one email. This is not
+        needed if the contact is the verified email of the customer's account. Staff need no `code`.
+        """
+        is_right = hmac.compare_digest(body.code.encode(), (await proof_code(self._personal, id)).encode())
+        if not (is_right or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
+            raise unusable_value("/code", "invalid_value", "Open the link in the email about this order")
+        return await self._orders.change(call.command, call.caller, id, payment_rules.prove)
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
     async def list_payments(self, call: Call, id: Id) -> web.Response:

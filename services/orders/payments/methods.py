@@ -53,10 +53,10 @@ class PaymentMethods:
             if amount in one.amounts(currency)
         ]
 
-    def takes_cards(self, name: str) -> bool:
-        """Return whether a payment with the provider of this name, or with the first one, counts as a card."""
+    def flow_of(self, name: str) -> PaymentFlow | None:
+        """Return the flow of the provider of this name, or without a name that of the first one, if there is one."""
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
-        return provider is not None and provider.method.flow.takes_cards
+        return None if provider is None else provider.method.flow
 
     def chosen(self, name: str, token: str, capture: CaptureMode, return_url: str | None, pointer: str = "") -> Method:
         """Return the method of this name, or without a name the first one. `pointer` is the place of the payment in the

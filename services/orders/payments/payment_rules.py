@@ -102,9 +102,11 @@ def new_payment(
     order: Order, now_ms: int, method: Method, token: str, capture: CaptureMode, return_url: str
 ) -> Payment:
     """Return the next attempt to pay an order. In `return_url`, the order's id takes the place of `{order_id}`. Raises
-    `Problem`: `amount_too_small`, `payment_method_unavailable`, `payment_needs_account`."""
+    `Problem`: `amount_too_small`, `payment_method_unavailable`, `payment_needs_account`, `email_not_verified`."""
     if is_guest(order.user_id) and method.flow.needs_account:
         raise Problem("payment_needs_account", f"{method.title} needs an account: sign in, or pay in another way")
+    if method.flow is PaymentFlow.ON_DELIVERY and not order.is_proved:
+        raise Problem("email_not_verified", f"{method.title} needs the verified email of your account as the contact")
     amount, amounts = order.owed, method.amounts(order.currency)
     if amount not in amounts:
         raise _not_payable(order, method, amounts)
@@ -124,11 +126,23 @@ def new_payment(
         return_url=return_url.replace("{order_id}", str(order.id)),
         provider=method.name,
         flow=method.flow,
-        unpaid_max=method.unpaid_max,
         expires_ms=0
         if method.flow is PaymentFlow.TOKEN
         else max(order.expires_ms, order.created_ms + method.pay_within_ms),
     )
+
+
+def prove(draft: Draft) -> None:
+    """Record that the customer reads the order's emails. A bank transfer gets its days now. Raises `Problem`
+    `order_state`."""
+    if draft.order.is_proved:
+        return
+    if draft.order.state is not OrderState.PENDING_PAYMENT or draft.now_ms >= draft.order.expires_ms:
+        raise Problem("order_state", "This order no longer waits for payment")
+    draft.set(is_proved=True)
+    draft.add_event("order.email_confirmed")
+    if (payment := draft.live_payment) is not None and payment.state is PaymentState.REQUIRES_ACTION:
+        _extend(draft, payment)
 
 
 def _not_payable(order: Order, method: Method, amounts: range) -> Problem:
@@ -486,9 +500,15 @@ def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
         action_qr=action.qr,
         instructions=action.instructions,
     )
-    if payment.expires_ms > draft.order.expires_ms > draft.now_ms and not payment.is_unwanted:
-        draft.set(expires_ms=payment.expires_ms)  # the job for expiry finds the new time, and comes again then
+    _extend(draft, payment)
     wait_for_customer(draft, attempt)
+
+
+def _extend(draft: Draft, payment: Payment) -> None:
+    """Give the order the time that its payment may take. The job for expiry finds the new time, and comes again."""
+    order = draft.order
+    if payment.expires_ms > order.expires_ms > draft.now_ms and not (payment.is_unwanted or order.waits_for_proof):
+        draft.set(expires_ms=payment.expires_ms)
 
 
 def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:

@@ -73,7 +73,6 @@ class Method(Struct, frozen=True, kw_only=True):
     - `needs_return_url`: the provider refuses a payment without `Authorise.return_url`.
     - `keys_kept_ms`: how long the provider remembers an idempotency key, at least. 0 if it has no such keys.
     - `pay_within_ms`: an order that is paid in this way may be paid for at least this long after it was placed.
-    - `unpaid_max`: for the flow `on_delivery`, how many orders of all customers may be unpaid. 0 means no limit.
     - `calls_per_s`: all workers together call the adapter at most this often. 0 means no limit.
     - `same_books`: the names of all providers that use the same account, if there are several. For the auditor.
     - `is_test`: no real money moves. The back office warns of that.
@@ -89,7 +88,6 @@ class Method(Struct, frozen=True, kw_only=True):
     needs_return_url: bool = False
     keys_kept_ms: int = 0
     pay_within_ms: int = 0
-    unpaid_max: int = 0
     calls_per_s: float = 0
     same_books: frozenset[str] = frozenset()
     is_test: bool = False

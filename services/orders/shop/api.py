@@ -25,6 +25,7 @@ from services.contracts.shop import (
     NAME_CHARS_MAX,
     TEXT_CHARS_MAX,
     AlarmBody,
+    Budget,
     KnownShop,
     MailDelivery,
     OwnerMailKind,
@@ -38,6 +39,7 @@ from services.contracts.shop import (
 )
 from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.resizing import image_of_upload
+from services.orders.checkout.budget import BUDGET_KEY, StoredBudget, budget_in
 from services.orders.invoices.records import SETTINGS_KEY, decode_settings
 from services.orders.mails.contents import TEST_MAIL
 from services.orders.payments.methods import PaymentMethods
@@ -89,6 +91,14 @@ _Plan = Callable[[kvstore.Record | None], tuple[Change, list[kvstore.Operation]]
 
 class ShopInput(RequestBody, frozen=True):
     name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=PRINTABLE, examples=["Lamps"])]
+
+
+class BudgetInput(RequestBody, frozen=True):
+    """The fields of `Budget`."""
+
+    stock_percent: Annotated[int, Meta(ge=1, le=100, examples=[25])]
+    orders: Annotated[int, Meta(ge=1, le=1_000_000_000, examples=[1000])]
+    emails_per_hour: Annotated[int, Meta(ge=1, le=1_000_000_000, examples=[50])]
 
 
 class TextInput(RequestBody, frozen=True):
@@ -236,6 +246,27 @@ class ShopApi:
         write = await owner_write(self._store, new)
         await self._write(call, OWNER_KEY, lambda _: (change, [write]))
         return json_response(encode(body_of(OwnerMailsBody, new)))
+
+    @get("/v1/shop/unpaid-budget", {200: Budget}, access=Access.STAFF)
+    async def read_budget(self, call: Call) -> web.Response:
+        """Read the budget for unpaid orders"""
+        return json_response(encode(budget_in(await self._store.get(BUDGET_KEY))))
+
+    @put("/v1/shop/unpaid-budget", {200: Budget}, access=Access.ADMIN)
+    async def put_budget(self, call: Call, body: BudgetInput) -> web.Response:
+        """Set the budget for unpaid orders
+
+        It holds for the next order. Open orders stay as they are.
+        """
+        new = Budget(**asdict(body))
+
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            before, after = difference(budget_in(old), new, Budget.__struct_fields__)
+            stored = kvstore.Put(BUDGET_KEY, encode(StoredBudget(**asdict(new))))
+            return Change(target="shop/unpaid-budget", before=before, after=after), [stored]
+
+        await self._write(call, BUDGET_KEY, plan)
+        return json_response(encode(new))
 
     @get("/v1/shop/setup", {200: SetupBody}, access=Access.STAFF)
     async def read_setup(self, call: Call) -> web.Response:

@@ -11,6 +11,7 @@ from services.pages.backend import Refusal
 from services.pages.order_view import (
     cancel_order,
     change_address,
+    confirm_order,
     order_changes,
     order_path,
     read_order,
@@ -62,6 +63,7 @@ async def erase_contact(visit: Visit) -> None:
 _ORDER_ACTIONS: Final = {
     "erase": erase_contact,
     "pay": pay,
+    "confirm": confirm_order,
     "refill": refill,
     "cancel": cancel_order,
     "address": change_address,

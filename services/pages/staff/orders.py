@@ -16,6 +16,7 @@ from services.pages.backend import Refusal, pointer_to
 from services.pages.order_view import (
     cancel_order,
     change_address,
+    confirm_order,
     order_changes,
     order_path,
     read_order,
@@ -281,6 +282,7 @@ _ACTIONS: Final[dict[str, Action]] = {
     "capture": capture,
     "mark-paid": mark_paid,
     "accept-late": accept_late,
+    "confirm": confirm_order,
     "refund": refund,
     "settle": _with_note("refunds", "settle-outside", N_("The refund is marked as paid.")),
     "mark-failed": _with_note("refunds", "mark-failed", N_("The refund is marked as failed.")),

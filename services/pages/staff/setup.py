@@ -9,6 +9,7 @@ from services.contracts import credit
 from services.contracts.shop import (
     NAME_CHARS_MAX,
     TEXT_CHARS_MAX,
+    Budget,
     MailDelivery,
     OwnerMailKind,
     OwnerMailsBody,
@@ -61,7 +62,8 @@ async def show_setup(visit: Visit) -> View:
     (setup, steps), shop = await asyncio.gather(read_steps(visit), visit.orders.get(_SHOP, ShopBody))
     visit.known_shop.take(shop)
     owner = await visit.orders.get(f"{_SHOP}/owner-mails", OwnerMailsBody) if visit.is_admin else None
-    return View("staff/setup.html", owner=owner, setup=setup, steps=steps, name_chars_max=NAME_CHARS_MAX)
+    budget = await visit.orders.get(f"{_SHOP}/unpaid-budget", Budget)
+    return View("staff/setup.html", owner=owner, budget=budget, setup=setup, steps=steps, name_chars_max=NAME_CHARS_MAX)
 
 
 async def save_name(visit: Visit) -> None:
@@ -74,6 +76,12 @@ async def save_name(visit: Visit) -> None:
 
 async def remove_logo(visit: Visit) -> None:
     await visit.orders.send("DELETE", f"{_SHOP}/logo")
+    visit.say(N_("Your changes are saved."))
+
+
+async def save_budget(visit: Visit) -> None:
+    body = {name: visit.number(name) for name in Budget.__struct_fields__}
+    await visit.orders.send("PUT", f"{_SHOP}/unpaid-budget", body)
     visit.say(N_("Your changes are saved."))
 
 
@@ -119,7 +127,13 @@ async def save_text(visit: Visit) -> str:
 
 
 _TEXT_PAGE: Final = f"/staff/setup/{{name:{'|'.join(TextName)}}}/{{language:{'|'.join(LANGUAGES)}}}"
-_ACTIONS: Final = {"name": save_name, "no-logo": remove_logo, "mail": send_test_mail, "owner": save_owner_mails}
+_ACTIONS: Final = {
+    "name": save_name,
+    "no-logo": remove_logo,
+    "mail": send_test_mail,
+    "owner": save_owner_mails,
+    "budget": save_budget,
+}
 PAGES: Final = [
     Page("/staff/setup", show_setup, Who.STAFF, _ACTIONS),
     Page(_TEXT_PAGE, show_text, Who.STAFF, {"save": save_text}),

@@ -94,17 +94,15 @@ class Attempt(Struct, frozen=True):
     """One attempt at a command: a transaction, and the answer if it succeeds.
 
     If a comparison fails, the store reads the ranges `reads`, and the command is prepared again with their records.
-    `refused` is called if the store refuses the transaction. It returns the problem to answer with, or None to prepare
-    the command again. `done` is called with the result of the transaction if it succeeds. `change` is for the audit
-    log, and only used for commands of staff.
+    `refused` is called if the store refuses the transaction, and returns the problem to answer with. `change` is for
+    the audit log, and only used for commands of staff.
     """
 
     answer: Answer
     compare: Sequence[kvstore.Compare]
     success: Sequence[kvstore.Operation]
     reads: Sequence[kvstore.Range] = ()
-    refused: Callable[[kvstore.Refused], Problem | None] | None = None
-    done: Callable[[kvstore.TxnResult], None] | None = None
+    refused: Callable[[kvstore.Refused], Problem] | None = None
     change: Change = NO_CHANGE
 
 
@@ -164,14 +162,8 @@ class IdempotentRequest:
             except kvstore.Refused as refusal:
                 if attempt.refused is None:
                     raise
-                refused = attempt.refused(refusal)
-                if refused is not None:
-                    return await self._refuse(store, refused, make_body)
-                found = ()  # the next attempt must not learn old records again
-                continue
+                return await self._refuse(store, attempt.refused(refusal), make_body)
             if result.succeeded:
-                if attempt.done is not None:
-                    attempt.done(result)
                 return attempt.answer
             answered, *others = result.ranges
             found = others if staff is None else staff.check(others)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from services.contracts.orders import is_guest
-from services.orders.order.unpaid_counts import UNPAID, counts_of
+from services.orders.order.unpaid_counts import COUNTS, counts_of
 from services.tools.audit.findings import Difference, Findings, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import View
@@ -19,9 +19,7 @@ CARD_TESTING: Final = declare(
     "card_testing",
     f"In one hour, no customer has over {_TIMES_THE_LIMIT} times `--declined-cards` declines. Guests count by address.",
 )
-CASH_COUNT: Final = declare(
-    "unpaid_cash", "The counts of orders that wait for cash or a transfer are right: by account, by coupon, and in all."
-)
+UNPAID_COUNT: Final = declare("unpaid_counts", "The counts of unpaid orders, of their units and coupons are right.")
 _HOUR_MS: Final = 3_600_000
 
 
@@ -41,22 +39,23 @@ def guest_order(case: Case) -> Iterator[Difference]:
             yield Difference(case.part("payment", payment.attempt), "a way to pay for guests", payment.flow)
 
 
-class UnpaidCash:
-    """Counts the orders that wait for cash on delivery or a transfer."""
+class UnpaidCounts:
+    """Counts the unpaid orders."""
 
     def __init__(self) -> None:
         self._counts: Counter[bytes] = Counter()
 
     def add(self, case: Case) -> None:
-        self._counts.update(counts_of(case.order, case.payments).keys())
+        self._counts.update(counts_of(case.order))
 
     async def check(self, view: View) -> None:
         """Compare the counts with those in the store. Call it once, after all orders."""
-        async for record in view.scan(UNPAID):
+        async for record in view.scan(COUNTS):
             if (found := view.number(record)) != (expected := self._counts.pop(record.key, 0)):
-                view.findings.add(CASH_COUNT, record.key, expected, found)
+                view.findings.add(UNPAID_COUNT, record.key, expected, found)
         for key, expected in self._counts.items():
-            view.findings.add(CASH_COUNT, key, expected, "no record")
+            if expected:
+                view.findings.add(UNPAID_COUNT, key, expected, "no record")
 
 
 class CardTests:

@@ -73,6 +73,7 @@ _REMARKS: Final = (
     "order.needs_attention",
     "order.attended",
     "order.address_changed",
+    "order.email_confirmed",
 )
 
 

@@ -33,7 +33,7 @@ from services.tools.audit import (  # imported because they declare the checks o
     money,  # noqa: F401
     refunds,  # noqa: F401
 )
-from services.tools.audit.customers import CardTests, UnpaidCash
+from services.tools.audit.customers import CardTests, UnpaidCounts
 from services.tools.audit.findings import declare
 from services.tools.audit.invoices import DocumentPass
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
@@ -66,7 +66,7 @@ class OrderPass:
         self._jobs = jobs
         self.promised = Promised()
         self.coupon_uses = CouponUses()
-        self.unpaid_cash = UnpaidCash()
+        self.unpaid_counts = UnpaidCounts()
         self._card_tests = CardTests(view.findings, declined_cards)
         self.documents = DocumentPass(view, jobs)
         self.counts = dict.fromkeys(["order", *PARTS], 0)
@@ -152,7 +152,7 @@ class OrderPass:
     def _count(self, case: Case) -> None:
         self.promised.add(case)
         self.coupon_uses.add(case)
-        self.unpaid_cash.add(case)
+        self.unpaid_counts.add(case)
         self._card_tests.add(case)
         counts = self.counts
         counts["order"] += 1

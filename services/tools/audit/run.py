@@ -132,7 +132,7 @@ async def _run(
     await stock.check_stock(view, over_orders.promised, skus)
     checked["coupons"] = await check_coupons(view, over_orders.coupon_uses)
     await check_shop(view)
-    await over_orders.unpaid_cash.check(view)
+    await over_orders.unpaid_counts.check(view)
     checked["invoices and credit notes"] = await over_orders.documents.end()
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["index entries"] += await check_staff_index(view)

@@ -169,28 +169,17 @@ class FlashSale:
 
     async def _buy(self, number: int, quantity: int) -> None:
         """Order some pieces, and pay. If there are fewer, order one."""
-        deadline_s = time.monotonic() + _PAID_WITHIN_S
-        while True:
-            account = self._accounts[number % len(self._accounts)]
-            body = {"lines": [{"sku": self._sku, "quantity": quantity}], "ship_to": ADDRESS}
-            try:
-                placed = await account.do(
-                    "/v1/orders", key=uuid.uuid4().hex, body=body, allowed=(_SOLD_OUT, "unpaid_limit")
-                )
-                break
-            except Refused as refused:
-                if refused.code == _SOLD_OUT and quantity == 1:
-                    self._change(turned_away=self._sale.turned_away + 1)
-                    return
-                if refused.code == _SOLD_OUT:
-                    quantity = 1
-                elif time.monotonic() < deadline_s:  # the payments of this account are late, so try the next one
-                    number += 1
-                    await asyncio.sleep(self._chance.uniform(*_RETRY_AFTER_S))
-                else:
-                    raise DemoFailed(f"the orders of the buyers stay unpaid. Does a worker run? {refused}") from None
-        self._acknowledged[placed.body["id"]] = quantity
-        await account.do("/v1/orders/{}/payments", placed.body["id"], key=uuid.uuid4().hex, body={"token": "tok_ok"})
+        body = {"lines": [{"sku": self._sku, "quantity": quantity}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
+        account = self._accounts[number % len(self._accounts)]
+        try:
+            placed = await account.do("/v1/orders", key=uuid.uuid4().hex, body=body, allowed=(_SOLD_OUT,))
+        except Refused:
+            if quantity > 1:
+                await self._buy(number, 1)
+            else:
+                self._change(turned_away=self._sale.turned_away + 1)
+        else:
+            self._acknowledged[placed.body["id"]] = quantity
 
     async def _keep_polling(self) -> None:
         while True:

@@ -224,6 +224,8 @@ class Customer:
                 "coupon_used_up",
                 *(["coupon_needs_account"] if self._is_guest else []),
                 "unpaid_limit",
+                "unpaid_budget",
+                "email_not_verified",
                 "payment_method_unavailable",
             )  # some leave many orders unpaid
             path = "/v1/guest-orders" if self._is_guest else "/v1/orders"
@@ -262,7 +264,13 @@ class Customer:
         body = self._payment(number) | ({"capture": "manual"} if is_manual else {})
         known = note.known()
         path = "/v1/orders/{}/payments"
-        allowed = ("order_state", "payment_in_progress", "unpaid_limit", "payment_method_unavailable")
+        allowed = (
+            "order_state",
+            "payment_in_progress",
+            "unpaid_budget",
+            "email_not_verified",
+            "payment_method_unavailable",
+        )
         by = self._staff if is_manual else self._account
         cannot_hold = ("unusable_value",) if is_manual and "provider" in body else ()
         try:

@@ -17,6 +17,7 @@ from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.programs import with_programs
+from tests.services.helpers.shop import NO_BUDGET
 from tests.stores import embedded_store
 
 
@@ -64,6 +65,7 @@ def take_snapshot() -> Snapshot:
                 with_programs(store),
                 PaidShop(store, Path(path)) as paid,
             ):
+                await store.txn(success=[NO_BUDGET])
                 orders = await be_busy(paid)
                 await paid.stop_workers()
                 await issue_all(store)

@@ -253,10 +253,10 @@ async def an_order_that_may_be_shipped_unpaid(it: Damaged) -> str:
     return await it.set(it.order("just paid"), is_due_on_delivery=True)
 
 
-@damage("unpaid_cash")
+@damage("unpaid_counts")
 async def cash_on_delivery_that_is_counted_without_an_order(it: Damaged) -> str:
-    await it.put("orders/unpaid/cash/1", 1)
-    return "orders/unpaid/cash/1"
+    await it.put("orders/budget/count/days", 1000)
+    return "orders/budget/count/days"
 
 
 @damage("live_payment")

@@ -70,7 +70,7 @@ class PaidShop:
         self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
         self._store_of_users, self._erased_list = store_of_users, erased_list
         self._psp_settings = failures.Settings(**psp_settings)
-        self._lease_s, self._mailer = 2.0, mailer
+        self._lease_s, self.mailer = 2.0, mailer
         self._declined_cards = declined_cards
         self._others: list[OpenProvider] = list(others)
         if all_methods:
@@ -92,7 +92,7 @@ class PaidShop:
             await self.psp.start_server()
             stack.push_async_callback(self.psp.close)
             settings = Settings(
-                providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s, mailer=self._mailer
+                providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s, mailer=self.mailer
             )
             settings = msgspec.structs.replace(
                 settings, declined_cards=self._declined_cards, return_origins=["https://shop.example"]

@@ -25,6 +25,7 @@ import kvstore
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.orders.catalogue.records import decode_item, item_key
+from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
 from services.shared.events.delivery import Delivery
 from services.shared.events.signatures import new_secret
 from services.shared.mail.mailers import Mail
@@ -54,6 +55,8 @@ PASSWORD = "correct horse battery staple"
 _EVENTS_SECRET = new_secret()
 CREDIT_SECRETS = [new_secret()]
 _numbers = itertools.count(1)
+
+NO_BUDGET = kvstore.Put(BUDGET_KEY, encode(StoredBudget(100, 10**9, 10**9)))  # for tests with many unpaid orders
 
 
 @dataclass(frozen=True, slots=True)

@@ -248,10 +248,13 @@ async def test_a_users_orders_are_indexed_newest_first(shop: Shop) -> None:
     assert [int(record.key.rpartition(b"/")[2]) for record in index] == placed[::-1]
 
 
-async def test_an_order_costs_one_round_trip(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+_SALE = {"lines": [{"sku": "cup", "quantity": 1}], "payment": {"token": "tok_ok"}}
+
+
+async def test_an_order_with_its_payment_costs_one_round_trip(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 10)
-    assert (await shop.order(ada, {"cup": 1})).status == 201
+    assert (await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once())).status == 201
     calls: list[str] = []
     for name in ("txn", "get", "put", "range"):
         original = getattr(shop.orders_store, name)
@@ -261,7 +264,7 @@ async def test_an_order_costs_one_round_trip(shop: Shop, monkeypatch: pytest.Mon
             return await original(*args, **kwargs)
 
         monkeypatch.setattr(shop.orders_store, name, counting)
-    assert (await shop.order(ada, {"cup": 1})).status == 201
+    assert (await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once())).status == 201
     assert calls == ["txn"]
 
 
@@ -542,11 +545,11 @@ async def test_a_repeated_request_settles_an_unknown_outcome(shop: Shop, monkeyp
         raise kvstore.OutcomeUnknown("the connection broke")
 
     monkeypatch.setattr(shop.orders_store, "txn", lose_the_answer)
-    answer = await shop.order(ada, {"cup": 1}, "k")
+    answer = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once("k"))
     found = await problem(answer, 503, "outcome_unknown")
     assert found["retryable"] is True
     assert answer.headers["Retry-After"] == "1"
-    again = await shop.order(ada, {"cup": 1}, "k")
+    again = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once("k"))
     assert again.status == 201
     assert again.headers["Idempotent-Replayed"] == "true"
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [3, 2]

@@ -7,8 +7,7 @@ These adapters keep nothing and call nobody. The shop's own records are the book
 |---|---|
 | BANK_TRANSFER_INSTRUCTIONS | the shop's bank account, as customers read it. Required |
 | BANK_TRANSFER_DAYS | how many days a customer has to pay |
-| CASH_ON_DELIVERY_MAX | the largest total, in minor units |
-| CASH_ON_DELIVERY_ORDERS | how many orders of all customers may be unpaid |
+| BANK_TRANSFER_MAX, CASH_ON_DELIVERY_MAX | the largest total, in minor units |
 """
 
 from __future__ import annotations
@@ -44,9 +43,8 @@ from services.shared.web.serve import CannotServe
 
 TRANSFER_DAYS: Final = 7  # a transfer takes up to three working days, and staff have to see it
 _TRANSFER_DAYS_MAX: Final = 60  # the goods stay reserved in this time
+TRANSFER_MAX: Final = 500_000  # one stranger must not keep all valuable goods for a week
 CASH_MAX: Final = 50_000  # such an order takes its goods out of the stock before anything is paid
-CASH_ORDERS: Final = 200  # ten orders a day, whose cash takes up to three weeks
-_CASH_ORDERS_MAX: Final = 1_000_000_000
 _INSTRUCTIONS_CHARS_MAX: Final = 1000  # they are copied into each payment that waits
 _DAY_MS: Final = 24 * 3_600_000
 
@@ -71,15 +69,16 @@ class _ByHand:
 
 
 class BankTransfer(_ByHand):
-    """The customer gets `instructions`, and has `days` to transfer the money."""
+    """The customer gets `instructions`, and has `days` to transfer the money: at most `most` minor units."""
 
-    def __init__(self, instructions: str, days: int = TRANSFER_DAYS) -> None:
+    def __init__(self, instructions: str, days: int = TRANSFER_DAYS, most: int = TRANSFER_MAX) -> None:
         self._instructions = instructions
         self.method = Method(
             name="bank_transfer",
             title="Bank transfer",
             flow=PaymentFlow.TRANSFER,
             abilities=frozenset({Ability.CAPTURE_AT_ONCE}),
+            most={"": most},
             keys_kept_ms=days * _DAY_MS,
             pay_within_ms=days * _DAY_MS,
         )
@@ -93,17 +92,15 @@ class BankTransfer(_ByHand):
 
 
 class CashOnDelivery(_ByHand):
-    """The customer promises to pay the carrier. That counts as an authorisation, up to `most` minor units. At most
-    `orders` such orders may be unpaid."""
+    """The customer promises to pay the carrier. That counts as an authorisation, up to `most` minor units."""
 
-    def __init__(self, most: int = CASH_MAX, orders: int = CASH_ORDERS) -> None:
+    def __init__(self, most: int = CASH_MAX) -> None:
         self.method = Method(
             name="cash_on_delivery",
             title="Cash on delivery",
             flow=PaymentFlow.ON_DELIVERY,
             abilities=frozenset({Ability.CAPTURE_LATER}),
             most={"": most},
-            unpaid_max=orders,
             keys_kept_ms=_DAY_MS,
         )
 
@@ -119,13 +116,13 @@ def open_bank_transfer(_: aiohttp.ClientSession) -> BankTransfer:
             "invalid_setting",
             f"Set BANK_TRANSFER_INSTRUCTIONS to your bank account, in at most {_INSTRUCTIONS_CHARS_MAX} characters",
         )
-    return BankTransfer(instructions, _number("BANK_TRANSFER_DAYS", TRANSFER_DAYS, _TRANSFER_DAYS_MAX))
+    days = _number("BANK_TRANSFER_DAYS", TRANSFER_DAYS, _TRANSFER_DAYS_MAX)
+    return BankTransfer(instructions, days, _number("BANK_TRANSFER_MAX", TRANSFER_MAX, AMOUNT_MAX))
 
 
 def open_cash_on_delivery(_: aiohttp.ClientSession) -> CashOnDelivery:
     """Return the adapter with the settings of the environment. Raises `CannotServe`."""
-    most = _number("CASH_ON_DELIVERY_MAX", CASH_MAX, AMOUNT_MAX)
-    return CashOnDelivery(most, _number("CASH_ON_DELIVERY_ORDERS", CASH_ORDERS, _CASH_ORDERS_MAX))
+    return CashOnDelivery(_number("CASH_ON_DELIVERY_MAX", CASH_MAX, AMOUNT_MAX))
 
 
 def _number(variable: str, default: int, most: int) -> int:

@@ -99,15 +99,12 @@ async def test_the_contact_is_encrypted_outlasts_a_new_address_and_can_be_erased
     assert [(one["order_id"], one["email"], one["bill_to"]) for one in listed] == [(own["id"], "ada@example.com", None)]
 
 
-async def test_a_new_email_does_not_get_a_guest_around_the_limits(paid: PaidShop) -> None:
+async def test_a_guest_needs_a_bare_email_and_cannot_pay_on_delivery(paid: PaidShop) -> None:
     await problem(await order(paid, payment={"provider": "cash_on_delivery"}), 403, "payment_needs_account")
     await problem(await order(paid, contact={"email": "Ada <a@example.com>"}), 422, "invalid_body")
-    for number in range(10):
-        ada, path = await guest(paid, contact={"email": f"ada{number}@example.com"})
-    await problem(await order(paid), 409, "unpaid_limit")
+    ada, path = await guest(paid)
     later = await paid.say(ada, f"{path}/payments", {"provider": "cash_on_delivery"})
     await problem(later, 403, "payment_needs_account")
-    await guest(paid, ELSEWHERE)
 
 
 async def test_declined_cards_are_limited_and_a_thief_learns_nothing(paid: PaidShop) -> None:

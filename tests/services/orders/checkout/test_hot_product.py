@@ -20,7 +20,7 @@ import aiohttp
 from services.shared.web.tokens import Role
 from tests.cluster.harness import ClusterProcesses
 from tests.services.helpers.processes import ServiceProcess
-from tests.services.helpers.shop import trusted_key
+from tests.services.helpers.shop import NO_BUDGET, trusted_key
 
 BUYERS = 64
 STOCK = 500
@@ -100,6 +100,7 @@ async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: 
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session,
     ):
         key = await trusted_key(store)
+        await store.txn(success=[NO_BUDGET])  # these buyers never pay
         staff = {"Authorization": f"Bearer {key.sign(1, Role.STAFF, 'shift')}"}
         product = {"name": "The hot one", "price": 100, "currency": "EUR"}
         async with session.put(f"{one.url}/v1/products/{SKU}", json=product, headers=staff) as answer:

@@ -10,20 +10,16 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.emails import inbox_of
 from services.contracts.states import RefundState
-from services.orders.mails import sending
 from services.orders.order.mail_jobs import Notice, OrderMail, is_outdated, mail_job, news_for_customer
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import decode_order, order_key
 from services.shared.mail.mailers import Mail, NotSent
 from services.shared.store.owners import Service
-from services.shared.store.records import encode
 from services.shared.work.jobs import MAIL_JOB, queue_of
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import Outbox
+from tests.services.helpers.shop import Outbox, Person
 
 QUEUE = queue_of(Service.ORDERS, MAIL_JOB)
 CARD = {"token": "tok_ok"}
@@ -96,15 +92,16 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 2)
         placed = await ordered(paid, payment={"provider": "bank_transfer"})
+        await prove(paid, placed)
         due = (await outbox.next("order-payment-due")).text
-        assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, False)
+        assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, True)
         await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
         await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
         await store.txn(success=[mail_job(cancelled.order, Notice(OrderMail.PAYMENT_DUE, 1))])  # nothing is due now
         body = {
-            "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": "bob@example.com"},
+            "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
             "payment": {"provider": "cash_on_delivery"},
         }  # fmt: skip
         order = await paid.did(paid.buyer, "/v1/orders", body)
@@ -144,49 +141,17 @@ async def test_a_server_that_fails_loses_no_mail_and_delays_no_payment(
         await outbox.next("order-paid")
 
 
-async def test_a_stranger_cannot_flood_a_mailbox(
-    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """And cannot keep a link from its owner: the further ones come together."""
-    monkeypatch.setattr(sending, "UNPAID_MAILS_MAX", 2)
-    monkeypatch.setattr(sending, "LINKS_MAX", 2)
-    monkeypatch.setattr(sending, "COLLECT_MS", 10**13)  # the test must not meet the end of such a time
-    outbox = Outbox()
-    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
-        await paid.shop.stock(paid.staff, "cup", 10_000)
-        spellings = ("ada@gmail.com", "ADA+1@gmail.com", "a.da@gmail.com", "ada+2@GMAIL.com", "a.d.a+@gmail.com")
-        placed = [await ordered(paid, email) for email in spellings]
-        await count_becomes(store, b"orders/mailbox/", 1 + 3)
-        await count_becomes(store, QUEUE.jobs_prefix, 1)
-        assert len(outbox.mails) == 2
-        (waiting,) = (await store.range(prefix=QUEUE.jobs_prefix)).records
-        job = QUEUE.read(waiting)
-        assert job is not None
-        await store.txn(*QUEUE.move(waiting, job, QUEUE.clock_ms())[1:])
-        await count_becomes(store, QUEUE.jobs_prefix, 0)
-        await count_becomes(store, b"orders/mailbox/", 1)
-        assert [(mail.kind, mail.to) for mail in outbox.mails[2:]] == [("order-links", "ada@gmail.com")] * 2
-        assert len({mail.id for mail in outbox.mails}) == 4
-        assert [sum(f'{one["token"]}"' in mail.html for mail in outbox.mails) for one in placed] == [1] * 5
-        await ordered(paid, "ada@gmail.com", payment=CARD)
-        await outbox.next("order-paid")
-
-
-def test_links_of_two_people_never_share_a_mail() -> None:
-    people = ("ada@example.com", "a.da@example.com", "ada@straße.example", "ada@strasse.example")
-    assert tuple(map(inbox_of, people)) == people
-
-
 async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
         await paid.shop.stock(paid.staff, "cup", 3)
-        placed = [await ordered(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}) for name in "abc"]
-        for one in placed:
+        placed = []
+        for name in "abc":
+            placed.append(await ordered(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}))
+            await prove(paid, placed[-1])
             await outbox.next("order-payment-due")
-            await prove(store, one["order"])
         first, second = (f"/v1/orders/{one['order']['id']}/cancel" for one in placed[:2])
         await paid.did(paid.staff, first, {"reason": "Sold out"})
         text = (await outbox.next("order-cancelled")).text
@@ -198,10 +163,12 @@ async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
         assert (await outbox.next("order-expired")).to == "c@example.com"
 
 
-async def prove(store: kvstore.Client, order: dict[str, Any]) -> None:
-    record = await store.get(order_key(order["id"]))
-    assert record is not None
-    await store.put(record.key, encode(replace(decode_order(record.value), is_proved=True)))
+async def prove(paid: PaidShop, placed: dict[str, Any]) -> None:
+    """Confirm the order of a guest with the link in its email."""
+    assert isinstance(paid.mailer, Outbox)
+    code = (await paid.mailer.next("order-received")).text.partition("&confirm=")[2].split()[0]
+    guest = Person(0, "", placed["token"])
+    await paid.did(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
 
 
 async def test_a_waiting_job_of_1_0_0_is_done(store: kvstore.Client, tmp_path: Path) -> None:
@@ -214,3 +181,6 @@ async def test_a_waiting_job_of_1_0_0_is_done(store: kvstore.Client, tmp_path: P
             success=[QUEUE.put(MAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]
         )
         await outbox.next("order-received")
+        await store.put(b"orders/mailbox/a/collected/1", b"")
+        await store.txn(success=[QUEUE.put(MAIL_JOB, "links", {"mail": "order-links", "mailbox": "a"})])
+        await count_becomes(store, b"orders/mailbox/a/", 0)

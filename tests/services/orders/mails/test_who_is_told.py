@@ -108,10 +108,12 @@ def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
             assert after is not None
             yield f"{machine.noun}.{one.target}", str(one.source), example(machine.noun, one.source), after
     shipped = example("shipment", ShipmentState.SHIPPED)
+    transfer = paying(PaymentState.REQUIRES_ACTION)
     remarks = {
         "order.placed": (None, NEW),
         "order.needs_attention": (PAID, changed(PAID, needs_attention="a_code_of_tomorrow")),
         "order.lines_cancelled": (PAID, changed(PAID, lines=(replace(ORDER.lines[0], cancelled=1),))),
+        "order.email_confirmed": (changed(transfer, is_proved=False), transfer),
         "order.invoice_reissued": (PAID, changed(PAID, edition=1)),
         "order.lines_lost": (shipped, example("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
     }
@@ -162,7 +164,7 @@ def test_each_email_can_be_written_and_has_the_address_only_if_paid_or_proved() 
     for _, _, before, after in changes():
         for notice in news_for_customer(before, after):
             kinds.add(notice.kind)
-            for language, found in (("en", after), ("zh", changed(after, is_proved=True))):
+            for language, found in (("en", changed(after, is_proved=False)), ("zh", after)):
                 values = values_of(found, notice, language, "https://shop.example/orders/1", address, Papers(), "")
                 assert values.keys() == EXAMPLES[notice.kind].keys()
                 text = templates.write("1", notice.kind, "", language, values).text

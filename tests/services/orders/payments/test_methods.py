@@ -11,13 +11,11 @@ import pytest
 
 import kvstore
 from services.orders import erasure, job_handlers
-from services.orders.catalogue.limits import Limits
 from services.orders.checkout import placement
 from services.orders.fulfilment import old_parcels
 from services.orders.order.order_store import OrderStore
-from services.orders.order.unpaid_counts import UNPAID, UNPAID_CASH, UNPAID_CASH_MAX
+from services.orders.order.unpaid_counts import ORDERS_KEY
 from services.orders.payments import reconciliation_rounds
-from services.orders.payments.adapters.by_hand import CASH_ORDERS
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.shared.store.ids import now_ms
@@ -198,7 +196,7 @@ async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
     await paid.becomes(order, state="completed", payment_status="paid")
 
 
-async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_back(
+async def test_unpaid_counts_on_delivery_can_be_cancelled_after_all_goods_came_back(
     paid: PaidShop, store: kvstore.Client
 ) -> None:
     order, _ = await begun(paid, "cash_on_delivery", "authorised")
@@ -212,7 +210,7 @@ async def test_unpaid_cash_on_delivery_can_be_cancelled_after_all_goods_came_bac
     await paid.did(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]})
     await paid.did(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
     await paid.becomes(order, state="cancelled", captured=0)
-    count = await store.get(b"%b%d" % (UNPAID_CASH, order["user_id"]))
+    count = await store.get(ORDERS_KEY)
     assert count is not None
     assert int(count.value) == 0
     assert not (await audit(store)).violations
@@ -272,15 +270,9 @@ async def test_an_erased_customer_can_be_reached_while_a_refund_is_owed(paid: Pa
     await codes_become(paid, forgotten, "refund_by_hand", "address_erased")
 
 
-async def test_many_accounts_get_limited_cash_on_delivery_and_staff_can_write_it_off(
-    paid: PaidShop, store: kvstore.Client
-) -> None:
+async def test_staff_can_write_off_cash_on_delivery(paid: PaidShop) -> None:
     order, _ = await begun(paid, "cash_on_delivery", "authorised")
-    at_once = {"lines": [{"sku": "cup", "quantity": 2}], "payment": {"provider": "cash_on_delivery"}}
-    others = kvstore.Add(UNPAID + b"cash", CASH_ORDERS - 1)
-    await store.txn(success=[others])
-    stranger, why = await paid.shop.customer(), {"reason": "never paid"}
-    await problem(await paid.say(stranger, "/v1/orders", at_once), 422, "payment_method_unavailable")
+    why = {"reason": "never paid"}
     await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
     await problem(await paid.say(paid.staff, path(order, "/write-off"), why), 409, "order_state")
     await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
@@ -290,8 +282,6 @@ async def test_many_accounts_get_limited_cash_on_delivery_and_staff_can_write_it
     assert await paid.stock_of("cup") == (99, 0, 0)
     late = await paid.say(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
     await problem(late, 409, "order_state")
-    await paid.payment_becomes(await paid.did(paid.buyer, "/v1/orders", at_once), "authorised")
-    await store.txn(success=[kvstore.Add(others.key, -others.delta)])
 
 
 async def test_transfers_hold_half_of_a_coupon_and_a_paid_order_keeps_it(paid: PaidShop) -> None:
@@ -300,7 +290,7 @@ async def test_transfers_hold_half_of_a_coupon_and_a_paid_order_keeps_it(paid: P
     cups = {"lines": [{"sku": "cup", "quantity": 2}], "coupon": "TWO"}
     transfer = {**cups, "payment": {"provider": "bank_transfer"}}
     unpaid = await paid.did(paid.buyer, "/v1/orders", transfer)
-    await problem(await paid.say(paid.buyer, "/v1/orders", transfer), 422, "payment_method_unavailable")
+    await problem(await paid.say(paid.buyer, "/v1/orders", transfer), 409, "unpaid_budget")
     by_card = await paid.did(paid.buyer, "/v1/orders", {**cups, "payment": {"token": "tok_ok"}})
     await paid.becomes(by_card, payment_status="paid")
     for order in (unpaid, by_card):
@@ -308,24 +298,6 @@ async def test_transfers_hold_half_of_a_coupon_and_a_paid_order_keeps_it(paid: P
         await paid.becomes(order, state="cancelled")
     assert (await paid.get(coupon, paid.staff))["used"] == 1
     await paid.payment_becomes(await paid.did(paid.buyer, "/v1/orders", transfer), "requires_action")
-
-
-async def test_one_account_cannot_empty_the_stock_with_cash_on_delivery(paid: PaidShop) -> None:
-    cash = {"provider": "cash_on_delivery"}
-    at_once = {"lines": [{"sku": "cup", "quantity": 2}], "payment": cash}
-    orders = [await paid.did(paid.buyer, "/v1/orders", at_once) for _ in range(UNPAID_CASH_MAX)]
-    await problem(await paid.say(paid.buyer, "/v1/orders", at_once), 409, "unpaid_limit")
-    later = await paid.placed()
-    await problem(await paid.say(paid.buyer, path(later, "/payments"), cash), 409, "unpaid_limit")
-    for order in orders:
-        await paid.payment_becomes(order, "authorised")
-
-    await paid.did(paid.staff, path(orders[0], "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "receipt 1"})
-    await paid.did(paid.buyer, path(orders[1], "/cancel"), {"reason": "x"})
-    await paid.becomes(orders[1], state="cancelled")
-    await paid.did(paid.buyer, path(later, "/payments"), cash)
-    await paid.did(paid.buyer, "/v1/orders", at_once)
-    await problem(await paid.say(paid.buyer, "/v1/orders", at_once), 409, "unpaid_limit")
 
 
 async def test_an_order_that_is_cancelled_before_its_payment_is_sent_is_never_charged(paid: PaidShop) -> None:
@@ -402,8 +374,10 @@ async def test_the_auditor_finds_a_refund_that_was_sent_again_with_a_forgotten_k
 async def test_a_transfer_counts_as_an_unpaid_order_as_long_as_it_holds_goods(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pieces = Limits().unpaid_pieces
-    await paid.shop.stock(paid.staff, "vase", 2 * pieces, price=1000)
+    pieces = 10
+    await paid.shop.stock(paid.staff, "vase", 20 * pieces, price=1000)
+    rare = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": pieces}
+    assert (await paid.shop.orders.put("/v1/products/vase", json=rare, headers=paid.staff.headers)).ok
     order = await paid.placed({"vase": pieces})
     await paid.did(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
     await paid.payment_becomes(order, "requires_action")

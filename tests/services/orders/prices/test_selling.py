@@ -23,7 +23,7 @@ from services.orders.prices.terms import Tables
 from services.shared.problems import Problem
 from services.shared.store.ids import timestamp
 from services.tools.audit.run import audit
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.services.helpers.shop import NO_BUDGET, Person, Shop, problem
 
 TABLES: dict[str, Any] = {
     "home": "DE",
@@ -218,6 +218,7 @@ def test_the_latest_tax_rate_that_has_begun_and_the_cheapest_shipping_that_fits_
 
 async def test_a_coupon_comes_back_once_when_its_order_ends(seller: Seller) -> None:
     shop, ada, bob = seller.shop, await seller.shop.customer(), await seller.shop.customer()
+    await shop.store.txn(success=[NO_BUDGET])
     await seller.set("coupons/ONCE", percent=10, limit=2, customer_limit=1)
     assert (await seller.quote(coupon="ONCE"))["problem"] == "coupon_needs_account"
     first = await (await seller.order(ada, coupon="ONCE")).json()
@@ -243,6 +244,7 @@ async def test_a_coupon_comes_back_once_when_its_order_ends(seller: Seller) -> N
 async def test_500_buyers_at_once_get_exactly_100_of_100_coupons(
     seller: Seller, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    await seller.shop.store.txn(success=[NO_BUDGET])
     await seller.set("coupons/HUNDRED", percent=10, limit=100, customer_limit=1)
     buyers = [await seller.shop.customer() for _ in range(500)]
     await seller.quote(coupon="HUNDRED")  # the process now knows the tables

@@ -1,0 +1,156 @@
+"""The budget for unpaid orders: strangers cannot keep the stock from paying customers.
+
+Accounts, mailboxes and network addresses cost nothing. So all unpaid orders of the shop count together.
+
+| `Order.reservation` | the order | such orders may hold, of the shop's stock and of each product |
+|---|---|---|
+| `paying` | came with a payment at once, such as a card | any amount, for `PAYING_MS` |
+| `minutes` | came without a payment, or its payment has not paid it | half |
+| `days` | is paid by bank transfer or cash on delivery | `Budget.stock_percent` |
+
+Example: a shop has 600 units, and `stock_percent` is 25. Orders by transfer may hold 150 of them. A further one is
+refused, and the owner gets an alarm. An order by card is still taken. If its card is declined, it must fit into the
+300 units for `minutes`. If it does not fit, it expires at once.
+
+The limits are bounds on `Add`, so the store checks them in the order's transaction (`order/unpaid_counts.py`).
+`mails/budget.py` has the limit on emails.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import asdict
+
+import kvstore
+from kvstore import JobRun
+from services.contracts.shop import Budget
+from services.orders.catalogue.records import ITEMS, decode_item, on_hand_key, reserved_key
+from services.orders.order import cancellation_rules
+from services.orders.order.draft import Draft
+from services.orders.order.order_store import OrderStore
+from services.orders.order.records import Order, Reservation
+from services.orders.order.unpaid_counts import ORDERS_KEY, coupon_count_key, over_budget, units_key, units_of
+from services.orders.shop.alarms import Alarm, raise_alarm
+from services.shared.problems import Problem
+from services.shared.store.ids import now_ms
+from services.shared.store.records import read_keys
+
+BUDGET_KEY: Final = b"orders/budget/settings"
+
+# So many units always fit. Otherwise nobody could buy the last glasses of a set, or anything in a very small shop.
+_UNITS_MIN: Final = {Reservation.MINUTES: 20, Reservation.DAYS: 10}
+_MINUTES_PERCENT: Final = 50
+_PAGE: Final = 500  # items. Their two numbers fit into one transaction
+# The sum of the stock is used this long for each item. Reading it takes under a hundredth of that time.
+_SUM_LASTS_S: Final = 0.005
+
+T = TypeVar("T")
+
+
+class StoredBudget(Budget, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+def budget_in(record: kvstore.Record | None) -> Budget:
+    return Budget() if record is None else Budget(**asdict(msgspec.json.decode(record.value, type=StoredBudget)))
+
+
+class UnpaidBudget:
+    """Keeps unpaid orders within the budget. One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._orders = OrderStore(store)
+        self._stock = 0
+        self._stock_until_s = 0.0
+        self._summing = asyncio.Lock()
+
+    async def limits(self, order: Order, reservation: Reservation) -> dict[bytes, int]:
+        """Return the limits that must hold after an order has got this reservation, by key. Raises `KvError`."""
+        skus = [line.sku for line in order.lines if line.is_counted]
+        settings, *numbers = await read_keys(self._store, [BUDGET_KEY, *_stock_keys(skus)])
+        budget, stocks = budget_in(settings), _stocks(numbers)
+        limits = {ORDERS_KEY: budget.orders}
+        percent = max(budget.stock_percent, _MINUTES_PERCENT if reservation is Reservation.MINUTES else 0)
+        if order.coupon_max and percent < 100:
+            limits[coupon_count_key(order.quote.coupon)] = (order.coupon_max + 1) // 2
+        if skus and percent < 100:
+            wholes = {units_key(reservation): max(sum(stocks), await self._stock_of_shop())}
+            wholes |= dict(zip(map(reserved_key, skus), stocks, strict=True))
+            limits |= {key: max(_UNITS_MIN[reservation], whole * percent // 100) for key, whole in wholes.items()}
+        return limits
+
+    async def check_size(self, order: Order) -> None:
+        """Raise `Problem` `unpaid_budget` if an order alone is larger than the whole budget for `minutes`. Call it for
+        a payment on the provider's page, which a stranger can leave open. Other orders do not count here."""
+        if units_of(order) <= _UNITS_MIN[Reservation.MINUTES]:
+            return
+        limits = await self.limits(order, Reservation.MINUTES)
+        wanted = {reserved_key(line.sku): line.quantity for line in order.lines}
+        wanted[units_key(Reservation.MINUTES)] = units_of(order)
+        if any(wanted.get(key, 0) > most for key, most in limits.items()):
+            raise Problem("unpaid_budget", "One order may reserve half of the stock until it is paid: order fewer")
+
+    async def with_alarm(self, command: Awaitable[T]) -> T:
+        """Return the result of a command. If the budget refuses it, also tell the owner."""
+        try:
+            return await command
+        except Problem as problem:
+            if problem.code == over_budget().code:
+                await raise_alarm(self._store, Alarm.UNPAID_ORDERS)
+            raise
+
+    async def do_expiry(self, run: JobRun) -> None:
+        """Let an order expire if its time is over. If it is `paying`, give it the reservation `minutes`. If that does
+        not fit, its time is over now."""
+        found = await self._orders.read(order_id := int(run.job.subject))
+        if found is None or found.order.reservation is not Reservation.PAYING or now_ms() >= found.order.expires_ms:
+            await self._orders.finish(run, order_id, cancellation_rules.expire, found)
+            return
+        limits = await self.limits(found.order, Reservation.MINUTES)
+
+        def count(draft: Draft) -> None:
+            if draft.order.reservation is Reservation.PAYING:
+                draft.reserve(Reservation.MINUTES, limits)
+            cancellation_rules.expire(draft)
+
+        def end(draft: Draft) -> None:
+            if draft.order.reservation is Reservation.PAYING:
+                draft.set(expires_ms=draft.now_ms)
+            cancellation_rules.expire(draft)
+
+        try:
+            await self._orders.finish(run, order_id, count, found)
+        except kvstore.Refused as refused:
+            if refused.code != "out_of_range":
+                raise
+            await raise_alarm(self._store, Alarm.UNPAID_ORDERS)
+            await self._orders.finish(run, order_id, end, found)
+
+    async def _stock_of_shop(self) -> int:
+        """Return the units that are on hand or reserved, of all products that are for sale."""
+        if self._stock and self._summing.locked():
+            return self._stock  # in a large catalogue, the new sum takes seconds
+        async with self._summing:
+            if time.monotonic() >= self._stock_until_s:
+                items = [decode_item(record.value) async for record in self._store.scan(prefix=ITEMS)]
+                skus, units = [item.sku for item in items if item.is_active and item.is_counted], 0
+                for at in range(0, len(skus), _PAGE):
+                    units += sum(_stocks(await read_keys(self._store, _stock_keys(skus[at : at + _PAGE]))))
+                self._stock, self._stock_until_s = units, time.monotonic() + len(items) * _SUM_LASTS_S
+        return self._stock
+
+
+def _stock_keys(skus: list[str]) -> list[bytes]:
+    return [key_of(sku) for sku in skus for key_of in (on_hand_key, reserved_key)]
+
+
+def _stocks(records: list[kvstore.Record | None]) -> list[int]:
+    """Return the units of each product, from the records of `_stock_keys`."""
+    numbers = [int(record.value) if record else 0 for record in records]
+    return [on_hand + reserved for on_hand, reserved in zip(numbers[::2], numbers[1::2], strict=True)]

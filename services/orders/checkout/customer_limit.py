@@ -1,0 +1,59 @@
+"""A product's `customer_limit`: how many units of it the unpaid orders of one customer may hold together.
+
+An order with such a product reads the customer's recent orders. Its transaction compares their number, so two orders at
+the same time cannot pass together. Cash on delivery counts as unpaid, and so does an order that costs nothing.
+
+In a flash sale most customers order only once. So the first order of a customer reads nothing: its transaction compares
+that there are no others.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final
+
+from cachetools import FIFOCache
+
+import kvstore
+from services.orders.order.records import Order, StockHeld, decode_order, inverted, order_key, user_orders_of
+from services.orders.payments.methods import PaymentMethods
+from services.shared.problems import Problem
+from services.shared.store.records import read_values
+
+_DAY_MS: Final = 24 * 3600 * 1000
+_SCANNED_MAX: Final = 100  # orders of a day; a customer with more has paid most of them
+_KNOWN_MAX: Final = 10_000  # customers, some 1 MB; an order of a forgotten customer takes one more round trip
+
+
+class CustomerLimits:
+    """Checks `customer_limit`. One per process."""
+
+    def __init__(self, store: kvstore.Client, methods: PaymentMethods) -> None:
+        self._store = store
+        self._methods = methods
+        self._known: FIFOCache[int, None] = FIFOCache(_KNOWN_MAX)  # customers who have ordered such a product here
+
+    async def check(self, new: Order, limits: Mapping[str, int]) -> kvstore.Compare:
+        """Return the comparison for the transaction of an order. `limits` has the limits of its products, by SKU.
+        Raises `Problem` `unpaid_limit`."""
+        own = user_orders_of(new.user_id)
+        since_ms = new.created_ms - max(_DAY_MS, new.expires_ms - new.created_ms, self._methods.longest_pay_within_ms)
+        end = own + inverted(max(0, since_ms)) + b"0"  # after all ids of that millisecond
+        if new.user_id not in self._known:
+            self._known[new.user_id] = None
+            return kvstore.Compare(own, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 0, end)
+        recent = await self._store.range(own, end, limit=_SCANNED_MAX, keys_only=True)
+        ids = [int(record.key.rpartition(b"/")[2]) for record in recent.records]
+        held: Counter[str] = Counter()
+        for order in await read_values(self._store, map(order_key, ids), decode_order):
+            if order.stock is not StockHeld.NONE and (order.is_unpaid or not order.total):
+                held.update({line.sku: line.quantity for line in order.lines})
+        for line in new.lines:
+            if line.sku in limits and line.quantity > (left := limits[line.sku] - held[line.sku]):
+                detail = f"Unpaid orders may have {limits[line.sku]} of {line.sku}, and yours have {held[line.sku]}"
+                advice = f"order at most {left}" if left > 0 else "pay for those first"
+                raise Problem("unpaid_limit", f"{detail}: {advice}")
+        if recent.more:
+            end = recent.records[-1].key + b"\0"
+        return kvstore.Compare(own, kvstore.Target.COUNT, kvstore.Relation.EQUAL, len(ids), end)

@@ -1,0 +1,137 @@
+"""Strangers with any number of accounts and mailboxes cannot keep the stock from paying customers."""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from collections.abc import AsyncIterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import ClientResponse
+from msgspec.structs import asdict
+
+import kvstore
+from services.contracts.shop import Alarm, Budget
+from services.orders.order import records
+from services.orders.order.unpaid_counts import ORDERS_KEY
+from services.orders.shop.alarms import recent_alarms
+from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import Outbox, Person, problem
+
+TRANSFER, CASH, PAGE = ({"provider": name} for name in ("bank_transfer", "cash_on_delivery", "sandbox_page"))
+CARD, DECLINED = {"token": "tok_ok"}, {"token": "tok_declined"}
+
+
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    async with PaidShop(store, tmp_path, all_methods=True, mailer=Outbox()) as paid:
+        await set_budget(paid)
+        yield paid
+        assert not (await audit(store)).violations
+
+
+async def set_budget(paid: PaidShop, **fields: int) -> None:
+    body, admin = asdict(Budget(**fields)), await paid.shop.admin()
+    assert (await paid.shop.orders.put("/v1/shop/unpaid-budget", json=body, headers=admin.headers)).ok
+
+
+async def order(
+    paid: PaidShop, who: Person | None, lines: dict[str, int], payment: dict[str, str] | None, email: str = ""
+) -> ClientResponse:
+    """Place an order. Without `who`, a new guest places it."""
+    body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": count} for sku, count in lines.items()]}
+    email = email or (who.email if who else f"{uuid.uuid4().hex}@example.com")
+    body |= {"ship_to": ADDRESS, "contact": {"email": email}} | ({"payment": payment} if payment else {})
+    if who is not None:
+        return await paid.say(who, "/v1/orders", body)
+    return await paid.shop.orders.post("/v1/guest-orders", json=body, headers={"Idempotency-Key": uuid.uuid4().hex})
+
+
+async def small_shop(paid: PaidShop, products: int) -> dict[str, int]:
+    goods = {f"p{number}": 10 for number in range(products)}
+    await asyncio.gather(*(paid.shop.stock(paid.staff, sku, count, price=100) for sku, count in goods.items()))
+    return goods
+
+
+async def test_one_request_cannot_empty_a_small_shop(paid: PaidShop, store: kvstore.Client) -> None:
+    goods = await small_shop(paid, 12)
+    await problem(await order(paid, None, goods, TRANSFER), 409, "unpaid_budget")
+    assert Alarm.UNPAID_ORDERS in await recent_alarms(store)
+    for payment in (None, PAGE, CASH):
+        await problem(await order(paid, paid.buyer, goods, payment), 409, "unpaid_budget")
+    declined = await (await order(paid, paid.buyer, goods, DECLINED)).json()
+    await paid.becomes(declined, state="expired")
+    await paid.becomes(await (await order(paid, paid.buyer, goods, CARD)).json(), state="confirmed")
+
+
+async def test_many_proved_accounts_get_the_share_and_paying_customers_the_rest(paid: PaidShop) -> None:
+    await paid.shop.stock(paid.staff, "mug", 1000, price=100)
+    people = [await paid.shop.customer() for _ in range(21)]
+    answers = await asyncio.gather(*(order(paid, one, {"mug": 50}, TRANSFER) for one in people))
+    assert sorted(answer.status for answer in answers) == [201] * 5 + [409] * 16
+    await problem(await order(paid, paid.buyer, {"mug": 1}, CASH), 409, "unpaid_budget")
+    later = await paid.placed({"mug": 1})
+    await problem(await paid.say(paid.buyer, f"/v1/orders/{later['id']}/payments", TRANSFER), 409, "unpaid_budget")
+    await set_budget(paid, stock_percent=26)
+    await paid.did(paid.buyer, f"/v1/orders/{later['id']}/payments", TRANSFER)
+    await set_budget(paid, orders=6)
+    await problem(await order(paid, paid.buyer, {"mug": 1}, None), 409, "unpaid_budget")
+    assert (await order(paid, paid.buyer, {"mug": 49}, PAGE)).status == 201
+    await paid.becomes(await (await order(paid, paid.buyer, {"mug": 700}, CARD)).json(), state="confirmed")
+
+
+async def test_the_share_holds_for_the_shop_and_for_each_product(paid: PaidShop) -> None:
+    await small_shop(paid, 8)
+    for sku, status in (("p0", 201), ("p1", 201), ("p2", 409)):
+        assert (await order(paid, paid.buyer, {sku: 10}, TRANSFER)).status == status
+    await paid.shop.stock(paid.staff, "sticker", 100_000, price=1)
+    await paid.shop.stock(paid.staff, "lamp", 100, price=100)
+    await problem(await order(paid, paid.buyer, {"lamp": 26, "sticker": 1}, TRANSFER), 409, "unpaid_budget")
+    assert (await order(paid, paid.buyer, {"lamp": 25, "sticker": 1}, TRANSFER)).status == 201
+
+
+async def test_an_order_that_is_paid_or_ends_gives_its_share_back(paid: PaidShop) -> None:
+    await paid.shop.stock(paid.staff, "mug", 40, price=100)
+    for end, body in (("cancel", {"reason": "x"}), ("payments/1/mark-paid", {"amount": 1000, "reference": "1"})):
+        first = await (await order(paid, paid.buyer, {"mug": 10}, TRANSFER)).json()
+        await paid.payment_becomes(first, "requires_action")
+        await problem(await order(paid, paid.buyer, {"mug": 1}, CASH), 409, "unpaid_budget")
+        await paid.did(paid.staff, f"/v1/orders/{first['id']}/{end}", body)
+        await paid.becomes(first, state="cancelled" if end == "cancel" else "confirmed")
+    assert (await order(paid, paid.buyer, {"mug": 10}, CASH)).status == 201
+
+
+async def test_an_honest_customer_buys_the_last_unit_by_transfer_but_not_a_fortune(paid: PaidShop) -> None:
+    await paid.shop.stock(paid.staff, "ring", 1, price=500_001)
+    await problem(await order(paid, paid.buyer, {"ring": 1}, TRANSFER), 422, "payment_method_unavailable")
+    await paid.shop.stock(paid.staff, "mug", 1)
+    assert (await order(paid, paid.buyer, {"mug": 1}, TRANSFER)).status == 201
+    await problem(await order(paid, None, {"mug": 1}, TRANSFER), 409, "insufficient_stock")
+
+
+async def test_a_payment_page_that_is_left_open_must_fit_after_some_minutes(
+    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(records, "PAYING_MS", 0)
+    await paid.shop.stock(paid.staff, "mug", 100, price=100)
+    first = await (await order(paid, paid.buyer, {"mug": 50}, PAGE)).json()
+    await paid.payment_becomes(first, "requires_action")
+
+    async def is_counted() -> bool:
+        return await store.get(ORDERS_KEY) is not None
+
+    await until(is_counted, PATIENCE_S, "the count of the first order", poll_s=0.02)
+    await paid.becomes(await (await order(paid, paid.buyer, {"mug": 50}, PAGE)).json(), state="expired")
+    assert (await paid.get(f"/v1/orders/{first['id']}"))["expires_at"] == first["expires_at"]
+    assert await paid.stock_of("mug") == (50, 50, 0)
+    assert Alarm.UNPAID_ORDERS in await recent_alarms(store)
+
+
+async def test_only_an_admin_sets_the_budget(paid: PaidShop) -> None:
+    answer = await paid.shop.orders.put("/v1/shop/unpaid-budget", json=asdict(Budget()), headers=paid.staff.headers)
+    await problem(answer, 403, "forbidden")
