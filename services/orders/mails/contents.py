@@ -135,7 +135,7 @@ def values_of(
     match kind:
         case OrderMail.RECEIVED:
             values["is_due_on_delivery"] = order.is_due_on_delivery
-            values["needs_confirmation"] = order.waits_for_proof
+            values["needs_confirmation"] = order.waits_for_confirmation
         case OrderMail.PAYMENT_DUE:
             values["instructions"] = found.payments[number].instructions
         case OrderMail.SHIPPED:

@@ -24,7 +24,7 @@ from services.orders.mails.budget import HOUR_MS, MailBudget, is_counted
 from services.orders.mails.contents import CONFIRMATIONS, OWNER_SUMMARY, values_of
 from services.orders.mails.owner import summary_values
 from services.orders.mails.seller import KnownPapers
-from services.orders.order.contacts import link_number, proof_code, signed_token
+from services.orders.order.contacts import confirmation_code, link_number, signed_token
 from services.orders.order.draft import full_order
 from services.orders.order.mail_jobs import Notice, OrderMail, is_outdated
 from services.orders.order.order_store import OrderStore
@@ -148,7 +148,7 @@ class OrderMails:
         if is_guest(order.user_id):
             query["token"] = await signed_token(self._personal, order.id, order.user_id, order.withdrawn_links)
         if order.is_unpaid and not order.is_proved:
-            query["confirm"] = await proof_code(self._personal, order.id)
+            query["confirm"] = await confirmation_code(self._personal, order.id)
         return f"{self._templates.shop_url}/orders/{order.id}?{urlencode(query)}".removesuffix("?")
 
 

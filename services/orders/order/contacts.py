@@ -64,9 +64,9 @@ def is_own_mailbox(caller: Caller | None, contact: ShipTo | None) -> bool:
     return contact is None or not contact.email or caller.has_mailbox(inbox_of(contact.email))
 
 
-async def proof_code(personal: PersonalData, order_id: int) -> str:
+async def confirmation_code(personal: PersonalData, order_id: int) -> str:
     """Return the code with which a customer proves that they read the emails of an order. Only an email may have it."""
-    return await personal.pseudonym(f"order proof {order_id}")
+    return await personal.pseudonym(f"order confirmation {order_id}")
 
 
 async def network_number(personal: PersonalData, address: str) -> int:

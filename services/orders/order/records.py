@@ -249,7 +249,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
 
     @property
-    def waits_for_proof(self) -> bool:
+    def waits_for_confirmation(self) -> bool:
         """Whether the customer has chosen a bank transfer, and gets days for it only after proving the mailbox."""
         return self.reservation is Reservation.DAYS and not self.is_proved
 

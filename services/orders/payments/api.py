@@ -37,7 +37,7 @@ from services.orders.catalogue.records import Currency, Sku
 from services.orders.checkout.budget import UnpaidBudget
 from services.orders.fulfilment.blocks import block_keys
 from services.orders.order.bodies import part_body
-from services.orders.order.contacts import is_own_mailbox, network_number, proof_code, read_ship_to
+from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
 from services.orders.order.draft import PAYMENT_JOB, Draft, payment_subject
 from services.orders.order.order_store import OrderStore, may_see
 from services.orders.order.records import Payment, Refund, Reservation, part_key
@@ -99,7 +99,7 @@ class PaymentInput(RequestBody, frozen=True):
             raise Problem("forbidden", "Only staff may use manual capture")
 
 
-class ProofInput(RequestBody, frozen=True):
+class EmailConfirmationInput(RequestBody, frozen=True):
     """`code` is the parameter `confirm` of the link in the order's first email."""
 
     code: Annotated[str, Meta(max_length=100, pattern=r"\A[0-9a-f]*\Z")] = ""
@@ -192,7 +192,6 @@ class PaymentEndpoints:
         self._store = store
         self._budget = budget
         self._personal = personal_data(store, Service.ORDERS)
-        self._store = store
         self._methods = methods
         self._orders = orders
         self._results = results
@@ -272,13 +271,13 @@ class PaymentEndpoints:
         idempotent=True,
         problems=("order_state", "unusable_value"),
     )
-    async def confirm_email(self, call: Call, id: Id, body: ProofInput) -> Answer:
+    async def confirm_email(self, call: Call, id: Id, body: EmailConfirmationInput) -> Answer:
         """Confirm the email of an unpaid order
 
         Until then, a bank transfer does not extend the time to pay, and the order gets only one email. This is not
         needed if the contact is the verified email of the customer's account. Staff need no `code`.
         """
-        is_right = hmac.compare_digest(body.code.encode(), (await proof_code(self._personal, id)).encode())
+        is_right = hmac.compare_digest(body.code.encode(), (await confirmation_code(self._personal, id)).encode())
         if not (is_right or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
             raise unusable_value("/code", "invalid_value", "Open the link in the email about this order")
         return await self._orders.change(call.command, call.caller, id, payment_rules.prove)

@@ -507,7 +507,9 @@ def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
 def _extend(draft: Draft, payment: Payment) -> None:
     """Give the order the time that its payment may take. The job for expiry finds the new time, and comes again."""
     order = draft.order
-    if payment.expires_ms > order.expires_ms > draft.now_ms and not (payment.is_unwanted or order.waits_for_proof):
+    if payment.expires_ms > order.expires_ms > draft.now_ms and not (
+        payment.is_unwanted or order.waits_for_confirmation
+    ):
         draft.set(expires_ms=payment.expires_ms)
 
 
