@@ -33,16 +33,16 @@ from services.shared.web.tokens import mailbox_hash
 from services.shared.work import jobs
 
 HOLD_BLOCKED_JOB: Final = "hold-blocked"
-_BLOCKED: Final = b"orders/blocked/"
+BLOCKED: Final = b"orders/blocked/"
 _PAGE: Final = 200  # orders in one run of the job. Their addresses fit into one result of the store
-_decode_ids: Final = msgspec.json.Decoder(frozenset[int]).decode
+decode_block: Final = msgspec.json.Decoder(frozenset[int]).decode
 
 
 async def block_keys(store: kvstore.Client, contact: ShipTo | ContactBody | None, of_account: str = "") -> list[bytes]:
     """Return the keys of the marks that would hold an order. `of_account` is the `mailbox_hash` of its account."""
     of_contact = mailbox_hash(inbox_of(contact.email)) if contact is not None and contact.email else ""
     personal = personal_data(store, Service.ORDERS)
-    return [_BLOCKED + (await personal.pseudonym(f"blocked {one}")).encode() for one in {of_contact, of_account} if one]
+    return [BLOCKED + (await personal.pseudonym(f"blocked {one}")).encode() for one in {of_contact, of_account} if one]
 
 
 def block(key: bytes, stored: kvstore.Record | None, user_id: int = 0) -> list[kvstore.Put]:
@@ -95,7 +95,7 @@ def _hold(draft: Draft) -> None:
 
 
 def _ids_in(stored: kvstore.Record | None) -> frozenset[int]:
-    return frozenset() if stored is None else _decode_ids(stored.value)
+    return frozenset() if stored is None else decode_block(stored.value)
 
 
 def _job(key: str, user_id: int, step: int = 0, after: str = "") -> kvstore.Put:

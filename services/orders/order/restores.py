@@ -92,12 +92,12 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return self.orders is not None and self.has_restored(order_id)
 
 
-_decode: Final = msgspec.json.Decoder(Restore).decode
+decode_restore: Final = msgspec.json.Decoder(Restore).decode
 
 
 def restore_in(record: kvstore.Record | None) -> Restore:
     """Return the content of `RESTORE_KEY`, which may be missing."""
-    return Restore() if record is None else _decode(record.value)
+    return Restore() if record is None else decode_restore(record.value)
 
 
 async def read_restore(store: kvstore.Client) -> Restore:

@@ -47,7 +47,7 @@ _DAY_S: Final = 24 * 3600
 _KEPT_S: Final = 120 * _DAY_S  # by then the customer has asked the shop, or their bank
 PAGES_MAX: Final = 1000  # of one provider: 100,000 charges. The auditor has no such limit
 _PAID_WITHIN_MS: Final = 30 * _DAY_S * 1000  # an order from before the backup may have been paid after it
-_decode: Final = msgspec.json.Decoder(UnknownPaymentBody).decode
+decode_unknown: Final = msgspec.json.Decoder(UnknownPaymentBody).decode
 
 
 class UnknownPayments:
@@ -147,6 +147,6 @@ def _goes_back_beyond(entries: Sequence[ChargeEntry], moment_ms: int) -> bool:
 async def unknown_payments(store: kvstore.Client, query: PageQuery) -> Page[UnknownPaymentBody]:
     """Return a page of the unknown payments, the newest order first. Raises `Problem` `invalid_parameter`."""
     page = await page_of(store, UNKNOWN_PAYMENTS, query, reverse=True)
-    found = [_decode(record.value) for record in page.data]
+    found = await readable(store, page.data, decode_unknown)
     known = await read_keys(store, [part_key("payment", one.order_id, one.attempt) for one in found])
     return page.showing(one for one, record in zip(found, known, strict=True) if record is None)

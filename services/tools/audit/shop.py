@@ -5,7 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.shop import Alarm, logo_hash
+from services.orders.fulfilment.blocks import BLOCKED, decode_block
 from services.orders.mails.owner import decode_unsent
+from services.orders.order.restores import RESTORE_KEY, decode_restore
+from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
 from services.orders.shop.records import (
     IDENTITY_KEY,
     LOGO_KEY,
@@ -36,3 +39,9 @@ async def check_shop(view: View) -> None:
         view.decode(decode_alarm, record)
     for record in filter(None, await view.get([UNSENT_KEY])):
         view.decode(decode_unsent, record)
+    for record in filter(None, await view.get([RESTORE_KEY])):
+        view.decode(decode_restore, record)
+    async for record in view.scan(BLOCKED):
+        view.decode(decode_block, record)
+    async for record in view.scan(UNKNOWN_PAYMENTS):
+        view.decode(decode_unknown, record)

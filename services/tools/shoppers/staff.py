@@ -31,6 +31,7 @@ RETURNS_MAX: Final = 10_000
 _OVERTAKEN: Final = (
     "order_state",
     "not_paid",
+    "order_held",
     "amount_too_large",
     "invalid_body",
     "too_many_refunds",
