@@ -158,8 +158,9 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
         for record in (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix)).records
         if (found := decode_job(record.value)).kind == FORGET_CUSTOMER
     ]
-    assert job.due_ms == tombstone.erased_ms + TOKEN_GONE_AFTER_S * 1000
-    assert by_ms == job.due_ms + Retention().orders_s * 1000
+    gone_ms = job.arguments["tokens_gone_ms"]
+    assert gone_ms == tombstone.erased_ms + TOKEN_GONE_AFTER_S * 1000
+    assert by_ms == gone_ms + Retention().orders_s * 1000
     await problem(await shop.users.get(ME, headers=ada.at_users), 401, "invalid_token")
     again = await shop.users.post("/v1/sessions", json={"email": ada.email, "password": PASSWORD})
     await problem(again, 401, "wrong_credentials")
