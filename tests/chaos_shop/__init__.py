@@ -4,8 +4,8 @@ Each service has a cluster of three nodes. There are two order services, one use
 a fake of Stripe and the sandbox provider. The last three fail by chance. Simulated shoppers try to buy
 more than there is, and others erase their accounts. Meanwhile processes of all kinds are killed (SIGKILL) and started
 again. The seed chooses them. Each service and each cluster is also down as a whole. Then the faults end. The campaign
-waits until all work is done, places more orders, and reads everything back that was acknowledged. The auditor checks
-both stores and each provider's books.
+waits until all work is done, places more orders, and reads everything back that was acknowledged. Then an older backup
+of the orders is restored. The auditor checks both stores and each provider's books.
 
 | file | content |
 |---|---|
@@ -15,7 +15,8 @@ both stores and each provider's books.
 | `leavers.py` | shoppers who end sessions and erase accounts, and the check that orders learns of each |
 | `provider.py` | controls the provider's failures, and counts them |
 | `stripe_server.py`, `stripe_adapter.py` | a Stripe that fails and forgets keys, and the shop's adapter for it |
-| `late_money.py` | money that arrives late, and refunds that fail later |
+| `late_money.py` | money that arrives late, refunds that fail later, disputes, and warnings of fraud |
+| `restore.py` | the restore of an older backup, and the admin's work after it |
 | `books.py`, `mails.py` | the checks of all providers' books together, and of the mails |
 | `kinds.py` | counts each kind of sale and of trouble |
 | `campaign.py` | runs everything, and decides what a violation is |

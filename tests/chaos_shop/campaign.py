@@ -6,6 +6,7 @@ These are violations (`Violation`):
 - an erasure or an ended session does not arrive at the order service;
 - jobs are still due long after the last fault, or were parked for a reason that is not listed;
 - an order cannot be placed, paid and confirmed after the last fault;
+- after a restore, the shop ships before an admin confirms, misses a lost payment, or shows an erased guest;
 - by the providers' books an order was paid twice, or their sums differ from the export for the accountant;
 - a mail is lost, the auditor finds something, or replicas differ.
 
@@ -53,6 +54,7 @@ from tests.chaos_shop.leavers import Leavers
 from tests.chaos_shop.mails import lost_mails
 from tests.chaos_shop.outages import GOES_ON, OUTAGES, Outage, Survived, schedule
 from tests.chaos_shop.provider import RATES, ProviderControl
+from tests.chaos_shop.restore import restore_orders
 from tests.chaos_shop.shop import Shop, nodes_of
 from tests.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.chaos_shop.stripe_server import FailingStripe
@@ -345,6 +347,11 @@ class ShopChaos(Campaign[Options]):
             self.say("reading back everything that was acknowledged")
             read_back = await simulation.read_back()
             self.figures.shoppers = report_of(simulation, self.now(), read_back)
+            of_restore: dict[str, int] = {}
+            if self.options.has_outages:
+                self.say("the cluster of orders is lost, and an older backup is restored")
+                of_restore = await restore_orders(shop, simulation, provider, self.path / "orders.backup")
+                await self._quiet(stores, world)
             all_books: list[Books] = [
                 provider.books,
                 stripe.provider(),
@@ -354,6 +361,8 @@ class ShopChaos(Campaign[Options]):
                 self.found("paid twice", f"orders {twice[:_STORIES_MAX]}")
             self.figures.sums = await books.sums(store, all_books)
             self.figures.kinds = await count_kinds(store, simulation.tally.outcomes) | {
+                "an order is put on hold": len(late_money.holds),
+                **of_restore,
                 "late money pays an order twice": len(late_money.refunded_at_desk),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
                 "a mail arrives": len(mails.mails),

@@ -30,6 +30,8 @@ _OUTCOMES: Final = {
     "staff change the tables of tax and shipping": "(tables changed)",
     "the total changes between quote and order": "total_changed",
     "a transfer arrives after its order was cancelled": "transferred_too_late",
+    "staff accept a late transfer": "(late transfers accepted)",
+    "staff release a hold": "(holds released)",
 }
 
 
@@ -71,6 +73,9 @@ async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dic
         "a refund of a transfer or of cash": given_at["bank_transfer"] + given_at["cash_on_delivery"],
         "a refund succeeds and fails later, at the sandbox": failed_later[False],
         "a refund succeeds and fails later, at Stripe": failed_later[True],
+        "a dispute is opened": sum(bool(one.disputes.taken or one.disputes.won) for one in orders),
+        "a dispute is won": sum(bool(one.disputes.won) for one in orders),
+        "a dispute is lost": sum(bool(one.disputes.lost) for one in orders),
         "an invoice": documents[DocumentKind.INVOICE],
         "a credit note": documents[DocumentKind.CREDIT_NOTE],
         "a correction of a credit note": documents[DocumentKind.CORRECTION],

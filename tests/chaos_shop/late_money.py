@@ -1,4 +1,5 @@
-"""Money that moves after the shop has a result: a customer pays on a page that was closed, or a refund fails later.
+"""Money that moves after the shop has a result: a customer pays on a page that was closed, a refund fails later, or the
+customer's bank warns of fraud or disputes the payment.
 
 The webhook about it may be lost. Then the shop finds the money only an hour later. No campaign waits for that:
 `pass_an_hour` makes the shop's own jobs due, and adds none.
@@ -15,11 +16,12 @@ from typing import Final
 from msgspec.structs import replace
 
 import kvstore
+from services.contracts.orders import HoldReason
 from services.contracts.states import LIVE, PaymentState, RefundState
 from services.orders.order.draft import PAYMENT_JOB
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import PAYMENTS, Payment, Refund, decode_payment, decode_refund, part_key
-from services.orders.payments.adapters.sandbox import PAGE, QR_CODE
+from services.orders.order.records import ATTENTION, PAYMENTS, Payment, Refund, decode_payment, decode_refund, part_key
+from services.orders.payments.adapters.sandbox import CARD, PAGE, QR_CODE
 from services.orders.payments.changes import CHANGES_JOB
 from services.orders.payments.payment_rules import PAID_TWICE
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUNDS
@@ -35,6 +37,8 @@ from tests.cluster.harness import until
 REFUNDS: Final = b"orders/refund/"
 _PAID_LATE: Final = 0.7  # the share of the closed pages
 _FAILS_LATER: Final = {"sandbox": 0.15, "stripe": 0.6}  # the share of the refunds. Stripe has fewer of them
+_SUSPECT: Final = 0.15  # the share of the paid cards at the sandbox that get a dispute or a warning
+_DECIDED_AFTER_S: Final = 10.0  # at most. So staff and customers act on orders with an open dispute
 _AFTER_S: Final = 3.0  # at most this long after the result, so that the order may still be changing
 _WATCH_AGAIN_S: Final = 0.5
 _QUEUE: Final = jobs.queue_of(Service.ORDERS)
@@ -49,6 +53,8 @@ class LateMoney:
         self._store, self._sandbox, self._stripe, self._ledger = store, sandbox, stripe, ledger
         self._chance = Random(f"{seed} late money")
         self._seen: set[bytes] = set()
+        self.holds: set[tuple[bytes, str]] = set()
+        """The holds that were seen, as the order's key in the index and the reason."""
         self.refunded_at_desk: set[str] = set()
         """The charges that paid an order a second time, and that staff have refunded at the provider."""
 
@@ -62,6 +68,15 @@ class LateMoney:
                     is_closed = one.state is PaymentState.VOIDED and one.provider in (PAGE.name, QR_CODE.name)
                     if is_closed and one.charge and self._is_chosen(record.key, _PAID_LATE):
                         group.create_task(self._pay(one))
+                    is_paid = one.state is PaymentState.CAPTURED and one.provider == CARD.name
+                    if is_paid and self._is_chosen(record.key, _SUSPECT):
+                        group.create_task(self._suspect(one))
+
+            async def holds() -> None:
+                async for record in self._changes(ATTENTION):
+                    self.holds |= {
+                        (record.key, code) for code in record.value.decode().split() if code in set(HoldReason)
+                    }
 
             async def refunds() -> None:
                 async for record in self._changes(REFUNDS):
@@ -71,7 +86,7 @@ class LateMoney:
                     if is_done and self._is_chosen(record.key, _FAILS_LATER[at]):
                         group.create_task(self._fail(one, at))
 
-            await together(payments(), refunds())
+            await together(payments(), refunds(), holds())
 
     async def _changes(self, prefix: bytes) -> AsyncIterator[kvstore.Record]:
         """Yield changed records. While the store is away, some are missed, and their money stays where it is."""
@@ -92,6 +107,18 @@ class LateMoney:
         await asyncio.sleep(self._chance.uniform(0.0, _AFTER_S))
         self._ledger.paid_late.add((payment.order_id, payment.attempt))
         await self._sandbox.try_to(f"/control/charges/{payment.charge}/pay-late")
+
+    async def _suspect(self, payment: Payment) -> None:
+        """Let the bank warn of fraud, or dispute all or a part of the payment. The shop may win or lose."""
+        path, fate = f"/control/charges/{payment.charge}", self._chance.choice(("warned", "open", "won", "lost"))
+        await asyncio.sleep(self._chance.uniform(0.0, _AFTER_S))
+        if fate == "warned":
+            await self._sandbox.try_to(f"{path}/fraud-warning")
+            return
+        await self._sandbox.try_to(f"{path}/chargeback", self._chance.choice(({}, {"amount": payment.captured // 2})))
+        if fate != "open":
+            await asyncio.sleep(self._chance.uniform(0.0, _DECIDED_AFTER_S))
+            await self._sandbox.try_to(f"{path}/chargeback/end", {"won": fate == "won"})
 
     async def _fail(self, refund: Refund, at: str) -> None:
         await asyncio.sleep(self._chance.uniform(0.0, _AFTER_S))

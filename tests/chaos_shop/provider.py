@@ -77,10 +77,10 @@ class ProviderControl:
     def books(self) -> SandboxProvider:
         return open_sandbox(self._session, self.url)
 
-    async def try_to(self, path: str) -> None:
+    async def try_to(self, path: str, body: Any = None) -> None:
         """Ask for a change that may not happen: the provider may be down, or the charge may not allow it."""
         with suppress(aiohttp.ClientError, TimeoutError, OSError):
-            await self._ask("POST", path)
+            await self._ask("POST", path, body)
 
     async def refund_at_desk(self, charge_id: str) -> bool:
         """Refund a whole charge without the shop. Return whether it had money. Raises `aiohttp.ClientError`."""

@@ -401,6 +401,7 @@ class Staff:
         overview = (await self._account.ask("GET", "/v1/orders/{}/overview", order["id"])).body
         if overview["shipping_hold"] == "held":
             await self._do("/v1/orders/{}/release", order["id"], seen=overview["version"])
+            self._tally.outcomes["(holds released)"] += 1
         await self._do("/v1/orders/{}/attended", order["id"], allowed=())
 
     async def _retry_parked(self) -> None:
