@@ -127,7 +127,7 @@ class FulfilmentEndpoints:
             items = rest if body.lines is None else line_items(draft, body.lines)
             if not items:
                 raise Problem("order_state", "Nothing of this order is left to ship")
-            return fulfilment_rules.ship(draft, items, body.carrier or "", body.tracking or "")
+            return fulfilment_rules.ship(draft, items, body.carrier or "", body.tracking or "", restore.is_open)
 
         return await self._orders.change(call.command, call.caller, id, ship)
 

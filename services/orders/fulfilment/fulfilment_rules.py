@@ -66,8 +66,9 @@ def checked(
     return list(found.values())
 
 
-def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str) -> Shipment:
-    """Ship goods of the order. If pieces replace lost ones, they are taken from the stock on hand. Raises `Problem`:
+def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str, has_left: bool = False) -> Shipment:
+    """Ship goods of the order. If pieces replace lost ones, they are taken from the stock on hand. A parcel that
+    `has_left` before a restore needs no address: the customer may have erased it since. Raises `Problem`:
     `order_state`, `not_paid`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
     order = draft.order
     state = SHIPMENT.next(None, ShipmentEvent.SHIP)
@@ -80,7 +81,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str)
         raise Problem("order_held", f"The order is on hold ({', '.join(order.holds)}): check it, then release it")
     if order.shipments >= SHIPMENTS_MAX:
         raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
-    if not draft.has_address:
+    if not draft.has_address and not has_left:
         raise Problem("no_delivery_address", _what_to_do_next(draft))
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
     refunded = Refunded(draft)

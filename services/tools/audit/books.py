@@ -26,7 +26,8 @@ from services.tools.audit.findings import Findings, declare
 from services.tools.audit.view import View, batches
 
 CHARGE_UNKNOWN: Final = declare(
-    "charge_unknown", "Each charge on the provider's books belongs to a payment of an order, and the payment names it."
+    "charge_unknown",
+    "Each charge on the provider's books belongs to a payment of an order that names it, or is refunded in full.",
 )
 CHARGE_TWICE: Final = declare(
     "charge_twice", "A payment has at most one charge on the provider's books, and a refund at most one refund."
@@ -187,7 +188,8 @@ class BooksPass:
     def _compare_charge(self, entry: ChargeEntry, payment: Payment | None, order: OrderMoney | None) -> None:
         key, charge = entry.key.encode(), entry.charge
         if payment is None or order is None:
-            self._findings.add(CHARGE_UNKNOWN, key, "a payment for this charge", "no payment")
+            if not 0 < charge.captured == charge.refunded:  # a restore has lost it, and staff have refunded it
+                self._findings.add(CHARGE_UNKNOWN, key, "a payment for this charge", "no payment")
             return
         if payment.provider not in self._books.method.names_on_books:
             self._findings.add(
