@@ -282,7 +282,9 @@ class Staff:
     async def _capture(self, order_id: int) -> None:
         for payment in (await self._account.ask("GET", "/v1/orders/{}/payments", order_id)).body:
             if payment["state"] == "authorised":
-                await self._change("payment", "/v1/orders/{}/payments/{}/capture", order_id, payment["attempt"])
+                await self._change(
+                    "payment", "/v1/orders/{}/payments/{}/capture", order_id, payment["attempt"], body={}
+                )
 
     async def _take_cash(self, order_id: int) -> None:
         for action in await self._actions(order_id, "mark_paid"):
