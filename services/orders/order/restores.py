@@ -43,6 +43,7 @@ LIST_PAYMENTS_JOB: Final = "list-payments"
 PAUSE_MS: Final = 300_000  # of a job that waits for the confirmation. A longer one would delay the expiry after it
 _LOOK_EVERY_S: Final = 10.0  # only the alarm waits for this
 _LOOKS_PER_WRITE: Final = 8640  # a day. A record that is never written looks restored after 10^10 changes of the store
+_READS: Final = (kvstore.Range(RESTORE_KEY), kvstore.Range(keys_key(Service.ORDERS), keys_only=True))
 
 log = structlog.get_logger("services.orders")
 
@@ -108,11 +109,11 @@ async def read_restore(store: kvstore.Client) -> Restore:
 async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.Compare]:
     """Do what `read_restore` does, and also return a comparison that holds while the record is unchanged."""
     while True:  # it repeats only after a write, by this process or by another one
-        found = await store.range(RESTORE_KEY)
+        found, keys = (await store.txn(success=_READS)).ranges
         record = record_of(found)
         restore, unchanged = restore_in(record), kvstore.unchanged(RESTORE_KEY, revision_of(record))
         # 1.0.0 has no such record, but it wrote its keys again after each restore.
-        witness = record or await store.get(keys_key(Service.ORDERS))
+        witness = record or record_of(keys)
         writes: list[kvstore.Operation] = [from_reserve(Service.ORDERS)]
         if witness is not None and found.is_from_backup(witness):
             lost = Lost(await EVENT_LOG.last_before_restore(store, witness), now_ms()).after(restore.orders)

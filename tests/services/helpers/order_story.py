@@ -16,6 +16,7 @@ from services.orders.job_handlers import OrderJobs
 from services.orders.order.draft import Draft, FullOrder, creation, parts_of
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import DECODERS, EVENTS, Order, OrderLine, Payment, decode_event, order_key
+from services.orders.order.restores import RESTORE_KEY
 from services.orders.payments import payment_rules
 from services.orders.payments.adapters.sandbox import CARD
 from services.orders.payments.provider import Ability, Charge, Succeeded
@@ -72,6 +73,7 @@ class OrderStory(Transcript):
         super().__init__()
         self.now_ms = 0
         self.store = _Store()
+        self.store.records[RESTORE_KEY] = kvstore.Record(RESTORE_KEY, b"{}", 0, 0, 1)  # it was never restored
         self._answers: list[Any] = []
 
     async def begin(self, title: str, state: str = "placed") -> None:

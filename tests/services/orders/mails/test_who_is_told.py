@@ -123,6 +123,7 @@ def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
             before, after = remarks.get(event, (PAID, PAID))
             assert after is not None
             yield event, "", before, after
+    yield "a link is withdrawn", "", PAID, changed(PAID, withdrawn_links=1)
 
 
 def test_each_change_tells_somebody_or_has_a_reason() -> None:

@@ -72,7 +72,7 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
     sent = [call.args[1:3] for call in txn.call_args_list if str(order["id"]) in repr(call.args[1:])]
     sizes = [(len(compare), len(success), len(msgspec.msgpack.encode((compare, success)))) for compare, success in sent]
     print(f"comparisons, operations and bytes of each transaction: {sizes}")
-    assert [size[:2] for size in sizes] == [(5, 10), (3, 9)]
+    assert [size[:2] for size in sizes] == [(6, 10), (3, 9)]
     assert sum(size[2] for size in sizes) < 5000
 
 
