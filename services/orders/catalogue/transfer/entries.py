@@ -15,7 +15,9 @@ from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.imports import Remark, RemarkCode
 
 GRAMS: Final = {"g": Decimal(1), "kg": Decimal(1000), "lb": Decimal("453.59237"), "oz": Decimal("28.349523125")}
-_NO: Final = frozenset({"0", "-1", "false", "no", "falsch", "faux", "falso", "否"})  # spreadsheets translate FALSE
+# Spreadsheets translate TRUE and FALSE, and some programs write each number with decimals.
+_NO: Final = re.compile(r"(0|-1)([.,]0+)?|false|no?|falsch|faux|falso|onwaar|ложь|否|draft|private", re.IGNORECASE)
+_YES: Final = re.compile(r"1([.,]0+)?|2|true|y(es)?|wahr|vrai|verdade(ro|iro)|vero|waar|истина|是", re.IGNORECASE)
 # A sign of a currency may stand before or after the number. Marks between thousands need groups of three digits.
 _NUMBER: Final = re.compile(
     r"[^\d.,-]{0,4}(-?)(\d{0,15}|[1-9]\d{0,2}([.,' ])\d{3}(?:\3\d{3}){0,3})(?:(?!\3)[.,](\d{0,20}))?[^\d.,-]{0,4}"
@@ -141,7 +143,12 @@ def is_valid(value: str, kind: object) -> bool:
 
 def is_yes(cell: str) -> bool:
     """Return whether a cell says yes. An empty one does, because that is the default of all such columns."""
-    return cell.lower() not in _NO
+    return not _NO.fullmatch(cell)
+
+
+def is_yes_or_no(cell: str) -> bool:
+    """Return whether a cell is a known word for yes or no. `#N/A` is neither, so it must not put a draft on sale."""
+    return bool(_YES.fullmatch(cell) or _NO.fullmatch(cell))
 
 
 def line(cell: str) -> str:

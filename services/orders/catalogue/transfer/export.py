@@ -27,7 +27,8 @@ from services.shared.store.records import read_keys, revision_of
 BYTE_ORDER_MARK: Final = "\ufeff".encode()
 _PAGE_PRODUCTS: Final = 100  # a process that serves customers pauses for no more than these
 _READS_AT_ONCE: Final = 1000  # a transaction has at most 1,024 operations
-_LEFT_OUT: Final = ("type", "taxonomy", "backorders", "taxable", "gift_card", "option #", "value #")
+# `Status` alone says whether a product is for sale. With `Published` beside it, a change of one would do nothing.
+_LEFT_OUT: Final = ("type", "taxonomy", "published", "backorders", "taxable", "gift_card", "option #", "value #")
 _HEADER: Final = {name: titles.split("|")[0] for name, titles in COLUMNS.items() if name not in _LEFT_OUT} | {
     name.replace("#", str(at)): COLUMNS[name].replace("#", str(at))
     for at in range(1, OPTIONS_MAX + 1)
@@ -95,7 +96,6 @@ def _rows(
         "description": product.description,
         "brand": product.brand,
         "tags": ", ".join(map(escaped, product.tags)),
-        "published": str(product.is_active).lower(),
         "status": "active" if product.is_active else "draft",
         "categories": ", ".join(paths),
         **{f"option {at}": name for at, name in enumerate(product.options or ("Title",), 1)},

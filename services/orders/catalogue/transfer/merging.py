@@ -97,7 +97,8 @@ def merged(entry: Entry, before: Product | None, taken: Container[str], category
             name for name in names if name in old_names or any(one["options"].get(name) for one in variants.values())
         )
     names = names if {*old_names} <= {*names} else tuple(dict.fromkeys((*old_names, *names)))
-    order = imported if len(imported) == len(variants) else variants
+    # A file that was sorted by stock does not sort the sizes. Only new variants take their place from the file.
+    order = imported if len(imported) == len(variants) > len(held) else variants
     listed = [variants[sku] | {"options": [variants[sku]["options"].get(name, "") for name in names]} for sku in order]
     fields = {"currency": currency, "options": names, "variants": listed}
     if category_ids is not None:

@@ -19,7 +19,16 @@ import msgspec
 from services.contracts.catalogue import SKU_CHARS_MAX, sku_start
 from services.orders.catalogue.inputs import Handle, handle_from
 from services.orders.catalogue.transfer import sheet, shopify, woocommerce
-from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, decimal_marks, is_valid, line
+from services.orders.catalogue.transfer.entries import (
+    Entry,
+    Refused,
+    Row,
+    VariantEntry,
+    decimal_marks,
+    is_valid,
+    is_yes_or_no,
+    line,
+)
 from services.shared.problems import Problem
 
 _FILE_ROWS_MAX: Final = 1_000_000  # as in a spreadsheet
@@ -33,6 +42,7 @@ _CLEARABLE: Final = _LONG - {"pictures"} | {
     "brand", "type", "taxonomy", "barcode", "former_price", "sale_price", "weight", "customer_limit", "tax_class",
     "tracker", "stock", "alt", "variant_picture",
 }  # fmt: skip
+_YES_OR_NO: Final = frozenset({"published", "is_active", "taxable", "needs_shipping", "gift_card"})
 _NOTHING: Final = frozenset({"", "0", "false", "FALSE"})
 _UNIT: Final = re.compile(r"[(（]")
 _NO_ROW: Final[list[str]] = []
@@ -75,7 +85,7 @@ class Header:
         is_update = "handle" in found or ("sku" in found and len(found) > 1)
         if not is_update and not ("name" in found and found & {"price", "sale_price", "stock"}):
             detail = "The first row must name the columns, as the product exports of Shopify and WooCommerce do"
-            raise Problem("invalid_file", f"{detail}. If this is a spreadsheet or a ZIP file, save it as CSV")
+            raise Problem("invalid_file", f"{detail}. Export all columns, and save a spreadsheet or a ZIP file as CSV")
         self.titles = {name: cells[at] for at, name in self.columns.items()}
         self.weight_unit = woocommerce.weight_unit(self.titles.get("weight", ""))
 
@@ -219,8 +229,10 @@ class ProductFile:
             cell = whole.strip() if name in _LONG else whole.strip()[:_CELL_CHARS_MAX]
             if not cell:
                 continue
-            if cell.lower() == sheet.CLEAR:
-                row.cells |= {name: ""} if name in _CLEARABLE else {"not_cleared": f"{row.columns[name]}: {cell}"}
+            if cell.lower() == sheet.CLEAR and name in _CLEARABLE:
+                row.cells[name] = ""
+            elif cell.lower() == sheet.CLEAR or (name in _YES_OR_NO and not is_yes_or_no(sheet.restored(cell))):
+                row.cells["left_out"] = f"{row.columns[name]}: {cell}"
             elif name in _CODES:
                 row.cells[name] = cell[1:] if cell[:1] == "'" else re.sub(r'\A="([^"]*)"\Z', r"\1", cell)
             else:
@@ -257,8 +269,8 @@ class ProductFile:
         else:
             entry = woocommerce.entry_of(rows, self._currency, self.header.weight_unit, self._today)
         for row in rows if entry.variants else ():
-            if row["not_cleared"]:
-                entry.warn(row.number, "value_left_out", row["not_cleared"])
+            if row["left_out"]:
+                entry.warn(row.number, "value_left_out", row["left_out"])
             for cell in islice((cell for cell in row.cells.values() if "\ufffd" in cell), 1):
                 entry.warn(row.number, "damaged_text", cell)
         for variant in entry.variants:

@@ -117,6 +117,12 @@ async def test_the_sold_out_rows_of_an_export_get_their_stock_and_nothing_else(f
     assert told(tried) == told(report) == {(sku, "stock", "0", "7") for sku in wanted}
 
 
+async def test_the_status_in_an_export_puts_a_draft_on_sale(store: kvstore.Client) -> None:
+    await imported(store, "Handle,Title,Variant Price,Status\ncup,Cup,1,draft\n")
+    report = await imported(store, (await exported(store)).replace("draft", "active"))
+    assert told(report) == {("Cup", "is_active", "false", "true")}
+
+
 async def test_a_blank_cell_does_not_stop_the_counting(store: kvstore.Client, shop: Shop) -> None:
     await imported(store, "SKU,Name,Regular price,Stock\ncup,Cup,1,3\n")
     await imported(store, "SKU,Stock\ncup,\n")
@@ -136,6 +142,9 @@ async def test_a_file_changes_what_it_says_and_the_dry_run_tells_each_field(full
         ("SKU,Price\nsong,1.50", {("song", "price", "1.00 EUR", "1.50 EUR")}, ""),
         ("Type,SKU,Parent,Stock\nvariation,cap-bm,cap,5", {("cap-bm", "stock", "0", "5")}, ""),
         ("Type,SKU,Name,Tags\nvariable,cap,Cap,z", {("Cap", "tags", "x", "z")}, ""),
+        ("Handle,Published\ntee,#N/A", set(), "value_left_out"),
+        ("Handle,Published,Gift Card\ntee,ONWAAR,\ncourse,1.0,0.0", set(), ""),
+        ("Handle,Variant SKU,Variant Price\nsock,sock-m,4\nsock,sock-s,4", set(), ""),
         ("SKU,Short description\nsong,New", set(), "summary_kept"),
         ("SKU,Price\ntea-s,9", set(), "currency_kept"),
         ("SKU,Price,Currency\ncourse,9,USD", {("Course", "currency", "EUR", "USD"), ("course", "price", "99.00 EUR", "9.00 USD")}, ""),
