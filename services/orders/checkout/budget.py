@@ -76,24 +76,32 @@ class UnpaidBudget:
         settings, *numbers = await read_keys(self._store, [BUDGET_KEY, *_stock_keys(skus)])
         budget, stocks = budget_in(settings), _stocks(numbers)
         limits = {ORDERS_KEY: budget.orders}
-        percent = max(budget.stock_percent, _MINUTES_PERCENT if reservation is Reservation.MINUTES else 0)
-        if order.coupon_max and percent < 100:
+        if _percent(budget, reservation) == 100:
+            return limits
+        if order.coupon_max:
             limits[coupon_count_key(order.quote.coupon)] = (order.coupon_max + 1) // 2
-        if skus and percent < 100:
-            wholes = {units_key(reservation): max(sum(stocks), await self._stock_of_shop())}
-            wholes |= dict(zip(map(reserved_key, skus), stocks, strict=True))
-            limits |= {key: max(_UNITS_MIN[reservation], whole * percent // 100) for key, whole in wholes.items()}
+        if skus:
+            of_shop = _share(budget, reservation, max(sum(stocks), await self._stock_of_shop()))
+            for sku, stock, reserved in zip(skus, stocks, numbers[1::2], strict=True):
+                share = _share(budget, reservation, stock)
+                if reserved is None or int(reserved.value) <= share:
+                    limits[reserved_key(sku)] = share
+                else:
+                    # In a flash sale, these units belong to customers who are paying. A transaction has no room for a
+                    # further count of each product. But the product's share holds if all such orders together fit it.
+                    of_shop = min(of_shop, share)
+            limits[units_key(reservation)] = of_shop
         return limits
 
     async def check_size(self, order: Order) -> None:
-        """Raise `Problem` `unpaid_budget` if an order alone is larger than the whole budget for `minutes`. Call it for
-        a payment on the provider's page, which a stranger can leave open. Other orders do not count here."""
+        """Raise `Problem` `unpaid_budget` if an order alone is larger than the shop's whole budget for `minutes`. Call
+        it for a payment on the provider's page, which a stranger can leave open. Other orders do not count here, and
+        neither does the share of a product: a paying customer may buy all of its units."""
         if units_of(order) <= _UNITS_MIN[Reservation.MINUTES]:
             return
-        limits = await self.limits(order, Reservation.MINUTES)
-        wanted = {reserved_key(line.sku): line.quantity for line in order.lines}
-        wanted[units_key(Reservation.MINUTES)] = units_of(order)
-        if any(wanted.get(key, 0) > most for key, most in limits.items()):
+        budget = budget_in(await self._store.get(BUDGET_KEY))
+        most = _share(budget, Reservation.MINUTES, await self._stock_of_shop())
+        if units_of(order) > most and budget.stock_percent < 100:
             raise Problem("unpaid_budget", "One order may reserve half of the stock until it is paid: order fewer")
 
     async def with_alarm(self, command: Awaitable[T]) -> T:
@@ -144,6 +152,15 @@ class UnpaidBudget:
                     units += sum(_stocks(await read_keys(self._store, _stock_keys(skus[at : at + _PAGE]))))
                 self._stock, self._stock_until_s = units, time.monotonic() + len(items) * _SUM_LASTS_S
         return self._stock
+
+
+def _percent(budget: Budget, reservation: Reservation) -> int:
+    return max(budget.stock_percent, _MINUTES_PERCENT if reservation is Reservation.MINUTES else 0)
+
+
+def _share(budget: Budget, reservation: Reservation, stock: int) -> int:
+    """Return the units of `stock` that orders with this reservation may hold."""
+    return max(_UNITS_MIN[reservation], stock * _percent(budget, reservation) // 100)
 
 
 def _stock_keys(skus: list[str]) -> list[bytes]:

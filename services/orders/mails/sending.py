@@ -100,14 +100,15 @@ class OrderMails:
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
         found = found or full_order(order, record.mod_revision, {}, address.value)
         notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
-        if is_outdated(found, notice):
+        has_ended = "waited" in job.arguments and is_counted(order, kind) and not order.is_unpaid
+        if has_ended or is_outdated(found, notice):
             return []
         # Only the first attempt counts. Otherwise a mail server that is down would use the budget up. And a message of
         # staff is not the work of a stranger.
         is_free = job.attempt or "message" in job.arguments or not is_counted(order, kind)
         if not (is_free or await self._budget.take(order, contact.email)):
             due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
-            later = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **job.arguments)
+            later = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
             return [later] if order.is_unpaid else []
         language, link = contact.language.replace("_", "-"), await self._link(order)
         if kind is OrderMail.SHIPPED:

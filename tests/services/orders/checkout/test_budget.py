@@ -132,6 +132,15 @@ async def test_a_payment_page_that_is_left_open_must_fit_after_some_minutes(
     assert Alarm.UNPAID_ORDERS in await recent_alarms(store)
 
 
+async def test_customers_who_are_paying_do_not_use_up_the_share_of_a_product(paid: PaidShop) -> None:
+    await paid.shop.stock(paid.staff, "sticker", 1000, price=1)
+    await paid.shop.stock(paid.staff, "lamp", 60, price=100)
+    assert (await order(paid, paid.buyer, {"lamp": 40}, PAGE)).status == 201
+    assert (await order(paid, paid.buyer, {"lamp": 15}, TRANSFER)).status == 201
+    await problem(await order(paid, paid.buyer, {"lamp": 1}, TRANSFER), 409, "unpaid_budget")
+    assert (await order(paid, paid.buyer, {"lamp": 5}, None)).status == 201
+
+
 async def test_only_an_admin_sets_the_budget(paid: PaidShop) -> None:
     answer = await paid.shop.orders.put("/v1/shop/unpaid-budget", json=asdict(Budget()), headers=paid.staff.headers)
     await problem(answer, 403, "forbidden")

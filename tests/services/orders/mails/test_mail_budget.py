@@ -10,7 +10,8 @@ import pytest
 
 import kvstore
 from services.contracts.shop import Alarm
-from services.orders.mails import budget
+from services.orders.mails import budget, sending
+from services.orders.order.records import Order
 from services.orders.shop.alarms import recent_alarms
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import Outbox, Person, problem
@@ -50,6 +51,25 @@ async def test_the_shop_sends_only_its_budget_but_always_receipts(
     await outbox.next("order-paid")
     await count_becomes(store, QUEUE.jobs_prefix, 5)  # they wait for the next hour
     assert len(outbox.mails) == 3
+
+
+async def test_an_email_that_has_waited_is_not_sent_if_its_order_has_ended(
+    paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sending, "HOUR_MS", 1)  # the email waits only for the next tick
+    await set_budget(paid, emails_per_hour=1)
+    await ordered(paid)
+    await outbox.next("order-received")
+    spam = await ordered(paid)
+    await alarm_comes(store)
+
+    async def next_hour(self: budget.MailBudget, order: Order, email: str) -> bool:
+        return not order.is_unpaid
+
+    monkeypatch.setattr(budget.MailBudget, "take", next_hour)
+    await paid.did(paid.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
+    await count_becomes(store, QUEUE.jobs_prefix, 0)
+    assert outbox.mails == []
 
 
 async def test_a_stranger_cannot_flood_a_mailbox(
