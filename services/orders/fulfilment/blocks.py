@@ -45,6 +45,13 @@ async def block_keys(store: kvstore.Client, contact: ShipTo | ContactBody | None
     return [BLOCKED + (await personal.pseudonym(f"blocked {one}")).encode() for one in {of_contact, of_account} if one]
 
 
+async def is_customer_blocked(store: kvstore.Client, user_id: int, contact: ShipTo | None) -> bool:
+    """Return whether the account or the contact of an order is blocked. This reads all marks, because an order does
+    not know the mailbox of its account. So use it only for rare commands of staff."""
+    keys = await block_keys(store, contact)
+    return any([one.key in keys or user_id in _ids_in(one) async for one in store.scan(prefix=BLOCKED)])
+
+
 def block(key: bytes, stored: kvstore.Record | None, user_id: int = 0) -> list[kvstore.Put]:
     """Return the writes that block a mailbox for an account, or with 0 for an admin. `stored` is its present mark."""
     return [kvstore.Put(key, encode(sorted(_ids_in(stored) | {user_id}))), _job(key.decode(), user_id)]

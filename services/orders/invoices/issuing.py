@@ -103,7 +103,8 @@ async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
         order_id = 0
         try:
             cause = decode_cause(record.value)
-            order_id, following = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, cause.at_ms))
+            at_ms = cause.at_ms if prefix == WAITING else now_ms()  # the period of a failed one may be exported already
+            order_id, following = cause.order_id, Counter(counter.number + 1, max(counter.issued_ms, at_ms))
             document = documented(cause, following)
             puts = [
                 kvstore.Put(document_key(order_id, following.number), encode(document)),

@@ -147,12 +147,19 @@ def causes(old: Books, new: Books) -> Iterator[Cause]:
         yield replace(cause, edition=edition) if edition else cause
     if new.order.edition != edition:
         payment = new.payments[new.order.live_payment]
-        sale = payment.order_id, new.order.captured, payment.provider, payment.charge
-        given = [one for one in new.refunds.values() if one.state in _GIVEN and one.is_for_customer]
-        yield from (_of_refund(DocumentKind.CORRECTION, one, new, edition) for one in given)
-        yield Cause(DocumentKind.CANCELLATION, *sale, edition=edition)
-        yield Cause(DocumentKind.INVOICE, *sale, edition=new.order.edition)
-        yield from (_of_refund(DocumentKind.CREDIT_NOTE, one, new, new.order.edition) for one in given)
+        yield from _issued_again(new, payment, new.order.captured, edition, new.order.edition)
+
+
+def _issued_again(books: Books, payment: Payment, invoiced: int, old: int = 0, new: int = 0) -> Iterator[Cause]:
+    """Yield the documents that replace the invoices so far, which are for `invoiced` minor units, by one for all money
+    of the payment. The credit notes in `books` are replaced too, so that they refer to the new invoice and have its tax
+    rates. `old` and `new` are the editions."""
+    given = [one for one in books.refunds.values() if one.state in _GIVEN and one.is_for_customer]
+    where = payment.provider, payment.charge
+    yield from (_of_refund(DocumentKind.CORRECTION, one, books, old) for one in given)
+    yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *where, edition=old)
+    yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured, *where, edition=new)
+    yield from (_of_refund(DocumentKind.CREDIT_NOTE, one, books, new) for one in given)
 
 
 def _moved(old: Books, new: Books) -> Iterator[Cause]:
@@ -161,9 +168,8 @@ def _moved(old: Books, new: Books) -> Iterator[Cause]:
         where, invoiced = (payment.provider, payment.charge), was.captured if was else 0
         # The tax of a part payment is a guess: goods may be cancelled after it. So the end replaces all parts.
         if invoiced and payment.captured == new.order.captured and _is_paid(new.order) and not _is_paid(old.order):
-            yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *where)
-            invoiced = 0
-        if payment.captured > invoiced:
+            yield from _issued_again(old, payment, invoiced)
+        elif payment.captured > invoiced:
             yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured - invoiced, *where)
         if twice := payment.given_twice - (was.given_twice if was else 0):
             yield Cause(DocumentKind.LOSS if twice > 0 else DocumentKind.RECOVERY, payment.order_id, abs(twice), *where)

@@ -23,11 +23,12 @@ from services.orders.order.mail_jobs import CANCELLED
 from services.orders.order.public_events import EVENT_LOG, shop_news_in
 from services.orders.order.records import decode_order, order_key
 from services.orders.shop.alarms import recent_alarms
+from services.orders.shop.damage import readable
 from services.orders.shop.records import OWNER_KEY, UNSENT_KEY, StoredOwner
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.store.records import encode, read_keys, read_values, revision_of
+from services.shared.store.records import encode, read_keys, revision_of
 from services.shared.work import jobs
 
 EVERY_S: Final = 2.0
@@ -142,7 +143,7 @@ async def summary_values(store: kvstore.Client, job: kvstore.Job, language: str,
                 "total": money_text(order.total, order.currency, language),
                 "link": f"{shop_url}/staff/orders/{order.id}",
             }
-            for order in await read_values(store, map(order_key, news[name].ids), decode_order)
+            for order in await readable(store, await read_keys(store, map(order_key, news[name].ids)), decode_order)
         ]
         topics.append({"name": str(name), "count": news[name].count, "orders": orders})
     return {"alarms": job.arguments["alarms"], "topics": topics}

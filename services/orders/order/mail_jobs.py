@@ -16,7 +16,7 @@ from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
 import kvstore
-from services.contracts.orders import Party, PaymentFlow, Step
+from services.contracts.orders import HoldReason, Party, PaymentFlow, Step
 from services.contracts.states import OrderState, RefundState, ShipmentState
 from services.orders.order.records import Order
 from services.orders.order.turns import WithParts, turns_of
@@ -114,6 +114,8 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
         payment = found.payments.get(order.live_payment)
         if payment is not None and (payment.captured or payment.flow is not PaymentFlow.ON_DELIVERY):
             yield Notice(OrderMail.PAID)
+    elif order.is_written_off:
+        pass  # the customer has the goods and still owes their price, so "do not pay" would be wrong
     elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(found)):
         yield Notice(OrderMail.CANCELLED if order.state in _CANCELLED else OrderMail.EXPIRED)
     if order.withdrawn_links:
@@ -146,7 +148,8 @@ def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
     if order.state in _CANCELLED and _is_past_checkout(found):
         yield CANCELLED, 0
     for code in order.attention_codes:
-        yield code, 0
+        # Each dispute has its own deadline. So a further one is news, also while the hold of the first is there.
+        yield code, order.disputes.taken + order.disputes.won if code == HoldReason.CHARGED_BACK else 0
 
 
 def _is_past_checkout(found: WithParts) -> bool:

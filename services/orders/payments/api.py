@@ -35,7 +35,7 @@ from services.contracts.orders import (
 from services.contracts.states import AT_THE_PROVIDER
 from services.orders.catalogue.records import Currency, Sku
 from services.orders.checkout.budget import UnpaidBudget
-from services.orders.fulfilment.blocks import block_keys
+from services.orders.fulfilment.blocks import is_customer_blocked
 from services.orders.order.bodies import part_body
 from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
 from services.orders.order.draft import PAYMENT_JOB, Draft, payment_subject
@@ -374,11 +374,10 @@ class PaymentEndpoints:
         and takes its goods and its coupon again. If they are gone, nothing changes. Then use `mark-paid`, and send the
         money back.
         """
-        code = (await self._orders.read_for(call.caller, id)).order.quote.coupon
-        coupon = await self._store.get(coupon_key(code)) if code else None
+        order = (await self._orders.read_for(call.caller, id)).order
+        coupon = await self._store.get(coupon_key(order.quote.coupon)) if order.quote.coupon else None
         limit = decode_coupon(coupon.value).limit if coupon else 0
-        blocks = await block_keys(self._store, await read_ship_to(self._store, id))
-        is_blocked = any([await self._store.get(key) for key in blocks])
+        is_blocked = await is_customer_blocked(self._store, order.user_id, await read_ship_to(self._store, id))
 
         def accept(draft: Draft) -> Payment:
             payment = payment_rules.accept_late(draft, attempt, body.amount, body.reference, limit)

@@ -12,7 +12,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from msgspec.structs import asdict, replace
 
 import kvstore
-from services.contracts.invoices import Document, DocumentKind, Invoicing
+from services.contracts.invoices import Document, Invoicing, Reference
 from services.contracts.orders import CaptureMode
 from services.contracts.prices import Taxed, by_rate
 from services.orders.invoices.contents import document_of
@@ -82,10 +82,7 @@ class InvoicedRules(OrderRules):
     def let_it_end(self) -> None:
         super().let_it_end()
         assert not list(differences(self.case(), self.documents, []))
-        kinds = [one.summary.kind for one in self.documents]
-        # A refund of a part payment may have the rate of goods that are cancelled later.
-        if "cancellation" not in kinds or "credit_note" not in kinds[: kinds.index(DocumentKind.CANCELLATION)]:
-            assert all(one.net >= 0 and one.tax >= 0 for one in self.books), self.books
+        assert all(one.net >= 0 and one.tax >= 0 for one in self.books), self.books
         if self.order.state == "completed" and self.order.captured:
             invoice = [one for one in self.documents if one.summary.kind == "invoice"][-1]
             assert {line.kind for line in invoice.lines} == {"goods"}
@@ -138,3 +135,14 @@ def test_a_part_payment_takes_no_refund_until_its_goods_are_known(rules: Invoice
         rules.work_off()
         rules.cancel_line("pot", 1)
     assert rules.books == (Taxed(100_000, 250, 250, 500),)
+
+
+def test_a_credit_note_of_a_part_payment_has_no_tax_of_goods_that_are_cancelled_later(rules: InvoicedRules) -> None:
+    rules.capture(1, 600)
+    rules.work_off()
+    rules.money_moves_without_us(100, "refund")
+    rules.work_off()
+    rules.cancel_line("pot", 1)
+    assert rules.books == (Taxed(100_000, 250, 250, 500),)
+    *_, invoice, credit_note = (one.summary for one in rules.documents)
+    assert credit_note.refers_to == Reference(invoice.number, invoice.issued_on)

@@ -13,13 +13,14 @@ from services.orders.invoices import issuing
 from services.orders.invoices.contents import document_of
 from services.orders.invoices.records import BUYERS, WAITING, Cause, summary_key
 from services.orders.job_handlers import OrderJobs
+from services.orders.mails.owner import summary_values
 from services.orders.order.order_store import OrderStore
 from services.orders.order.records import address_key, order_key
 from services.orders.payments import payment_rules, reconciliation_rounds
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
-from tests.services.helpers.job_runs import run_of
+from tests.services.helpers.job_runs import decode_job, run_of
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import problem
 from tests.services.orders.invoices.test_invoices import ADDRESS, all_jobs, exported, paid, run_job, sold
@@ -93,7 +94,9 @@ async def test_a_document_that_fails_stops_only_its_own_order(paid: PaidShop, mo
         assert await codes() == ["document_failed"]
         assert len(await exported(paid)) == 1
         assert not (await audit(store)).violations
+    monkeypatch.setattr(issuing, "now_ms", lambda: 2**42)
     await run_failed(store)
+    assert [row["date"][:4] for row in await exported(paid)][1:] == ["2109"] * 2, "an earlier export lacks them"
     found = [(row["number"], row["kind"], row["refers_to"]) for row in await exported(paid)]
     assert found == [("000001", "invoice", ""), ("000002", "invoice", ""), ("000003", "credit_note", "000002")]
     assert await codes() == []
@@ -123,4 +126,7 @@ async def test_a_damaged_record_stops_no_list_and_no_batch(paid: PaidShop) -> No
     await run_job(
         store, jobs.put(Service.ORDERS, "reconcile", "confirmed"), partial(reconciliation_rounds.reconcile_page, store)
     )
+    job = jobs.put(Service.ORDERS, jobs.MAIL_JOB, "1", news={"ship": {"count": 4, "ids": ids}}, alarms=[])
+    (topic,) = (await summary_values(store, decode_job(job.value), "en", ""))["topics"]
+    assert (topic["count"], len(topic["orders"])) == (4, 3)
     assert [one["alarm"] for one in await paid.get("/v1/shop/alarms", paid.staff)] == ["damaged_record"]

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.events import ORDER_TYPES
-from services.contracts.orders import CaptureMode, HoldReason, LineItem, Party, PaymentFlow, Step
+from services.contracts.orders import CaptureMode, Disputes, HoldReason, LineItem, Party, PaymentFlow, Step
 from services.contracts.states import (
     MACHINES,
     OrderState,
@@ -151,6 +151,18 @@ def test_a_hold_reaches_the_owner_and_never_the_customer() -> None:
         held = changed(PAID, needs_attention=reason)
         assert (news_for_shop(PAID, held), news_for_customer(PAID, held)) == ([reason], [])
         assert (news_for_shop(held, PAID), news_for_customer(held, PAID)) == ([Step.SHIP], [])
+
+
+def test_each_dispute_reaches_the_owner_once() -> None:
+    first, lost, second, won = (
+        changed(PAID, needs_attention="charged_back", disputes=one)
+        for one in (Disputes(open=3), Disputes(lost=3), Disputes(open=4, lost=3), Disputes(won=4, lost=3))
+    )
+    assert list(map(news_for_shop, (first, lost, second), (lost, second, won))) == [[], ["charged_back"], []]
+
+
+def test_a_customer_who_keeps_unpaid_goods_is_not_told_that_nothing_is_due() -> None:
+    assert news_for_customer(NEW, changed(NEW, state=OrderState.CANCELLED, is_written_off=True)) == []
 
 
 def test_a_checkout_that_was_left_tells_nobody() -> None:

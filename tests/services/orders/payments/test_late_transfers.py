@@ -11,10 +11,12 @@ from aiohttp import ClientResponse
 
 import kvstore
 from services.orders.erasure import forget
+from services.orders.fulfilment.blocks import block, block_keys
 from services.orders.invoices.issuing import issue_all
 from services.orders.order.order_store import OrderStore
 from services.orders.prices.records import uses_key
 from services.shared.store.ids import now_ms, timestamp
+from services.shared.web.tokens import mailbox_hash
 from services.tools.audit.run import audit
 from services.tools.seed.prices import INVOICING
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
@@ -112,6 +114,14 @@ async def test_a_transfer_is_not_accepted_if_the_customer_has_cancelled_or_is_er
 async def test_the_reopened_order_of_a_blocked_customer_is_on_hold(paid: PaidShop) -> None:
     order = await ended(paid, contact={"email": paid.buyer.email})
     await paid.did(await paid.shop.admin(), path(order, "/block-email"))
+    assert (await accept(paid, order)).status == 200
+    await codes_become(paid, order, "customer_blocked")
+
+
+async def test_the_reopened_order_of_a_blocked_account_is_on_hold_whatever_its_contact(paid: PaidShop) -> None:
+    order = await ended(paid)
+    (key,) = await block_keys(paid.shop.store, None, mailbox_hash(paid.buyer.email))
+    await paid.shop.store.txn(success=block(key, None, paid.buyer.id)[:1])  # its job has ended
     assert (await accept(paid, order)).status == 200
     await codes_become(paid, order, "customer_blocked")
 
