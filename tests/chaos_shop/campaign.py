@@ -33,6 +33,7 @@ import aiohttp
 import msgspec
 
 import kvstore
+from services.contracts.shop import Budget
 from services.orders.job_handlers import PARK_REASONS
 from services.orders.payments.provider import Books
 from services.shared.store.ids import now_ms
@@ -78,6 +79,8 @@ ENDS_PER_MINUTE = 10
 _MAILS_REFUSED = 0.1  # the share of mails that the server refuses for now
 _MAILS_DOWN = 0.05  # the share of the campaign's time in which the mail server is down
 _STORIES_MAX = 20
+# The default budget is that of a small shop. It would hold back most emails about unpaid orders, which look lost then.
+_BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
 
 Stores = dict[Service, kvstore.Client]
 
@@ -175,6 +178,7 @@ class ShopChaos(Campaign[Options]):
             with self.collecting("wrong answers from the services"):
                 async with Simulation.open(shoppers, staff) as simulation:
                     self.simulation = simulation
+                    await simulation.staff_account.ask("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
                     leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
                     late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
                     world = World(shop, store, simulation, leavers, provider, stripe, late_money, mails)
