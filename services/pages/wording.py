@@ -109,7 +109,7 @@ ATTENTION: Final = {
     "refund_failed": N_("A refund has failed. Refund again, or pay the customer in another way."),
     "refund_by_hand": N_("Send the customer the money of the refund below. Then mark the refund as paid."),
     "paid_twice": N_("The customer also paid an attempt that had ended. Refund that money at the provider."),
-    "own_order": N_("Somebody shipped their own order, or decided on its money. Check its prices and payments."),
+    "own_order": N_("A member of staff has decided on their own order. Check its prices, coupon and payments."),
     "partly_paid": N_("Only a part of the money was captured. Cancel the goods that are not paid, or the order."),
     "capture_refused": N_("The provider refused to capture the money. Capture it again, or cancel the order."),
     "hold_lost": N_("The bank no longer holds the money. The customer has to pay again."),

@@ -5,6 +5,7 @@ Accounts, mailboxes and network addresses cost nothing. So all unpaid orders of 
 | `Order.reservation` | the order | such orders may hold, of the shop's stock and of each product |
 |---|---|---|
 | `paying` | came with a payment at once, such as a card | any amount, for `PAYING_MS` |
+| `large` | the same, has over `SMALL_UNITS`, and waits for the customer | half of what the next two leave |
 | `minutes` | came without a payment, or its payment has not paid it | half |
 | `days` | is paid by bank transfer or cash on delivery | `Budget.stock_percent` |
 
@@ -33,17 +34,18 @@ from services.orders.catalogue.records import ITEMS, decode_item, on_hand_key, r
 from services.orders.order import cancellation_rules
 from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import Order, Reservation
-from services.orders.order.unpaid_counts import ORDERS_KEY, coupon_count_key, over_budget, units_key, units_of
+from services.orders.order.records import SMALL_UNITS, Order, Reservation
+from services.orders.order.unpaid_counts import ORDERS_KEY, coupon_count_key, over_budget, units_key
 from services.orders.shop.alarms import Alarm, raise_alarm
+from services.orders.shop.damage import readable
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
-from services.shared.store.records import read_keys
+from services.shared.store.records import read_keys, read_values
 
 BUDGET_KEY: Final = b"orders/budget/settings"
 
 # So many units always fit. Otherwise nobody could buy the last glasses of a set, or anything in a very small shop.
-_UNITS_MIN: Final = {Reservation.MINUTES: 20, Reservation.DAYS: 10}
+_UNITS_MIN: Final = {Reservation.MINUTES: SMALL_UNITS, Reservation.DAYS: 10}
 _MINUTES_PERCENT: Final = 50
 _PAGE: Final = 500  # items. Their two numbers fit into one transaction
 # The sum of the stock is used this long for each item. Reading it takes under a hundredth of that time.
@@ -75,6 +77,8 @@ class UnpaidBudget:
         skus = [line.sku for line in order.lines if line.is_counted]
         settings, *numbers = await read_keys(self._store, [BUDGET_KEY, *_stock_keys(skus)])
         budget, stocks = budget_in(settings), _stocks(numbers)
+        if reservation is Reservation.LARGE:
+            return await self._limit_of_large(sum(stocks)) if budget.stock_percent < 100 else {}
         limits = {ORDERS_KEY: budget.orders}
         if _percent(budget, reservation) == 100:
             return limits
@@ -93,16 +97,11 @@ class UnpaidBudget:
             limits[units_key(reservation)] = of_shop
         return limits
 
-    async def check_size(self, order: Order) -> None:
-        """Raise `Problem` `unpaid_budget` if an order alone is larger than the shop's whole budget for `minutes`. Call
-        it for a payment on the provider's page, which a stranger can leave open. Other orders do not count here, and
-        neither does the share of a product: a paying customer may buy all of its units."""
-        if units_of(order) <= _UNITS_MIN[Reservation.MINUTES]:
-            return
-        budget = budget_in(await self._store.get(BUDGET_KEY))
-        most = _share(budget, Reservation.MINUTES, await self._stock_of_shop())
-        if units_of(order) > most and budget.stock_percent < 100:
-            raise Problem("unpaid_budget", "One order may reserve half of the stock until it is paid: order fewer")
+    async def _limit_of_large(self, own_stock: int) -> dict[bytes, int]:
+        """A stranger can leave a payment page open. But these orders have a count of their own, so that other unpaid
+        orders cannot use their share up. A paying customer may buy all units of a product."""
+        held = await read_values(self._store, map(units_key, (Reservation.MINUTES, Reservation.DAYS)), int)
+        return {units_key(Reservation.LARGE): max(0, max(own_stock, await self._stock_of_shop()) - sum(held)) // 2}
 
     async def with_alarm(self, command: Awaitable[T]) -> T:
         """Return the result of a command. If the budget refuses it, also tell the owner."""
@@ -114,21 +113,24 @@ class UnpaidBudget:
             raise
 
     async def do_expiry(self, run: JobRun) -> None:
-        """Let an order expire if its time is over. If it is `paying`, give it the reservation `minutes`. If that does
-        not fit, its time is over now."""
+        """Let an order expire if its time is over. If it `is_paying`, count it in the budget. If it does not fit, its
+        time is over now."""
         found = await self._orders.read(order_id := int(run.job.subject))
-        if found is None or found.order.reservation is not Reservation.PAYING or now_ms() >= found.order.expires_ms:
+        if found is None or not found.order.is_paying or now_ms() >= found.order.expires_ms:
             await self._orders.finish(run, order_id, cancellation_rules.expire, found)
             return
-        limits = await self.limits(found.order, Reservation.MINUTES)
+        order = found.order
+        is_large = order.reservation is Reservation.PAYING and order.live_payment and order.units > SMALL_UNITS
+        reservation = Reservation.LARGE if is_large else Reservation.MINUTES
+        limits = await self.limits(order, reservation)
 
         def count(draft: Draft) -> None:
-            if draft.order.reservation is Reservation.PAYING:
-                draft.reserve(Reservation.MINUTES, limits)
+            if draft.order.is_paying:
+                draft.reserve(reservation, limits)
             cancellation_rules.expire(draft)
 
         def end(draft: Draft) -> None:
-            if draft.order.reservation is Reservation.PAYING:
+            if draft.order.is_paying:
                 draft.set(expires_ms=draft.now_ms)
             cancellation_rules.expire(draft)
 
@@ -146,7 +148,7 @@ class UnpaidBudget:
             return self._stock  # in a large catalogue, the new sum takes seconds
         async with self._summing:
             if time.monotonic() >= self._stock_until_s:
-                items = [decode_item(record.value) async for record in self._store.scan(prefix=ITEMS)]
+                items = await readable(self._store, [one async for one in self._store.scan(prefix=ITEMS)], decode_item)
                 skus, units = [item.sku for item in items if item.is_active and item.is_counted], 0
                 for at in range(0, len(skus), _PAGE):
                     units += sum(_stocks(await read_keys(self._store, _stock_keys(skus[at : at + _PAGE]))))

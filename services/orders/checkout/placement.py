@@ -60,6 +60,7 @@ from services.orders.order.bodies import placed_body
 from services.orders.order.contacts import is_own_mailbox
 from services.orders.order.draft import creation
 from services.orders.order.records import (
+    SMALL_UNITS,
     TOTAL_MAX,
     Order,
     OrderLine,
@@ -70,6 +71,7 @@ from services.orders.order.records import (
     decode_order,
     order_key,
 )
+from services.orders.order.staff_rights import OWN_ORDER
 from services.orders.order.unpaid_counts import bounded, over_budget
 from services.orders.payments.api import PaymentInput
 from services.orders.payments.methods import PaymentMethods
@@ -248,8 +250,10 @@ class OrderPlacement:
                     given = replace(given, lines=requested.lines)
                 products, order, payment = await self._price(given, requested, user_id, terms, is_proved)
             unchanged: list[kvstore.Compare] = []
+            if caller is not None and caller.is_staff and (order.quote.coupon or not order.total):
+                order = replace(order, needs_attention=OWN_ORDER)  # staff can make coupons and set prices
             if found and any(await read_keys(self._store, blocks)):
-                order = replace(order, needs_attention=HoldReason.CUSTOMER_BLOCKED.value)
+                order = replace(order, needs_attention=f"{order.needs_attention} {HoldReason.CUSTOMER_BLOCKED}".strip())
             else:
                 unchanged += map(kvstore.absent, blocks)
             if limited := {one.item.sku: one.item.customer_limit for one in products if one.item.customer_limit}:
@@ -257,8 +261,6 @@ class OrderPlacement:
             limits: dict[bytes, int] = {}
             if order.reservation is not None and order.reservation is not Reservation.PAYING:
                 limits = await self._budget.limits(order, order.reservation)
-            elif payment is not None and payment.flow in (PaymentFlow.REDIRECT, PaymentFlow.QR):
-                await self._budget.check_size(order)
             ship_to = b"" if personal is None else await self._personal.encode(personal, SHOP)
             if payment is not None and buyer.network:
                 payment = replace(payment, network=buyer.network)
@@ -328,6 +330,8 @@ class OrderPlacement:
             return products, replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation), None
         method = self._methods.chosen(how.provider, how.token, how.capture, how.return_url, "/payment")
         reservation = Reservation.DAYS if method.flow.is_by_hand else Reservation.PAYING
+        if method.flow in (PaymentFlow.REDIRECT, PaymentFlow.QR) and order.units > SMALL_UNITS:
+            reservation = Reservation.LARGE  # a refusal now is better than a payment page that ends at once
         order = replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation)
         payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
         return products, order, payment

@@ -112,7 +112,7 @@ def expire(draft: Draft) -> None:
     if order.state is not OrderState.PENDING_PAYMENT:
         return
     if draft.now_ms < order.expires_ms:
-        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expires_ms)
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expiry_due_ms)
         return
     if (waiting := draft.waiting_payment) is not None:
         payment_rules.withdraw(draft, waiting)

@@ -643,8 +643,7 @@ def settle(draft: Draft) -> None:
         # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an
         # order still waits for payment though money was taken, the amount was too small. It is refunded.)
         # A payment at once that has failed no longer excuses the order from the budget, so that job is due now.
-        is_due = order.reservation is Reservation.PAYING
-        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=0 if is_due else order.expires_ms)
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=0 if order.is_paying else order.expires_ms)
     if order.refunds_pending:
         return
     if order.state is OrderState.CANCELLING:

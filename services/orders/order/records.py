@@ -69,6 +69,7 @@ from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
 PAYING_MS: Final = 5 * 60_000  # time enough to type a card into the provider's page, and to confirm it at the bank
+SMALL_UNITS: Final = 20  # of an order. A private customer seldom buys more, also in a flash sale
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
 # --- an order and its parts -------------------------------------------------------------------------------------------
@@ -86,6 +87,7 @@ class Reservation(StrEnum):
     """How long an unpaid order keeps its goods from other customers. `checkout/budget.py` explains each kind."""
 
     PAYING = "paying"
+    LARGE = "large"
     MINUTES = "minutes"
     DAYS = "days"
 
@@ -256,8 +258,20 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     @property
     def expiry_due_ms(self) -> int:
         """When the job for the order's expiry is due."""
-        is_paying = self.reservation is Reservation.PAYING
-        return min(self.expires_ms, self.created_ms + PAYING_MS) if is_paying else self.expires_ms
+        if not self.is_paying:
+            return self.expires_ms
+        is_uncounted = self.reservation is Reservation.PAYING and self.units > SMALL_UNITS
+        return min(self.expires_ms, self.created_ms + (0 if is_uncounted else PAYING_MS))
+
+    @property
+    def is_paying(self) -> bool:
+        """Whether it came with a payment at once, and does not count as an unpaid order yet."""
+        return self.reservation in (Reservation.PAYING, Reservation.LARGE)
+
+    @property
+    def units(self) -> int:
+        """The units of counted stock that the order keeps from other customers, until they are delivered."""
+        return sum(line.quantity - line.cancelled - line.delivered for line in self.lines if line.is_counted)
 
     @property
     def is_under_way(self) -> bool:

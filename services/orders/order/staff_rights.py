@@ -7,7 +7,7 @@ has come, and they could shop with the credit.
    if its contact has their mailbox.
 2. Only admins turn money that was marked by hand into store credit, whoever has ordered.
 3. If an admin decides on the money of their own order, or anybody ships their own order, that is flagged. Staff can set
-   prices and make coupons, so goods are as good as money.
+   prices and make coupons, so goods are as good as money. `placement.py` flags their orders with a coupon, or for free.
 
 The rules look at what a draft changes, and not at the command. So they also hold for commands that are added later.
 """

@@ -4,8 +4,8 @@
 | key, after `orders/budget/count/` | counts |
 |---|---|
 | `orders` | the orders whose `reservation` is `minutes` or `days` |
-| `minutes`, `days` | their units of counted stock, until these are delivered |
 | `coupon/{CODE}` | those of these orders that have this coupon, if it has a limit |
+| `large`, `minutes`, `days` | the `units` of the orders with this reservation |
 """
 
 from __future__ import annotations
@@ -29,17 +29,14 @@ def coupon_count_key(code: str) -> bytes:
     return COUNTS + b"coupon/" + code.encode()
 
 
-def units_of(order: Order) -> int:
-    """Return the units that an unpaid order keeps from other customers."""
-    return sum(line.quantity - line.cancelled - line.delivered for line in order.lines if line.is_counted)
-
-
 def counts_of(order: Order) -> dict[bytes, int]:
     """Return what an order adds to each count, by key."""
     if order.reservation is None or order.reservation is Reservation.PAYING:
         return {}
+    if order.reservation is Reservation.LARGE:
+        return {units_key(order.reservation): order.units}
     coupon = {coupon_count_key(order.quote.coupon): 1} if order.coupon_max else {}
-    return {ORDERS_KEY: 1, units_key(order.reservation): units_of(order), **coupon}
+    return {ORDERS_KEY: 1, units_key(order.reservation): order.units, **coupon}
 
 
 def recount(before: Order | None, after: Order) -> list[kvstore.Add]:
@@ -60,5 +57,5 @@ def bounded(operations: Iterable[kvstore.Operation], limits: Mapping[bytes, int]
 
 
 def over_budget() -> Problem:
-    detail = "The shop cannot reserve these goods without payment now: pay at once, order fewer, or try again later"
+    detail = "The shop cannot reserve these goods until they are paid: order fewer, pay in another way, or try later"
     return Problem("unpaid_budget", detail)

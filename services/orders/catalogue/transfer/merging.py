@@ -193,6 +193,8 @@ def _variant(entry: Entry, one: VariantEntry, sku: str, old: dict[str, Any] | No
         )
         if "price" not in one.fields:
             entry.warn(one.row, "no_price")
+    if fields["is_active"] and not fields["price"] and (before["price"] or old is None):
+        entry.warn(one.row, "free")
     if len(sku.encode()) > SKU_BYTES_MAX:
         raise Refused("invalid_value", sku)
     return _valid(entry, one.row, fields, before, VariantInput)

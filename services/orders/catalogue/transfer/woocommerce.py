@@ -24,38 +24,39 @@ from services.orders.catalogue.transfer import entries
 from services.orders.catalogue.transfer.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
 
 # Our name of each column, and its names in English, Chinese (simplified, traditional), German, French and Spanish.
+# The main ones also have their Russian names.
 COLUMNS: Final = {
     "id": "ID|编号|代碼|編號",
-    "type": "Type|类型|類型|Typ|Tipo",
-    "sku": "SKU|货号|貨號|Artikelnummer|UGS",
+    "type": "Type|类型|類型|Typ|Tipo|Тип",
+    "sku": "SKU|货号|貨號|Artikelnummer|UGS|Артикул",
     "barcode": "GTIN, UPC, EAN, or ISBN|GTIN|EAN|Barcode|条形码|條碼",
-    "name": "Name|名称|名稱|Nom|Nombre|产品名称|商品名称|商品名稱",
-    "published": "Published|已发布|发布|已發佈|已發布|Veröffentlicht|Publié|Publicado",
+    "name": "Name|名称|名稱|Nom|Nombre|产品名称|商品名称|商品名稱|Имя",
+    "published": "Published|已发布|发布|已發佈|已發布|Veröffentlicht|Publié|Publicado|Опубликован",
     "visibility": "Visibility in catalog|Visibility in catalogue|在列表页可见|目錄的可見度|Sichtbarkeit im Katalog"
-    "|Visibilité dans le catalogue|Visibilidad en el catálogo",
+    "|Visibilité dans le catalogue|Visibilidad en el catálogo|Видимость в каталоге",
     "summary": "Short description|简短描述|簡短內容說明|簡短描述|簡短說明"
-    "|Kurzbeschreibung|Description courte|Descripción corta",
-    "description": "Description|描述|內容說明|Beschreibung|Descripción",
+    "|Kurzbeschreibung|Description courte|Descripción corta|Краткое описание|Короткое описание",
+    "description": "Description|描述|內容說明|Beschreibung|Descripción|Описание",
     "sale_starts": "Date sale price starts|促销开始日期|折扣價開始日期|Datum, an dem Angebotspreis beginnt"
     "|Date de début de promo|Día en que empieza el precio rebajado",
     "sale_ends": "Date sale price ends|促销截止日期|促销结束日期|折扣價結束日期|Datum, an dem Angebotspreis endet"
     "|Date de fin de promo|Día en que termina el precio rebajado",
     "tax_status": "Tax status|税状态|纳税状态|稅金狀態|Steuerstatus|État de la TVA|Estado del impuesto",
     "tax_class": "Tax class|税类|稅率類別|Steuerklasse|Classe de TVA|Clase de impuesto",
-    "in_stock": "In stock?|有货？|有庫存？|Vorrätig?|En stock ?|¿En inventario?|¿Existencias?",
-    "stock": "Stock|库存|庫存|Bestand|Lager|Lagerbestand|Inventario",
+    "in_stock": "In stock?|有货？|有庫存？|Vorrätig?|En stock ?|¿En inventario?|¿Existencias?|В наличии?",
+    "stock": "Stock|库存|庫存|Bestand|Lager|Lagerbestand|Inventario|Запасы",
     "backorders": "Backorders allowed?|允许缺货下单|允許無庫存下單嗎|Lieferrückstande erlaubt?"
     "|Autoriser les commandes de produits en rupture ?|¿Permitir reservas de productos agotados?",
     "sold_alone": "Sold individually?|单独出售|單獨銷售|Nur einzeln verkaufen?|Vendre individuellement ?"
     "|¿Vendido individualmente?",
     "weight": "Weight|重量|Gewicht|Poids|Peso",
-    "sale_price": "Sale price|促销价格|促销价|特價|促銷價|Angebotspreis|Tarif promo|Precio rebajado",
+    "sale_price": "Sale price|促销价格|促销价|特價|促銷價|Angebotspreis|Tarif promo|Precio rebajado|Акционная цена",
     "price": "Regular price|常规售价|常规价格|原价|原價|定價|Regulärer Preis"
-    "|Tarif régulier|Precio normal|Price|价格|價格",
-    "categories": "Categories|分类|分類|Kategorien|Catégories|Categorías",
+    "|Tarif régulier|Precio normal|Базовая цена|Price|价格|價格",
+    "categories": "Categories|分类|分類|Kategorien|Catégories|Categorías|Категории",
     "tags": "Tags|标签|標籤|Schlagwörter|Étiquettes|Etiquetas",
-    "pictures": "Images|图片|圖片|Bilder|Imágenes",
-    "parent": "Parent|父级|上層|Übergeordnetes Produkt|Superior",
+    "pictures": "Images|图片|圖片|Bilder|Imágenes|Изображения",
+    "parent": "Parent|父级|上層|Übergeordnetes Produkt|Superior|Родительский",
     "currency": "Currency",  # WooCommerce has none
     "position": "Position|位置|Posición",
     "brand": "Brands|Brand|品牌|Marken|Marques|Marcas",

@@ -64,8 +64,13 @@ async def test_one_request_cannot_empty_a_small_shop(paid: PaidShop, store: kvst
     assert Alarm.UNPAID_ORDERS in await recent_alarms(store)
     for payment in (None, PAGE, CASH):
         await problem(await order(paid, paid.buyer, goods, payment), 409, "unpaid_budget")
-    declined = await (await order(paid, paid.buyer, goods, DECLINED)).json()
-    await paid.becomes(declined, state="expired")
+    for card in (DECLINED, {"token": "tok_requires_action"}):
+        await paid.becomes(await (await order(paid, paid.buyer, goods, card)).json(), state="expired")
+    half = dict(list(goods.items())[:6])
+    waiting = await (await order(paid, paid.buyer, half, PAGE)).json()
+    await problem(await order(paid, None, dict(list(goods.items())[6:]), PAGE), 409, "unpaid_budget")
+    await paid.did(paid.buyer, f"/v1/orders/{waiting['id']}/cancel", {"reason": "x"})
+    await paid.becomes(waiting, state="cancelled")
     await paid.becomes(await (await order(paid, paid.buyer, goods, CARD)).json(), state="confirmed")
 
 
@@ -118,17 +123,17 @@ async def test_a_payment_page_that_is_left_open_must_fit_after_some_minutes(
     paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "PAYING_MS", 0)
-    await paid.shop.stock(paid.staff, "mug", 100, price=100)
-    first = await (await order(paid, paid.buyer, {"mug": 50}, PAGE)).json()
+    await paid.shop.stock(paid.staff, "mug", 40, price=100)
+    first = await (await order(paid, paid.buyer, {"mug": 20}, PAGE)).json()
     await paid.payment_becomes(first, "requires_action")
 
     async def is_counted() -> bool:
         return await store.get(ORDERS_KEY) is not None
 
     await until(is_counted, PATIENCE_S, "the count of the first order", poll_s=0.02)
-    await paid.becomes(await (await order(paid, paid.buyer, {"mug": 50}, PAGE)).json(), state="expired")
+    await paid.becomes(await (await order(paid, paid.buyer, {"mug": 20}, PAGE)).json(), state="expired")
     assert (await paid.get(f"/v1/orders/{first['id']}"))["expires_at"] == first["expires_at"]
-    assert await paid.stock_of("mug") == (50, 50, 0)
+    assert await paid.stock_of("mug") == (20, 20, 0)
     assert Alarm.UNPAID_ORDERS in await recent_alarms(store)
 
 

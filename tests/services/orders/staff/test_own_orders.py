@@ -85,6 +85,14 @@ async def test_staff_who_ship_their_own_order_are_flagged_and_cannot_write_it_of
     await only_for_a_colleague(paid, order, "/write-off", {"reason": "x"})
 
 
+async def test_staff_who_order_with_a_coupon_are_flagged(paid: PaidShop) -> None:
+    assert (await paid.shop.orders.put("/v1/coupons/ALL", json={"percent": 100}, headers=paid.staff.headers)).ok
+    paid.buyer = await paid.shop.staff()
+    order = await paid.did(paid.buyer, "/v1/orders", {"lines": [{"sku": "cup", "quantity": 1}], "coupon": "ALL"})
+    assert await codes(paid, order) == ["own_order"]
+    await only_for_a_colleague(paid, order, "/attended")
+
+
 async def test_staff_cancel_their_own_order_as_any_customer_does(paid: PaidShop) -> None:
     order = await ordered(paid, await paid.shop.staff(), "sandbox")
     broken = {"reason": "x", "written_off": CUP}

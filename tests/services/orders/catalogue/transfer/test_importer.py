@@ -266,3 +266,8 @@ async def test_the_report_has_whole_names_of_columns(store: kvstore.Client) -> N
     names = [f"Meta: a long name of column {at}" for at in range(12)]
     report = await imported(store, f"SKU,Name,Regular price,{','.join(names)}\ncup,Cup,4{',x' * len(names)}\n")
     assert [name for one in report.remarks for name in one.value.split(", ")] == names
+
+
+async def test_a_price_of_zero_is_pointed_out_also_in_a_russian_file(store: kvstore.Client) -> None:
+    report = await imported(store, "Артикул,Имя,Базовая цена\ncup,Cup,0\nmug,Mug,5\n")
+    assert (report.counts.created, said(report)) == (2, {(2, "free")})
