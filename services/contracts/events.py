@@ -77,7 +77,7 @@ class AllSessionsEnded(Struct, frozen=True):
 
 
 class AccountBlocked(Struct, frozen=True):
-    """The data of `account.blocked`. `mailbox` is the `mailbox_hash` of the account's email. 1.0.0 did not send it."""
+    """The data of `account.blocked`. Only the order service gets `mailbox`, the `mailbox_hash` of the email."""
 
     user_id: Id
     mailbox: Annotated[str, Meta(max_length=64)] = ""

@@ -303,7 +303,7 @@ class OrderEndpoints:
         access=Access.SIGNED_IN,
         idempotent=True,
         condition=Condition.OFFERED,
-        problems=("order_state", "not_in_order", "forbidden", "precondition_required"),
+        problems=("order_state", "not_in_order", "forbidden", "precondition_required", "order_in_doubt"),
     )
     async def cancel_order(self, call: Call, id: Id, body: CancelInput) -> Answer:
         """Cancel an order
@@ -315,8 +315,11 @@ class OrderEndpoints:
         """
         if body.written_off and not call.caller.is_staff:
             raise Problem("forbidden", "Only staff may write goods off")
+        is_in_doubt = not call.caller.is_staff and (await read_restore(self._store)).doubts(id)
 
         def cancel(draft: Draft) -> None:
+            if is_in_doubt:  # the parcel may have left, and the customer would have both the goods and the money
+                raise Problem("order_in_doubt", "Try again later, or ask the shop to cancel it")
             if draft.order.user_id != call.caller.user_id:
                 require_match(call.request)
                 draft.set(is_cancelled_by_shop=True)

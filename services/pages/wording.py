@@ -322,6 +322,9 @@ REFUSALS: Final = {
     "too_many_carts": N_("You have too many carts. Order one of them first."),
     "too_many_refunds": N_("The order cannot have more refunds."),
     "customer_erased": N_("The customer's data is erased, so nothing can be added to it."),
+    "order_in_doubt": N_(
+        "The shop is checking its orders after a fault. Try again later, or ask the shop to cancel this one."
+    ),
     "restore_changed": N_("This restore is confirmed, or another one has followed. Check the page again."),
     "order_held": N_("The order is on hold. Open it to see why."),
     "not_paid": N_("These goods are not paid yet."),

@@ -123,6 +123,7 @@ PROBLEMS: dict[str, Kind] = {
     "amount_too_small": Kind(422, "The amount is too small for this way to pay"),
     "payment_method_unavailable": Kind(422, "This way to pay is not available"),
     "provider_unavailable": Kind(503, "The payment provider is not available now", retryable=True),
+    "order_in_doubt": Kind(409, "The shop is checking this order after a restore"),
     "restore_changed": Kind(409, "This restore does not wait for a confirmation"),
     "order_held": Kind(409, "The order is on hold"),
     "not_paid": Kind(409, "The order is not paid"),

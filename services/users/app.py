@@ -29,6 +29,7 @@ from services.users.api_admin import AdminApi
 from services.users.api_credit import CreditApi
 from services.users.api_sessions import RecoveryApi, SecondFactorApi, SessionsApi
 from services.users.passwords import Passwords
+from services.users.public_events import send_old_blocks
 from services.users.service import Settings, UserService
 
 
@@ -70,6 +71,7 @@ def create_app(
     app.cleanup_ctx.append(partial(keys_checked, store, Service.USERS))
     if service.erased_list is not None:
         app.cleanup_ctx.append(beside(service.erased_list.run))
+    app.cleanup_ctx.append(beside(partial(send_old_blocks, store)))
     app.cleanup_ctx.append(passwords_of)
     app.cleanup_ctx.append(beside(service.worker.keep_running, drains_with=app))
     app.cleanup_ctx.append(beside(partial(service.delivery.run, app[METRICS].registry), drains_with=app))

@@ -181,9 +181,10 @@ async def read_user(store: kvstore.Client, txn: kvstore.Transaction, user_id: in
 
 async def write_user(store: kvstore.Client, txn: kvstore.Transaction, user: User) -> None:
     """Change an account within `txn`, and write the events of that change."""
-    for event in account_changes((await read_user(store, txn, user.id)).user, user):
+    personal = personal_data(store, Service.USERS)
+    for event in account_changes((await read_user(store, txn, user.id)).user, user, await personal.shop_key()):
         EVENTS.emit(txn, *event)
-    txn.put(user_key(user.id), await personal_data(store, Service.USERS).encode(user, user.id))
+    txn.put(user_key(user.id), await personal.encode(user, user.id))
 
 
 async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> StoredUser | None:

@@ -22,6 +22,7 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, read_values
 from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of
+from services.users.public_events import with_mailbox
 from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 
 ORDERS: Final = Service.ORDERS.value
@@ -46,6 +47,7 @@ def orders_subscriber(url: str, secrets: Callable[[], Sequence[str]]) -> Subscri
             *ERASURES,
         ),
         is_outdated=_is_outdated,
+        prepare=with_mailbox,
     )
 
 

@@ -1,25 +1,44 @@
-"""The events of accounts for other services (`services/shared/events/log.py`). They have no personal data,
-except that a block names the mailbox by a hash."""
+"""The events of accounts for other services (`services/shared/events/log.py`). They have no personal data.
+
+The order service needs the mailbox of a blocked account. Anybody can test a guessed email against its hash, so the log
+has the hash only in encrypted form, and `with_mailbox` decrypts it for that one subscriber.
+"""
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+from functools import partial
 from typing import Final
 
+import msgspec
+import structlog
+
+import kvstore
 from services.contracts import events
 from services.contracts.emails import inbox_of
+from services.shared.events.envelope import Event
 from services.shared.events.log import Happened
+from services.shared.problems import Problem
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.sealing import DataKey, Unreadable
 from services.shared.web.tokens import mailbox_hash
-from services.users.records import User
+from services.users.records import EVENTS, USERS, User
 
 # The names that `account.updated` has for fields, if they are not those of the record. None: it does not tell of them.
 _TOLD_AS: Final = {"password_hash": "password", "password_changed_ms": None, "role": None, "is_blocked": None}
+OLD_BLOCKS_SENT: Final = b"users/begun/old-blocks"
+_RETRY_S: Final = 5.0
+
+log = structlog.get_logger("services.users")
 
 
 def account_created(user: User) -> Happened:
     return events.ACCOUNT_CREATED, events.account(user.id), {"user_id": user.id, "role": user.role}
 
 
-def account_changes(before: User, after: User) -> list[Happened]:
+def account_changes(before: User, after: User, shop_key: DataKey) -> list[Happened]:
     """Return the events of a change of an account. All fields are compared, so a new one cannot be forgotten."""
     subject, data = events.account(after.id), {"user_id": after.id}
     happened: list[Happened] = []
@@ -27,12 +46,48 @@ def account_changes(before: User, after: User) -> list[Happened]:
         happened.append((events.ROLE_CHANGED, subject, {**data, "role": after.role}))
     changed = [name for name in User.__struct_fields__ if getattr(before, name) != getattr(after, name)]
     if before.is_blocked is not after.is_blocked:
-        type_ = events.ACCOUNT_BLOCKED if after.is_blocked else events.ACCOUNT_UNBLOCKED
-        happened.append((type_, subject, {**data, "mailbox": mailbox_hash(inbox_of(after.email))}))
+        happened.append(_block_of(after, shop_key))
         changed = [name for name in changed if name != "blocked_reason"]
     if fields := [told for name in changed if (told := _TOLD_AS.get(name, name))]:
         happened.append((events.ACCOUNT_UPDATED, subject, {**data, "fields": fields}))
     return happened
+
+
+def _block_of(user: User, shop_key: DataKey) -> Happened:
+    type_ = events.ACCOUNT_BLOCKED if user.is_blocked else events.ACCOUNT_UNBLOCKED
+    sealed = shop_key.encrypt(mailbox_hash(inbox_of(user.email)).encode()).hex()
+    return type_, events.account(user.id), {"user_id": user.id, "sealed": sealed}
+
+
+async def with_mailbox(store: kvstore.Client, event: Event) -> Event:
+    """Return an event as the order service gets it: a block has its `mailbox`, unless it is damaged."""
+    if "sealed" in event.data:
+        shop_key = await personal_data(store, Service.USERS).shop_key()
+        with suppress(Unreadable, ValueError, TypeError):
+            mailbox = shop_key.decrypt(bytes.fromhex(event.data["sealed"])).decode()
+            return msgspec.structs.replace(event, data=event.data | {"mailbox": mailbox})
+    return event
+
+
+async def send_old_blocks(store: kvstore.Client) -> None:
+    """Write `account.blocked` for each blocked account, once after the upgrade: that of 1.0.0 named no mailbox."""
+    personal = personal_data(store, Service.USERS)
+
+    async def send(key: bytes, txn: kvstore.Transaction) -> None:
+        with suppress(msgspec.DecodeError, UnicodeDecodeError, Unreadable):  # the auditor reports a damaged account
+            if (record := await txn.get(key)) and (user := await personal.decode(User, record.value)).is_blocked:
+                EVENTS.emit(txn, *_block_of(user, await personal.shop_key()))
+
+    while True:
+        try:
+            if await store.get(OLD_BLOCKS_SENT) is None:
+                for key in [one.key async for one in store.scan(prefix=USERS) if b'"is_blocked":true' in one.value]:
+                    await store.run_transaction(partial(send, key))
+                await store.put(OLD_BLOCKS_SENT, b"")
+            return
+        except (kvstore.KvError, Problem) as error:  # after a restore, the keys of customers are locked at first
+            log.warning("cannot look for the blocks of 1.0.0 now", code=error.code)
+        await asyncio.sleep(_RETRY_S)
 
 
 def of_address(type_: str, user_id: int, address_id: int) -> Happened:

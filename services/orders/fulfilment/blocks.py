@@ -97,7 +97,7 @@ async def hold_orders_of_blocked(store: kvstore.Client, orders: OrderStore, run:
 
 
 def _hold(draft: Draft) -> None:
-    if draft.order.is_under_way and any(line.open for line in draft.order.lines):
+    if draft.order.is_under_way:  # also if all is shipped: a parcel that is lost or comes back would be packed again
         draft.hold(HoldReason.CUSTOMER_BLOCKED)
 
 

@@ -68,8 +68,8 @@ def checked(
 
 def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str, has_left: bool = False) -> Shipment:
     """Ship goods of the order. If pieces replace lost ones, they are taken from the stock on hand. A parcel that
-    `has_left` before a restore needs no address: the customer may have erased it since. Raises `Problem`:
-    `order_state`, `not_paid`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
+    `has_left` before a restore is recorded whatever has happened since: an erasure, a hold, a dispute. Raises
+    `Problem`: `order_state`, `not_paid`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
     order = draft.order
     state = SHIPMENT.next(None, ShipmentEvent.SHIP)
     if order.state is not OrderState.CONFIRMED:
@@ -77,7 +77,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     if order.captured < order.owed and not order.is_due_on_delivery:
         captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
         raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture it, or cancel unpaid goods")
-    if order.holds:
+    if order.holds and not has_left:
         raise Problem("order_held", f"The order is on hold ({', '.join(order.holds)}): check it, then release it")
     if order.shipments >= SHIPMENTS_MAX:
         raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
@@ -86,7 +86,7 @@ def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str,
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
     refunded = Refunded(draft)
     for line, quantity in goods:
-        if quantity > (most := refunded.shippable(line)):
+        if quantity > (most := refunded.shippable(line)) and not has_left:
             what_to_do = f"ship at most {most}, and cancel the rest" if most else "cancel it, and ship the other lines"
             raise Problem("not_paid", f"The money for {line.sku} has gone back: {what_to_do}")
     changed = []

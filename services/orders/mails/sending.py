@@ -1,4 +1,4 @@
-"""Sends the mails about orders. Each process of the order service takes part, because it can decrypt an email.
+"""Sends the mails about orders. Each process of the order service takes part.
 
 The jobs have a queue of their own, so a mail server that is slow or down delays no payment. A mail that fails is tried
 again for about three days. Then, or if the server refuses it for good, its job is parked until staff retry it.
@@ -94,7 +94,8 @@ class OrderMails:
         order = decode_order(record.value)
         is_usual_sale = order.is_first_paying or (order.paid_ms and order.events == len(first_events(order)))
         restore = Restore() if is_usual_sale else await read_restore(self._store)
-        if order.state is OrderState.PENDING_PAYMENT and restore.doubts(order_id):  # it may ask for money that has come
+        # The email may ask for money that has come, or go to a person whose erasure is not repeated yet.
+        if restore.doubts(order_id) and (order.state is OrderState.PENDING_PAYMENT or kind is not OrderMail.NEW_LINK):
             return [jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + PAUSE_MS, **job.arguments)]
         order = replace(order, withdrawn_links=link_number(order, restore))
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)

@@ -4,7 +4,9 @@ After a restore, the orders look as they did at the backup, but parcels have lef
 cannot know which. So from the moment when it notices the restore until an admin confirms it:
 
 - no order is shipped, also none that is paid later. An admin may record a parcel that has left already;
-- the orders of the backup do not expire, and their customers are not asked to pay. They may have paid.
+- the orders of the backup do not expire, and their customers are not asked to pay. They may have paid;
+- customers cannot cancel the orders of the backup. They may have got the goods;
+- emails about these orders wait, except a guest's new link.
 
 Two things are not undone by the confirmation. Workers list the payments that the shop has lost
 (`payments/unknown_payments.py`), and the links of guests are replaced, because one may have been withdrawn

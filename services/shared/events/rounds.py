@@ -69,13 +69,14 @@ Send = Callable[[Event, Mapping[str, str]], Awaitable[Sent]]
 class Subscriber(Struct, frozen=True, kw_only=True):
     """A subscriber from the configuration: another service of the shop. `name` is a word. `url` may be an internal
     address. `secrets` returns the secrets that sign now. If `types` is empty, it gets all events. It does not get those
-    that are outdated when their turn comes."""
+    that are outdated when their turn comes. `prepare` adds to an event what no other subscriber may see."""
 
     name: str
     url: str
     secrets: Callable[[], Sequence[str]]
     types: tuple[str, ...] = ()
     is_outdated: Callable[[Event], bool] = lambda _: False
+    prepare: Callable[[kvstore.Client, Event], Awaitable[Event]] | None = None
 
 
 class Outcome(NamedTuple):
@@ -101,7 +102,8 @@ async def round_in_order(
     ends_s = time.monotonic() + ROUND_S
     progress = replace(progress, retry_ms=clock_ms())  # the next round is due, unless this one reaches the end
     for event in filterfalse(subscriber.is_outdated, batch.events):
-        sent = await send(event, {AFTER_HEADER: progress.acknowledged or NO_EVENT})
+        prepared = await subscriber.prepare(store, event) if subscriber.prepare else event
+        sent = await send(prepared, {AFTER_HEADER: progress.acknowledged or NO_EVENT})
         last = await _last_of_receiver(store, log, sent)
         if not sent.failure or (last and sequence_of(last) >= event.sequence):
             counts["delivered"] += 1

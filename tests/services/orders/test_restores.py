@@ -15,6 +15,7 @@ from services.orders.payments.provider import News, WebhookEvent
 from services.shared.store.ids import now_ms, parse_moment
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
+from services.shared.web.tokens import Role
 from services.shared.work import jobs
 from services.tools.audit.run import audit
 from tests.cluster.harness import until
@@ -22,7 +23,7 @@ from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.psp import API_KEY
 from tests.services.helpers.shop import Outbox, Person, problem
-from tests.services.orders.fulfilment.test_holds import SALE, guest_order, sold, to_pack
+from tests.services.orders.fulfilment.test_holds import SALE, guest_order, is_held, sold, to_pack
 from tests.services.test_between_services import restored
 from tests.stores import embedded_store
 
@@ -73,6 +74,11 @@ async def test_after_a_restore_nothing_ships_or_expires_until_an_admin_has_check
         assert (await paid.get(f"/v1/packing-slips?orders={left['id']}", admin))[0]["lines"] == []
         await problem(await paid.say(admin, ship, {}), 409, "order_held")
         await problem(await paid.say(paid.staff, ship, {"has_left": True}), 409, "order_held")
+        owner = Person(left["user_id"], "", (await paid.shop.signing_key()).sign(left["user_id"], Role.CUSTOMER))
+        await problem(await paid.say(owner, f"/v1/orders/{left['id']}/cancel", {"reason": "no"}), 409, "order_in_doubt")
+        url = paid.psp.make_url(f"/control/charges/{(await paid.charges())[0].id}/chargeback")
+        async with paid.session.post(url, json={}, headers={"Authorization": f"Bearer {API_KEY}"}):
+            await is_held(paid, left, "charged_back")
         await paid.did(admin, ship, {"has_left": True})
 
         async def are_listed() -> bool:
@@ -137,12 +143,13 @@ async def test_a_withdrawn_link_does_not_come_back_and_the_guest_gets_a_new_one(
         await paid.did(paid.staff, f"{path}/withdraw-link")
 
     async with shop_from(tmp_path / "backup", outbox) as paid:
-        await confirm(paid, await paid.shop.admin())
+        await paid.did(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
         for _ in range(2):
             stolen = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})
             await problem(stolen, 401, "invalid_token")
         token = re.findall(r"token=(\S+)", (await outbox.next("order-new-link")).text)[0]
         assert (await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {token}"})).status == 200
+        assert "order-shipped" not in [mail.kind for mail in outbox.mails]  # it waits for the confirmation
 
 
 async def test_an_upgrade_is_no_restore_but_a_backup_of_the_release_before_is_one(tmp_path: Path) -> None:

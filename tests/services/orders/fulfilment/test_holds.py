@@ -6,13 +6,19 @@ import uuid
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 import kvstore
 from services.orders.fulfilment import blocks
 from services.orders.payments import changes
-from services.shared.web.tokens import Role
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.web.tokens import Role, mailbox_hash
 from services.tools.audit.run import audit
+from services.users.credentials import read_user
+from services.users.public_events import OLD_BLOCKS_SENT, send_old_blocks
+from services.users.records import user_key
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.fake_stripe import RETURN_URL, fake_stripe, signed
@@ -142,9 +148,13 @@ async def test_a_block_holds_all_orders_of_the_mailbox_until_they_are_released(
         thief, admin = await paid.shop.register(), await paid.shop.admin()
         alias = thief.email.upper().replace("@", "+2@")
         earlier, own, honest = await as_guest(alias), await sold(paid, thief), await as_guest("ada@example.com")
+        await paid.did(paid.staff, f"/v1/orders/{own['id']}/shipments", {})
         await change_block("PUT", {"reason": "stolen cards"})
-        await is_held(paid, own, "customer_blocked")
         await is_held(paid, earlier, "customer_blocked")
+        await paid.did(paid.staff, f"/v1/orders/{own['id']}/shipments/1/lose", {"reason": "it never came"})
+        await is_held(paid, own, "customer_blocked")
+        hashed = mailbox_hash(thief.email).encode()
+        assert [one.key async for one in store.scan(prefix=b"") if hashed in one.value] == []
         sign = (await paid.shop.signing_key()).sign
         second_account = Person(7, alias, sign(7, Role.CUSTOMER, email=alias))
         for later in (await as_guest(thief.email), await sold(paid, second_account)):
@@ -161,3 +171,24 @@ async def test_a_block_holds_all_orders_of_the_mailbox_until_they_are_released(
         assert await codes_of(paid, await as_guest("ada@example.com")) == []
         await paid.stop_workers()
         assert (await audit(store)).violations == []
+
+
+async def test_a_block_of_the_release_before_holds_orders_once(
+    store: kvstore.Client, tmp_path: Path, cheap_hashes: None
+) -> None:
+    async def block_without_event(txn: kvstore.Transaction) -> None:
+        user = msgspec.structs.replace((await read_user(store, txn, thief.id)).user, is_blocked=True)
+        txn.put(user_key(user.id), await personal_data(store, Service.USERS).encode(user, user.id))
+        txn.delete(OLD_BLOCKS_SENT)
+
+    async with PaidShop(store, tmp_path, with_users=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100)
+        thief = await paid.shop.register()
+        order = await sold(paid, thief)
+        await store.run_transaction(block_without_event)
+        await send_old_blocks(store)
+        await is_held(paid, order, "customer_blocked")
+        await is_held(paid, (await guest_order(paid, thief.email))["order"], "customer_blocked")
+        logged = await store.range(prefix=b"users/events/")
+        await send_old_blocks(store)
+        assert (await store.range(prefix=b"users/events/")).records == logged.records
