@@ -147,8 +147,8 @@ async def test_a_restore_brings_back_no_contact_that_a_guest_has_erased(
         of_users = {"one cluster": store, "orders": second_store, "both clusters": older}[lost]
         await compare_erased(of_users, listed)
         async with PaidShop(store, tmp_path, store_of_users=of_users, with_users=True) as paid:
-            await soon(lambda: is_missing(paid, f"{path}/contact", guest))
-            assert (await paid.get(path, guest))["proof_kept_until"]
+            await soon(lambda: is_missing(paid, f"{path}/contact", paid.staff))
+            assert (await paid.get(path, paid.staff))["proof_kept_until"]
             assert (await audit(store, store_of_users=of_users)).violations == []
 
 
