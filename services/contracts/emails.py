@@ -25,7 +25,7 @@ EMAIL_BYTES_MAX: Final = 254  # the longest path of RFC 5321, without its angle 
 EMAIL_SCHEMA: Final = {"format": "email", "not": {"pattern": r"=\?|[@.]([Aa][Rr][Pp][Aa]|invalid|localhost|onion)$"}}
 
 # The large providers at which `a.da@` and `ada@` are the same person. At most others they are two.
-_IGNORE_DOTS: Final = frozenset({"gmail.com", "googlemail.com", "pm.me", "proton.me", "protonmail.com"})
+_IGNORE_DOTS: Final = frozenset({"gmail.com", "pm.me", "proton.me", "protonmail.com"})
 
 # Some companies use `.local` in their own network. The library's
 # documentation says to change this list.
@@ -66,6 +66,7 @@ def inbox_of(email: str) -> str:
     from + to @, and without dots that the provider ignores. Unlike `mailbox_of`, it is safe to send a secret there."""
     local, _, domain = email.lower().rpartition("@")
     local = local.partition("+")[0] or local
+    domain = "gmail.com" if domain == "googlemail.com" else domain
     return f"{local.replace('.', '') if domain in _IGNORE_DOTS else local}@{domain}"
 
 
