@@ -24,7 +24,7 @@ import sys
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
@@ -42,10 +42,12 @@ from services.shared.work import jobs
 from services.tools.audit.credit import CreditBooks
 from services.tools.audit.findings import Findings
 from services.tools.audit.view import View
+from services.tools.shoppers.accounts import Account
 from services.tools.shoppers.client import Refused
 from services.tools.shoppers.command import ShoppersReport, report_of, staff_of
 from services.tools.shoppers.simulation import Options as ShoppersOptions
 from services.tools.shoppers.simulation import Simulation
+from services.users.credentials import read_user, write_user
 from tests.campaign import Campaign, Promise, Violation, checking, clock, option, table, together
 from tests.chaos_shop import books, stripe_adapter
 from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane
@@ -179,6 +181,7 @@ class ShopChaos(Campaign[Options]):
                 async with Simulation.open(shoppers, staff) as simulation:
                     self.simulation = simulation
                     await simulation.staff_account.ask("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
+                    await _verify_emails(shop, simulation.accounts)
                     leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
                     late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
                     world = World(shop, store, simulation, leavers, provider, stripe, late_money, mails)
@@ -588,6 +591,20 @@ class ShopChaos(Campaign[Options]):
             ]
             lines += table("Latencies, faults included", "endpoint | requests | p50 ms | p99 ms | longest ms", rows)
         return lines + super().details()
+
+
+async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
+    """Mark the emails of these accounts as verified, so that they may pay cash on delivery."""
+
+    async def verify(txn: kvstore.Transaction) -> None:
+        for account in accounts:
+            user = (await read_user(store, txn, account.user_id)).user
+            await write_user(store, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+
+    async with shop.clusters[Service.USERS].client() as store:
+        await store.run_transaction(verify)
+    for account in accounts:
+        await account.sign_in()  # only a new token says it
 
 
 def _finding(stripe: FailingStripe) -> dict[str, str]:

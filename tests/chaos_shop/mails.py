@@ -6,7 +6,7 @@ from collections import Counter
 from functools import cache
 
 import kvstore
-from services.contracts.orders import RefundOrigin, is_guest
+from services.contracts.orders import RefundOrigin
 from services.contracts.states import RefundState
 from services.orders.mails.contents import EXAMPLES
 from services.orders.order.mail_jobs import OrderMail
@@ -28,9 +28,7 @@ async def lost_mails(store: kvstore.Client, server: MailServer) -> tuple[int, li
         if found is None or not found.has_address:
             continue
         refunds = [one for one in found.refunds.values() if one.origin is RefundOrigin.SHOP]
-        # An unproved mailbox gets only a few of these in a day, and many shoppers share an account.
-        is_within_budget = order.is_proved or is_guest(order.user_id)
-        wanted[order.number, OrderMail.RECEIVED] = int(not order.with_payment and is_within_budget)
+        wanted[order.number, OrderMail.RECEIVED] = int(not order.with_payment)
         wanted[order.number, OrderMail.PAID] = int(bool(order.captured and order.shipments))
         wanted[order.number, OrderMail.SHIPPED] = order.shipments
         wanted[order.number, OrderMail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)

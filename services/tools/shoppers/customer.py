@@ -214,6 +214,8 @@ class Customer:
         placement = self._ledger.asks(account, lines, cart_id)
         if "ship_to" in body:
             email = f"buyer-{self._chance.getrandbits(64):x}@example.com"  # one mailbox would get only some mails
+            if self._method and self._method["flow"] == "on_delivery":  # that needs the account's own email
+                email = self._account.email
             body = body | {"contact": {"email": email, "language": self._chance.choice(("en", "zh"))}}
             if self._happens(0.2):
                 body["bill_to"] = self._chance.choice(ADDRESSES)
