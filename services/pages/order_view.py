@@ -32,7 +32,7 @@ from services.shared.web.paging import Page
 _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 
 # No provider works on a bank transfer or on cash. So these states are told in other words.
-_BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "pending": "to_be_sent"}
+_BY_HAND = {"authorising": "created", "authorised": "due_on_delivery", "pending": "to_be_sent", "voided": "cancelled"}
 
 
 class OrderView(OverviewBody, frozen=True):

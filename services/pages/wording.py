@@ -107,7 +107,7 @@ WORK_LISTS: Final = {
 ATTENTION: Final = {
     "late_capture": N_("The money arrived after the order had ended. Check that it was refunded."),
     "refund_failed": N_("A refund has failed. Refund again, or pay the customer in another way."),
-    "refund_by_hand": N_("Send the customer the money of the refund below. Then mark the refund as paid."),
+    "refund_by_hand": N_("Send the refund to the customer yourself. Then press “I have sent the money” at the order."),
     "paid_twice": N_("The customer also paid an attempt that had ended. Refund that money at the provider."),
     "own_order": N_("A member of staff has decided on their own order. Check its prices, coupon and payments."),
     "partly_paid": N_("Only a part of the money was captured. Cancel the goods that are not paid, or the order."),
@@ -136,7 +136,8 @@ OWNER_MAILS: Final = {
 }
 ALARMS: Final = {
     "unpaid_orders": N_(
-        "There were too many unpaid orders, so the shop refused further ones. Cancel those that look false."
+        "There were too many unpaid orders, so the shop refused further ones. Cancel those that look fake, or raise the"
+        " limits under “Setup”."
     ),
     "damaged_record": N_(
         "A stored record is damaged, so a list, an export or a figure may lack it. The service's log names the record."
@@ -244,6 +245,7 @@ REFUSALS: Final = {
     "sale_running": N_("A flash sale is running already."),
     "invalid_link": N_(
         "This link is not complete, is too old, or was replaced. Open the link in the newest email about your order."
+        " A new one may take some minutes to come. If that does not help, please contact the shop."
     ),
     "refund_owed": N_("Nothing is erased, because we may have to ask you about a refund. Try again when it is paid."),
     "not_quoted": N_("Nothing is ordered yet. Check the costs for this country and coupon, then order."),

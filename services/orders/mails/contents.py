@@ -61,7 +61,7 @@ _MESSAGE: Final = "We are sorry."
 _DOCUMENT: Final = "https://shop.example/orders/1/documents"
 # The values of each template, to try it.
 EXAMPLES: Final[dict[str, dict[str, Any]]] = {
-    OrderMail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False},
+    OrderMail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY},
     OrderMail.PAYMENT_DUE: {**_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY},
     OrderMail.PAY_AGAIN: {**_OF_ORDER, "pay_by": _PAY_BY},
     OrderMail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
@@ -124,7 +124,7 @@ def values_of(
         seller = papers.invoicing.seller if papers.invoicing else None
         values["seller"], values["vat_id"] = (_lines(seller.address, language), seller.vat_id) if seller else ([], "")
         values["has_terms"] = bool(papers.attachments)
-    if kind in (OrderMail.PAYMENT_DUE, OrderMail.PAY_AGAIN):
+    if kind in (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE, OrderMail.PAY_AGAIN):
         zone = ZoneInfo(papers.invoicing.time_zone if papers.invoicing else "UTC")
         values["pay_by"] = f"{datetime.fromtimestamp(order.expires_ms // 1000, zone):%Y-%m-%d %H:%M %Z}"
     if kind in (OrderMail.PAID, OrderMail.INVOICE_REISSUED, OrderMail.REFUNDED):

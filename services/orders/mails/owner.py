@@ -19,11 +19,13 @@ import kvstore
 from services.contracts.orders import HoldReason, Step
 from services.contracts.shop import OwnerMailKind
 from services.orders.mails.contents import OWNER_SUMMARY, money_text
-from services.orders.order.mail_jobs import CANCELLED
+from services.orders.order.mail_jobs import CANCELLED, news_for_shop
+from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG, shop_news_in
-from services.orders.order.records import decode_order, order_key
+from services.orders.order.records import order_key
+from services.orders.payments.payment_rules import REFUND_BY_HAND
 from services.orders.shop.alarms import recent_alarms
-from services.orders.shop.damage import readable
+from services.orders.shop.damage import DAMAGED, report_damage
 from services.orders.shop.records import OWNER_KEY, UNSENT_KEY, StoredOwner
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
@@ -106,7 +108,7 @@ async def sum_up(store: kvstore.Client) -> bool:
     for record in page.records:
         unsent.after = record.key.decode()
         for order_id, name in shop_news_in(record):
-            heading = name if name in _KINDS else _HELD if name in tuple(HoldReason) else _ATTENTION
+            heading = _heading(name)
             if _KINDS[heading] in kinds and order_id not in (orders := unsent.news.setdefault(heading, Orders())).ids:
                 orders.count, orders.ids = orders.count + 1, [*orders.ids, order_id][:_NAMED_MAX]
     writes: list[kvstore.Operation] = []
@@ -127,6 +129,12 @@ async def sum_up(store: kvstore.Client) -> bool:
     return not (result.succeeded and page.more)  # if another process was faster, it does the rest
 
 
+def _heading(notice: str) -> str:
+    if notice == REFUND_BY_HAND:  # otherwise the same refund would stand under two headings
+        return Step.SEND_REFUND
+    return notice if notice in _KINDS else _HELD if notice in tuple(HoldReason) else _ATTENTION
+
+
 async def _alarms(store: kvstore.Client) -> dict[str, int]:
     raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alarms(store)).items()}
     parked = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
@@ -134,16 +142,22 @@ async def _alarms(store: kvstore.Client) -> dict[str, int]:
 
 
 async def summary_values(store: kvstore.Client, job: kvstore.Job, language: str, shop_url: str) -> dict[str, Any]:
-    """Return the values of a summary, as `EXAMPLES` has them. They have no personal data. Raises `KvError`."""
+    """Return the values of a summary, as `EXAMPLES` has them. They have no personal data. An order that staff have
+    dealt with meanwhile is left out, so that nobody sends a parcel or a refund twice. Raises `KvError`."""
     news, topics = msgspec.convert(job.arguments["news"], dict[str, Orders]), []
     for name in filter(news.__contains__, _KINDS):
-        orders = [
-            {
-                "number": order.number,
-                "total": money_text(order.total, order.currency, language),
-                "link": f"{shop_url}/staff/orders/{order.id}",
-            }
-            for order in await readable(store, await read_keys(store, map(order_key, news[name].ids)), decode_order)
-        ]
-        topics.append({"name": str(name), "count": news[name].count, "orders": orders})
+        count, orders = news[name].count, []
+        for order_id in news[name].ids:
+            try:
+                found = await OrderStore(store).read(order_id)
+            except DAMAGED:
+                await report_damage(store, order_key(order_id))
+                continue
+            if found is None or name not in map(_heading, news_for_shop(None, found)):
+                count -= 1
+                continue
+            total = money_text(found.order.total, found.order.currency, language)
+            orders.append({"number": found.order.number, "total": total, "link": f"{shop_url}/staff/orders/{order_id}"})
+        if count:
+            topics.append({"name": str(name), "count": count, "orders": orders})
     return {"alarms": job.arguments["alarms"], "topics": topics}

@@ -19,7 +19,6 @@ import kvstore
 from kvstore import JobRun
 from services.contracts.orders import is_guest
 from services.contracts.shop import KnownShop
-from services.contracts.states import OrderState
 from services.orders.mails.budget import HOUR_MS, MailBudget, is_counted
 from services.orders.mails.contents import CONFIRMATIONS, OWNER_SUMMARY, values_of
 from services.orders.mails.owner import summary_values
@@ -95,7 +94,7 @@ class OrderMails:
         is_usual_sale = order.is_first_paying or (order.paid_ms and order.events == len(first_events(order)))
         restore = Restore() if is_usual_sale else await read_restore(self._store)
         # The email may ask for money that has come, or go to a person whose erasure is not repeated yet.
-        if restore.doubts(order_id) and (order.state is OrderState.PENDING_PAYMENT or kind is not OrderMail.NEW_LINK):
+        if restore.doubts(order_id) and kind is not OrderMail.NEW_LINK:
             return [jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + PAUSE_MS, **job.arguments)]
         order = replace(order, withdrawn_links=link_number(order, restore))
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
@@ -126,11 +125,12 @@ class OrderMails:
         return []
 
     async def _send_summary(self, job: kvstore.Job) -> list[kvstore.Operation]:
-        """Send a summary, if the owner still has an address. Raises `NotSent`."""
+        """Send a summary, if the owner still has an address, and something in it is still true. Raises `NotSent`."""
         owner = await read_owner(self._store)
         if owner.email:
             values = await summary_values(self._store, job, owner.language, self._templates.shop_url)
-            await self._deliver(job.subject, OWNER_SUMMARY, owner.email, owner.language, values)
+            if values["alarms"] or values["topics"]:
+                await self._deliver(job.subject, OWNER_SUMMARY, owner.email, owner.language, values)
         return []
 
     async def _deliver(

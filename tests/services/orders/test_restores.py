@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -135,14 +136,26 @@ async def test_a_withdrawn_link_does_not_come_back_and_the_guest_gets_a_new_one(
     tmp_path: Path, cheap_hashes: None
 ) -> None:
     outbox = Outbox()
-    async with embedded_store(tmp_path / "store") as store, PaidShop(store, tmp_path, mailer=Outbox()) as paid:
+    async with (
+        embedded_store(tmp_path / "store") as store,
+        PaidShop(store, tmp_path, all_methods=True, mailer=Outbox()) as paid,
+    ):
         await paid.shop.stock(paid.staff, "cup", 100)
         placed = await guest_order(paid, "ada@example.com")
         path = f"/v1/orders/{placed['order']['id']}"
+        body = SALE | {"payment": {"provider": "bank_transfer"}, "contact": {"email": "bob@example.com"}}
+        key = {"Idempotency-Key": uuid.uuid4().hex}
+        unpaid = await (await paid.shop.orders.post("/v1/guest-orders?wait=10", json=body, headers=key)).json()
+        await paid.did(paid.staff, f"/v1/orders/{unpaid['order']['id']}/confirm-email", {})
         await store.backup(tmp_path / "backup")
         await paid.did(paid.staff, f"{path}/withdraw-link")
 
     async with shop_from(tmp_path / "backup", outbox) as paid:
+        old = {"Authorization": f"Bearer {unpaid['token']}"}
+        await problem(
+            await paid.shop.orders.get(f"/v1/orders/{unpaid['order']['id']}", headers=old), 401, "invalid_token"
+        )
+        assert (await outbox.next("order-new-link")).to == "bob@example.com"  # it does not wait for the admin
         await paid.did(await paid.shop.admin(), f"{path}/shipments", {"has_left": True})
         for _ in range(2):
             stolen = await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {placed['token']}"})

@@ -109,7 +109,7 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
 
         sign_in(owner, re.findall(r"with the password (\S+)", said)[0])
         set_up(owner, tmp_path / "products.csv")
-        buy(customer)
+        buy(customer, mails)
         ship(owner)
         customer.sees("#waits", "on its way with DHL")
         customer.press(re.compile("Invoice 000001"))
@@ -177,7 +177,7 @@ def set_up(owner: Reader, products: Path) -> None:
     expect(page.locator("#all-done")).to_have_text("All steps are done.")
 
 
-def buy(customer: Reader) -> None:
+def buy(customer: Reader, mails: MailServer) -> None:
     customer.page.goto("/")
     customer.press(re.compile("Linen shirt"))
     customer.press(re.compile(r"^\s*M\s*$"))
@@ -186,6 +186,12 @@ def buy(customer: Reader) -> None:
     address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
     customer.type({"Email": "ada@example.com", **address})
     customer.press(re.compile("Order and pay €46.90"))
+    block_until(lambda: any(to == ["ada@example.com"] for to, _ in mails.mails))
+    text = next(mail for to, mail in mails.mails if to == ["ada@example.com"]).get_body(("plain",))
+    assert text is not None
+    assert re.search(r"confirm it by \d{4}-", text.get_content())
+    customer.page.goto(re.findall(r"http\S+", text.get_content())[0])
+    customer.press("Confirm my order")
     customer.sees("main", "IBAN DE00")
 
 

@@ -13,8 +13,12 @@ from services.orders.mails import owner
 from services.orders.order.public_events import EVENT_LOG, shop_news
 from services.orders.shop.alarms import raise_alarm
 from services.orders.shop.records import StoredOwner, alarm_key, owner_write
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from tests.services.helpers.job_runs import decode_job
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import Outbox, problem
+from tests.services.orders.fulfilment.test_holds import sold
 from tests.services.orders.mails.test_order_mails import CARD, QUEUE, ordered
 
 
@@ -53,6 +57,16 @@ async def test_the_owner_is_told_of_an_order_a_return_and_a_hold(
         await paid.did(paid.staff, f"{path}/returns/1/approve", {"note": "Send it to 1 Yard."})
         approved = await outbox.next("order-return")
         assert ("is approved" in approved.subject, "Send it to 1 Yard." in approved.text) == (True, True)
+
+
+async def test_a_summary_leaves_out_what_staff_have_done_meanwhile(paid: PaidShop) -> None:
+    await paid.shop.stock(paid.staff, "cup", 100)
+    shipped, waiting = await sold(paid, paid.buyer), await sold(paid, paid.buyer)
+    await paid.did(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
+    news = {"ship": {"count": 12, "ids": [shipped["id"], waiting["id"]]}, "held": {"count": 1, "ids": [waiting["id"]]}}
+    job = decode_job(jobs.put(Service.ORDERS, jobs.MAIL_JOB, "1", news=news, alarms=[]).value)
+    (topic,) = (await owner.summary_values(paid.shop.store, job, "en", ""))["topics"]
+    assert (topic["count"], [one["number"] for one in topic["orders"]]) == (11, [waiting["number"]])
 
 
 async def test_a_flash_sale_gives_a_summary(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
