@@ -40,7 +40,7 @@ from services.orders.mails.sending import OrderMails
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.restores import watching_for_restores
+from services.orders.order.restores import read_restore, watch_for_restores
 from services.orders.order.texts import open_texts
 from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.declines import Declines
@@ -161,8 +161,8 @@ def create_app(
     app = new_app(store, api, access_log)
     app[STATE].warmed_up = search.was_filled
     app.cleanup_ctx.append(partial(keys_checked, store, Service.ORDERS))
-    app.cleanup_ctx.append(partial(watching_for_restores, store))  # before the keys are written again
-    app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS)))
+    app.cleanup_ctx.append(beside(partial(watch_for_restores, store)))
+    app.cleanup_ctx.append(beside(partial(keep_unlocked, store, Service.ORDERS, read_restore)))
     app.cleanup_ctx.append(beside(keys.run))
     app.cleanup_ctx.append(beside(reports.run))
     app.cleanup_ctx.append(beside(index.keep_reading))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 import structlog
@@ -85,14 +85,18 @@ async def _check(store: kvstore.Client, service: Service) -> None:
             return
 
 
-async def keep_unlocked(store: kvstore.Client, service: Service) -> None:
+async def keep_unlocked(
+    store: kvstore.Client, service: Service, notice: Callable[[kvstore.Client], Awaitable[object]]
+) -> None:
     """Unlock the keys after each restore, until the task is cancelled. That puts them under the present master key.
-    This is for a service without keys of customers: it has nothing to erase first."""
+    This is for a service without keys of customers: it has nothing to erase first. `notice` is called before,
+    because the keys may be the only sign of the restore."""
     personal = personal_data(store, service)
     while True:
         try:
             await personal.poll()
             if personal.are_locked:
+                await notice(store)
                 await personal.unlock()
         except kvstore.KvError as error:
             log.warning("cannot read the service's keys now", code=error.code)

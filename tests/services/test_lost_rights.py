@@ -36,6 +36,7 @@ GUARDED_ALONE = {
     "delete_text",
     "send_test_mail",
     "put_owner_mails",
+    "put_budget",
     "replace_product",
     "add_picture",
     "replace_category",

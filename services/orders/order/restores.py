@@ -21,12 +21,10 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import AsyncIterator
 from typing import Final
 
 import msgspec
 import structlog
-from aiohttp import web
 from msgspec import Struct
 from msgspec.structs import replace
 
@@ -127,28 +125,15 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
         await store.txn([unchanged], [kvstore.Put(RESTORE_KEY, encode(restore)), *writes])
 
 
-async def watching_for_restores(store: kvstore.Client, _: web.Application) -> AsyncIterator[None]:
-    """Look for a restore before the service takes requests, and then as long as it runs."""
-
-    async def keep_looking() -> None:
-        for number in itertools.count(1):
-            await asyncio.sleep(_LOOK_EVERY_S)
-            await _look(store, writes=number % _LOOKS_PER_WRITE == 0)
-
-    await _look(store, writes=False)
-    looking = asyncio.create_task(keep_looking())
-    yield
-    looking.cancel()
-    await asyncio.wait((looking,))
-
-
-async def _look(store: kvstore.Client, *, writes: bool) -> None:
-    """Raise the alarm if a restore waits for an admin. With `writes`, also write the record again."""
-    try:
-        restore, unchanged = await read_stored_restore(store)
-        if restore.is_open:
-            await raise_alarm(store, Alarm.RESTORED)
-        if writes:
-            await store.txn([unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
-    except kvstore.KvError as error:
-        log.warning("cannot look for a restore now", code=error.code)
+async def watch_for_restores(store: kvstore.Client) -> None:
+    """Raise the alarm while a restore waits for an admin, until the task is cancelled."""
+    for number in itertools.count(1):
+        try:
+            restore, unchanged = await read_stored_restore(store)
+            if restore.is_open:
+                await raise_alarm(store, Alarm.RESTORED)
+            if number % _LOOKS_PER_WRITE == 0:
+                await store.txn([unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
+        except kvstore.KvError as error:
+            log.warning("cannot look for a restore now", code=error.code)
+        await asyncio.sleep(_LOOK_EVERY_S)

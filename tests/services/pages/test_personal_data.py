@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from services.contracts.addresses import AddressInput
 from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.order.texts import TYPED, open_texts
 from services.shared.store.idempotency import answers_of
@@ -37,11 +38,12 @@ def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoin
     names = {
         field.name
         for one in endpoints.values()
-        if one.path.startswith("/v1/orders/{id}/") and one.body is not None and not one.path.endswith("/ship-to")
+        if one.path.startswith("/v1/orders/{id}/")
+        and one.body not in (None, AddressInput)  # it is encrypted as a whole
         for field in msgspec.structs.fields(one.body)
         if "pattern=" in str(field.type) and "tuple" not in str(field.type)
     }
-    assert names - {"text", "token", "provider", "return_url"} == set(TYPED) - {"cancel_reason"}
+    assert names - {"text", "token", "provider", "return_url", "code"} == set(TYPED) - {"cancel_reason"}
 
 
 async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> None:

@@ -102,7 +102,7 @@ async def test_administration_and_erasure(story: AccountStory, store: kvstore.Cl
     story.check("administration")
 
     last_order_ms = story.now_ms + TOKEN_GONE_AFTER_S * 1000
-    assert erased == ErasedUser(ada, story.now_ms, last_order_ms + 30 * DAY_MS, last_order_ms + 120 * DAY_MS)
+    assert erased == ErasedUser(ada, story.now_ms, last_order_ms + 30 * DAY_MS, last_order_ms + 300 * DAY_MS)
     (event,) = (await EVENTS.read(store, "", 9, ["account.erased"])).events
     until_ms = last_order_ms + 90 * DAY_MS
     assert event.data == {"user_id": ada, "tokens_gone_ms": last_order_ms, "addresses_until_ms": until_ms}

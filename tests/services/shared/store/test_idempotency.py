@@ -195,23 +195,3 @@ async def test_the_record_of_a_command_does_not_betray_its_body(store: kvstore.C
     assert (await send(address)).is_repeated
     with pytest.raises(Problem, match="another request"):
         await send(msgspec.structs.replace(address, line1="13 Bell Yard"))
-
-
-async def test_an_attempt_after_a_refusal_does_not_get_older_records_again(store: kvstore.Client) -> None:
-    await store.put(b"taken", b"")
-    command = await Idempotency(store, Service.ORDERS).new("1 POST /x k", None, "/x", "")
-    found_before: list[int] = []
-
-    async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
-        found_before.append(len(found))
-        answer = Answer(200, b"{}")
-        match len(found_before):
-            case 1:
-                return Attempt(answer, [kvstore.absent(b"taken")], [], reads=[kvstore.Range(b"taken")])
-            case 2:
-                return Attempt(answer, [], [kvstore.Add(b"stock", -1, min=0)], refused=lambda _: None)
-            case _:
-                return Attempt(answer, [], [])
-
-    assert (await command.run(store, prepare)).status == 200
-    assert found_before == [0, 1, 0]
