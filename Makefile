@@ -13,7 +13,7 @@ BIN := $(VENV)/bin
 .DEFAULT_GOAL := help
 # Many container images set this. Then each of the hundreds of processes that the tests start would compile the project.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help run shop check test lint docs verify sim chaos bench browser-deps bench-deps clean $(VENV)/collect.log
+.PHONY: help run shop check test lint docs verify sim chaos bench browser-deps bench-deps clean _clusters _while-idle
 
 help:
 	@echo "Every day"
@@ -38,18 +38,21 @@ help:
 	@echo "  make bench-deps       install the peers of the benchmarks: etcd, PostgreSQL, Redis, wrk"
 
 # Both installations use these commands. $(1) is the extras to install. pip's output is shown only when it fails.
-# PIP_CONSTRAINT, unlike -c, also holds inside pip's build environments; pysyncobj comes as source and is built there.
+# The pip that comes with Python 3.11 needs twice as long as the one of constraints.txt. So that one is installed first.
+# pysyncobj comes as source, and is built in an environment of its own.
 # pip would compile the packages on one core, which is half of its time. compileall uses all cores, and
-# leaves out large folders that nothing imports.
+# leaves out large folders of which little or nothing is imported.
+PIP := PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --constraint constraints.txt --no-compile
+UNCOMPILED := /(tests?|geodata|carrierdata|typeshed|pip|mypyc?|stripe|textual|fontTools|setuptools)/
 define install
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 	    || { echo "$(PYTHON) is too old: Python 3.11 or newer is needed (PYTHON=... chooses another)"; exit 1; }
 	@test -x $(BIN)/python || { echo "Creating the virtual environment $(VENV) with $(PYTHON)"; $(PYTHON) -m venv $(VENV); } \
 	    || { rm -rf $(VENV); echo "Install python3-venv, then try again"; exit 1; }
 	@echo "Installing .[$(1)] and what it needs into $(VENV)"
-	@PIP_CONSTRAINT=constraints.txt PIP_DISABLE_PIP_VERSION_CHECK=1 $(BIN)/python -m pip install --use-pep517 --no-compile \
-	    --editable '.[$(1)]' > $(VENV)/pip.log 2>&1 || { cat $(VENV)/pip.log; exit 1; }
-	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '/(tests?|geodata|carrierdata|typeshed|pip)/' $(VENV)/lib
+	@{ $(PIP) pip && $(PIP) --build-constraint constraints.txt --editable '.[$(1)]'; } > $(VENV)/pip.log 2>&1 \
+	    || { cat $(VENV)/pip.log; exit 1; }
+	@$(BIN)/python -W ignore -m compileall -qq -j 0 -x '$(UNCOMPILED)' $(VENV)/lib
 	@touch $@
 endef
 
@@ -92,20 +95,23 @@ check: lint
 	@$(BIN)/python -m tests.affected $(NEAR)
 
 # Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
-# once than cores. Clusters of processes and the simulation need more of the processor. So they come last, three at a time.
+# once than cores. Clusters of processes and the simulation need more of the processor, so only three run at a time.
 # If tests/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 test: $(VENV)/installed-to-test
-	@$(MAKE) --no-print-directory -j 2 lint $(VENV)/collect.log
+	@$(MAKE) --no-print-directory -j 2 _while-idle _clusters
 	@echo "pytest, six at a time: what is quick, and the pages in a browser"
 	@TMPDIR="$$($(BIN)/python -m tests.in_memory)" \
 	    $(BIN)/python -m pytest -n 6 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
-	@echo "pytest, three at a time: clusters and simulation"
+
+_clusters:
+	@echo "pytest, three at a time: clusters and simulation. Meanwhile: lint"
 	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/simulation
 
-# mypy needs only one core. Meanwhile the other one compiles the tests, which each worker of pytest would do by itself.
-$(VENV)/collect.log: $(VENV)/installed-to-test
-	@$(BIN)/python -m pytest --collect-only -qq > $@ 2>&1 || { cat $@; exit 1; }
+# This takes the CPU time that the clusters leave. It also compiles the tests, or each worker of pytest would do that.
+_while-idle:
+	@nice -n 19 $(MAKE) --no-print-directory lint
+	@nice -n 19 $(BIN)/python -m pytest --collect-only -qq > $(VENV)/collect.log 2>&1 || { cat $(VENV)/collect.log; exit 1; }
 
 docs: $(VENV)/installed-to-test
 	@echo "sphinx-build"

@@ -12,6 +12,15 @@ WIDE, NARROW = ViewportSize(width=1280, height=860), ViewportSize(width=360, hei
 # Otherwise Chromium keeps calling its maker's servers.
 QUIET = ["--disable-background-networking", "--disable-component-update", "--disable-sync", "--disable-quic"]
 QUIET += ["--disable-gpu", "--disable-software-rasterizer"]  # or it spends much time on imitating a graphics card
+# Even without a screen, Chromium makes its own toolbar of web pages. That costs over a second for each window.
+_TOOLBAR = "WebUIOmniboxPopup,WebUIOmniboxAimPopup,InitialWebUI,WebUIReloadButton,SpareRendererForSitePerProcess"
+# Only the last --disable-features counts. So this repeats the one of Playwright.
+_OF_PLAYWRIGHT = (
+    "AimEnabled,AvoidCorsURLLoaderRestartOnRedirect,AvoidUnnecessaryBeforeUnloadCheckSync,DestroyProfileOnBrowserClose,"
+    "HttpsFirstBalancedModeAutoEnable,HttpsUpgrades,LensOverlay,MediaRouter,NetworkTimeServiceQuerying,"
+    "OptimizationHints,PaintHolding,PreconnectToSearch,ThirdPartyStoragePartitioning"
+)
+QUIET += ["--kiosk", f"--disable-features={_TOOLBAR},{_OF_PLAYWRIGHT}"]
 
 
 def chromium() -> str | None:

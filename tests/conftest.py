@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 import hypothesis
 import pytest
+import structlog
 from hypothesis.internal.conjecture import engine
 
 from kvstore.cli import GC_THRESHOLDS
@@ -35,6 +36,8 @@ use_short_segments()
 # No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.
 # httpx refuses an empty file.
 os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "fakes" / "nobody.crt")
+# To draw one traceback with rich, with the variables of all its frames, takes a quarter of a second.
+structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 # These helpers contain assertions, and pytest must show the compared values.
 pytest.register_assert_rewrite("tests.kvstore.state.access_rights", "tests.services.orders")
 

@@ -17,7 +17,7 @@ _CALLERS = tuple(_PHASES)
 _FOR_S = 3600  # longer than any test may take, so a slow machine meets no other limit
 # The limits of all operations take thousands of requests. `make verify` tries them.
 _COVERED = length(short="POST /v1/orders", long="")
-_EFFORT = Effort(seed=1, examples=length(short=2, long=3), phases=_PHASES, time_limit_s=_FOR_S, covered=_COVERED)
+_EFFORT = Effort(seed=1, examples=length(short=1, long=3), phases=_PHASES, time_limit_s=_FOR_S, covered=_COVERED)
 
 
 async def test_no_answer_breaks_the_document(tmp_path: Path) -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from tests.chaos.campaign import Chaos, Options
 from tests.chaos.meter import Kind, Span, by_kind, latency, longest_gap, slowest, throughput
-from tests.chaos.plot import sort_of
 from tests.chaos.report import Statistics
 from tests.chaos.schedule import ROUND
 
@@ -105,5 +104,7 @@ def test_a_written_report_can_be_read_again_and_has_a_picture(lasted_s: float, t
 
 
 def test_every_kind_of_fault_has_a_colour() -> None:
+    from tests.chaos.plot import sort_of  # matplotlib is slow to import, and each worker of pytest reads this file
+
     sorts = {sort_of(entry.fault.kind) for entry in ROUND}
     assert sorts == {"leader killed", "killed or paused", "network", "disk", "members, restarts, hand-over"}

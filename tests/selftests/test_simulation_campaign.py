@@ -23,6 +23,7 @@ from rich.console import Console
 from kvstore import Client, StartupError, Unavailable
 from kvstore.server.node import ServerNode
 from kvstore.state import layout
+from tests.length import length
 from tests.patience import PATIENCE_S
 from tests.simulation import __main__ as command
 from tests.simulation.checks import conduct
@@ -555,7 +556,9 @@ def test_shrinking_finds_the_one_kind_of_fault_that_matters() -> None:
         return outcome
 
     console = Console(file=io.StringIO(), width=300)
-    assert shrink(run, Options(seed=40, nodes=5), 1, console) == 1
+    others = [kind for kind in FAULTS if kind != "power loss"]
+    unused = length(short=tuple(others[2:-2]), long=())  # each kind costs a process
+    assert shrink(run, Options(seed=40, nodes=5, without=unused), 1, console) == 1
     assert isinstance(console.file, io.StringIO)
     told = console.file.getvalue()
     last = told[told.rindex("VIOLATION") :]

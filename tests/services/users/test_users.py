@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-from typing import Any
 from unittest.mock import patch
 
 import argon2
@@ -92,9 +91,8 @@ async def test_only_one_of_many_simultaneous_registrations_gets_the_email(shop: 
     assert len(users.records) == 1
 
 
-@pytest.mark.parametrize(
-    ("change", "pointer"),
-    [
+async def test_bad_registrations(shop: Shop) -> None:
+    for change, pointer in (
         ({"email": "ada"}, "/email"),
         ({"email": "ada@"}, "/email"),
         ({"email": "@example.com"}, "/email"),
@@ -119,11 +117,9 @@ async def test_only_one_of_many_simultaneous_registrations_gets_the_email(shop: 
         ({"age": 36.5}, "/age"),
         ({"role": "staff"}, "/role"),  # users cannot choose their role
         ({"id": 1}, "/id"),
-    ],
-)
-async def test_bad_registrations(shop: Shop, change: dict[str, Any], pointer: str) -> None:
-    found = await problem(await shop.users.post("/v1/users", json={**ADA, **change}), 422, "invalid_body")
-    assert [error["pointer"] for error in found["errors"]] == [pointer]
+    ):
+        found = await problem(await shop.users.post("/v1/users", json={**ADA, **change}), 422, "invalid_body")
+        assert [error["pointer"] for error in found["errors"]] == [pointer], change
     assert (await shop.store.range(prefix=b"users/user")).records == ()
 
 

@@ -193,16 +193,17 @@ def test_the_first_id_of_a_moment() -> None:
     assert Ids(lambda: at_ms - 1, lambda bits: 2**bits - 1).next() < first_id(at_ms)
 
 
-@pytest.mark.parametrize("name", ["placed_from", "placed_to"])
-@pytest.mark.parametrize(
-    "text",
-    ["", "today", "1767225600", "2026-03-01", "2026-03-01T12:00:00", "2026-03-01 12:00:00Z", "2026-03-01T12:00Z",
-     "2026-03-01T12:00:00,5Z", "2026-13-01T12:00:00Z", "2026-03-01T24:00:00Z", "2026-03-01T12:00:60Z",
-     "2026-02-30T12:00:00Z", "0000-01-01T00:00:00Z", "2026-03-01T12:00:00+0100", "2026-03-01T12:00:00Z\n",
-     "٢026-03-01T12:00:00Z"],
-)  # fmt: skip
-async def test_invalid_moments(shop: Shop, name: str, text: str) -> None:
-    await refused(shop, await shop.customer(), f"{name}={quote(text)}", f"/{name}", "invalid_value")
+async def test_invalid_moments(shop: Shop) -> None:
+    texts = [
+        "", "today", "1767225600", "2026-03-01", "2026-03-01T12:00:00", "2026-03-01 12:00:00Z", "2026-03-01T12:00Z",
+        "2026-03-01T12:00:00,5Z", "2026-13-01T12:00:00Z", "2026-03-01T24:00:00Z", "2026-03-01T12:00:60Z",
+        "2026-02-30T12:00:00Z", "0000-01-01T00:00:00Z", "2026-03-01T12:00:00+0100", "2026-03-01T12:00:00Z\n",
+        "٢026-03-01T12:00:00Z",
+    ]  # fmt: skip
+    customer = await shop.customer()
+    for name in ("placed_from", "placed_to"):
+        for text in texts:
+            await refused(shop, customer, f"{name}={quote(text)}", f"/{name}", "invalid_value")
 
 
 async def test_a_period_that_ends_before_it_begins_is_refused(shop: Shop) -> None:
