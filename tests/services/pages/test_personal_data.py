@@ -39,7 +39,7 @@ def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoin
         field.name
         for one in endpoints.values()
         if one.path.startswith("/v1/orders/{id}/")
-        and one.body not in (None, AddressInput)  # it is encrypted as a whole
+        and one.body not in (None, AddressInput)
         for field in msgspec.structs.fields(one.body)
         if "pattern=" in str(field.type) and "tuple" not in str(field.type)
     }
