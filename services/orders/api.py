@@ -100,7 +100,7 @@ class CancelInput(RequestBody, frozen=True):
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
-    reason: Text
+    reason: Text | None = None
     written_off: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
 
 
@@ -323,7 +323,7 @@ class OrderEndpoints:
             if draft.order.user_id != call.caller.user_id:
                 require_match(call.request)
                 draft.set(is_cancelled_by_shop=True)
-            cancellation_rules.cancel(draft, body.reason, line_items(draft, body.written_off))
+            cancellation_rules.cancel(draft, body.reason or "", line_items(draft, body.written_off))
 
         return await self._orders.change(call.command, call.caller, id, cancel)
 

@@ -149,13 +149,8 @@ def order_changes(visit: Visit) -> AsyncGenerator[None, None]:
     return visit.orders.changes(order_path(visit, "/events/stream"))
 
 
-def _reason(visit: Visit) -> str:
-    """Nobody has to say why they cancel or return something."""
-    return visit.text("reason") or visit.reader.text(N_("No reason was given"))
-
-
 async def cancel_order(visit: Visit) -> None:
-    body = {"reason": _reason(visit), "written_off": visit.pieces("written_off", may_be_none=True)}
+    body = {"reason": visit.text("reason") or None, "written_off": visit.pieces("written_off", may_be_none=True)}
     await visit.command(order_path(visit, "/cancel"), body)
     visit.say(N_("The order is being cancelled."))
 
@@ -172,5 +167,6 @@ async def change_address(visit: Visit) -> None:
 
 
 async def request_return(visit: Visit) -> None:
-    await visit.command(order_path(visit, "/returns"), {"lines": visit.pieces(), "reason": _reason(visit)})
+    reason = visit.text("reason") or visit.reader.text(N_("No reason was given"))
+    await visit.command(order_path(visit, "/returns"), {"lines": visit.pieces(), "reason": reason})
     visit.say(N_("The return is requested."))

@@ -93,7 +93,7 @@ class ReceiptInput(RequestBody, frozen=True):
 
     bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
 
-    note: Text
+    note: Text | None = None
     received: LineItems | None = None
     restocked: Annotated[tuple[LineItemInput, ...], Meta(max_length=LINES_MAX)] = ()
     refund_amount: Annotated[int, Meta(ge=0, le=AMOUNT_MAX)] | None = None
@@ -357,7 +357,9 @@ class FulfilmentEndpoints:
         def receive(draft: Draft) -> Return:
             arrived = None if body.received is None else line_items(draft, body.received)
             restocked = line_items(draft, body.restocked)
-            return fulfilment_rules.receive_return(draft, number, arrived, restocked, body.refund_amount, body.note)
+            return fulfilment_rules.receive_return(
+                draft, number, arrived, restocked, body.refund_amount, body.note or ""
+            )
 
         return await self._orders.change(call.command, call.caller, id, receive)
 

@@ -48,11 +48,11 @@ _OF_ORDER: Final = {
     "is_tax_included": True,
     "total": "€11.90",
 }
+_SELLER: Final = {"seller": ["Lamps Ltd", "1 High Street", "Leeds", "United Kingdom"], "vat_id": "GB123456789"}
 _CONFIRMATION: Final = {
     **_OF_ORDER,
     "address": ["Ada Lovelace", "12 Bell Yard", "London", "United Kingdom"],
-    "seller": ["Lamps Ltd", "1 High Street", "Leeds", "United Kingdom"],
-    "vat_id": "GB123456789",
+    **_SELLER,
     "has_terms": True,
 }
 _GOODS: Final = [{"name": "Lamp", "quantity": 1}]
@@ -75,7 +75,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
     OrderMail.CANCELLED: {**_OF_ORDER, "has_paid": False, "is_disputed": False, "message": _MESSAGE},
     OrderMail.EXPIRED: {**_OF_ORDER, "has_paid": False},
     OrderMail.NEW_LINK: _OF_ORDER,
-    OrderMail.RETURN: {**_OF_ORDER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
+    OrderMail.RETURN: {**_OF_ORDER, **_SELLER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
     OrderMail.INVOICE_REISSUED: {**_OF_ORDER, "document_link": _DOCUMENT},
     OrderMail.REFUNDED: {
         **_OF_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
@@ -121,9 +121,10 @@ def values_of(
     if kind in CONFIRMATIONS:
         # Otherwise a stranger could send any text to any mailbox, at no cost.
         values["address"] = _lines(ship_to, language) if kind is OrderMail.PAID or order.is_proved else []
+        values["has_terms"] = bool(papers.attachments)
+    if kind in (*CONFIRMATIONS, OrderMail.RETURN):
         seller = papers.invoicing.seller if papers.invoicing else None
         values["seller"], values["vat_id"] = (_lines(seller.address, language), seller.vat_id) if seller else ([], "")
-        values["has_terms"] = bool(papers.attachments)
     if kind in (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE, OrderMail.PAY_AGAIN):
         zone = ZoneInfo(papers.invoicing.time_zone if papers.invoicing else "UTC")
         values["pay_by"] = f"{datetime.fromtimestamp(order.expires_ms // 1000, zone):%Y-%m-%d %H:%M %Z}"

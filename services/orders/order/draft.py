@@ -541,11 +541,12 @@ class Draft:
         writes += self._writes.values()
         return bounded(writes, self.limits) if self.limits else writes
 
-    def _message(self) -> str:
-        """Return the reason that staff have given for a cancellation in this change. A customer's own is not mailed."""
+    def _message(self) -> str | None:
+        """Return the reason that staff have given for a cancellation in this change, or None if it is not their work.
+        A customer's own reason is not mailed."""
         if self._actor in (0, self.order.user_id):
-            return ""
-        return next((one.data["reason"] for one in self._events if one.type in _CANCELLATIONS), "")
+            return None
+        return next((one.data["reason"] for one in self._events if one.type in _CANCELLATIONS), None)
 
     def _documents(self) -> list[kvstore.Append]:
         """Return a write for each invoice or credit note that the change needs. A job gives them their numbers."""

@@ -83,12 +83,12 @@ def is_outdated(now: WithParts, notice: Notice) -> bool:
     return notice.kind not in _RECEIPTS and notice not in _of_customer(now)
 
 
-def mail_job(order: Order, notice: Notice, message: str = "") -> kvstore.Put:
+def mail_job(order: Order, notice: Notice, message: str | None = None) -> kvstore.Put:
     """Return the job of an email. `message` is a text of staff for the customer, as it is stored."""
     kind, number, detail = notice
     # The subject makes the Message-ID, and mailboxes drop a second mail with the same. A new tracking adds no event.
     subject = f"{order.id}-{order.events + order.changes}-{kind}-{number}"
-    more: dict[str, Any] = {name: text for name, text in (("detail", detail), ("message", message)) if text}
+    more: dict[str, Any] = ({"detail": detail} if detail else {}) | ({} if message is None else {"message": message})
     return jobs.put(Service.ORDERS, jobs.MAIL_JOB, subject, order=order.id, mail=kind, number=number, **more)
 
 

@@ -250,7 +250,7 @@ async def receive(visit: Visit) -> None:
     body: dict[str, Any] = {
         "received": visit.pieces(),
         "restocked": restocked,
-        "note": visit.text("note"),
+        "note": visit.text("note") or None,
     }
     if visit.text("refund_amount"):
         body["refund_amount"] = _money(visit, "refund_amount")

@@ -38,8 +38,7 @@ def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoin
     names = {
         field.name
         for one in endpoints.values()
-        if one.path.startswith("/v1/orders/{id}/")
-        and one.body not in (None, AddressInput)
+        if one.path.startswith("/v1/orders/{id}/") and one.body not in (None, AddressInput)
         for field in msgspec.structs.fields(one.body)
         if "pattern=" in str(field.type) and "tuple" not in str(field.type)
     }
@@ -172,7 +171,7 @@ async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: 
     await guest.submit("cancel")
     await guest.waits_for("The order is cancelled")
     await (await staff.open(f"/staff{path}")).submit("mark-paid-1", {"reference": "statement 7"})
-    await staff.waits_for("Send the customer the money")
+    await staff.waits_for("Send the refund to the customer")
     assert "Not sent yet" in staff.text("#refund-1")
     assert "Refund 1 · Not sent yet" in staff.text("#story")
     assert "At the provider" not in staff.text("#story")
