@@ -112,6 +112,8 @@ async def jobs_of_guests(store: kvstore.Client) -> list[kvstore.Record]:
 
 
 async def revision_of(store: kvstore.Client) -> int:
+    """Return the revision after the first write of the order service, which a background task makes at its start."""
+    await read_restore(store)
     return (await store.range(POSITION)).revision
 
 
