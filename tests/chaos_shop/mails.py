@@ -46,7 +46,7 @@ async def lost_mails(store: kvstore.Client, server: MailServer) -> tuple[int, li
 
 
 @cache
-def _subjects(kind: OrderMail) -> list[str]:
-    """Return the subject of a mail in each language, with {} for the number of the order."""
-    values = EXAMPLES[kind] | {"number": "{}"}
-    return [Templates().write("", kind, "", language, values).subject for language in ("en", "zh")]
+def _subjects(kind: OrderMail) -> set[str]:
+    """Return the subjects that a mail can have, in each language, with {} for the number of the order."""
+    forms = [EXAMPLES[kind] | {"number": "{}", "needs_confirmation": asks} for asks in (False, True)]
+    return {Templates().write("", kind, "", language, values).subject for language in ("en", "zh") for values in forms}
