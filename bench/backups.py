@@ -24,7 +24,7 @@ import kvstore
 from bench.cluster import Cluster
 from bench.results import BenchError
 from kvstore import Client, KvError, Put
-from kvstore.client.backup import back_up
+from kvstore.backup.take import back_up
 
 MIB = 1024 * 1024
 # A backup must have at least this share of a scan's rate.

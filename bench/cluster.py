@@ -16,12 +16,12 @@ from msgspec import Raw
 
 from bench.processes import Server, free_ports, wait_until
 from bench.results import BenchError
-from kvstore.cli.authority import issue, new_authority
+from kvstore.cli.certs.authority import issue, new_authority
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError, error_for
-from kvstore.system.certificates import CertificateFiles, certificate_files, client_context
 from kvstore.system.private import private
+from kvstore.system.tls.certificates import CertificateFiles, certificate_files, client_context
 
 NODES = 3
 ADMIN = "bench"  # the name of our access key, if the nodes have keys

@@ -38,8 +38,8 @@ from kvstore.protocol import codec
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.model import CloseSession, ErrorResult, OpenSession, SessionResult
-from kvstore.system.certificates import CertificateFiles, client_context
-from kvstore.system.tls import TlsStream
+from kvstore.system.tls.certificates import CertificateFiles, client_context
+from kvstore.system.tls.transport import TlsStream
 
 # If a request has no answer for this long, the cluster is not serving. Percentiles would not show this.
 ANSWER_S = 10.0

@@ -17,7 +17,7 @@ from bench import generator, machine
 from bench.generator import Outcome, Spec
 from bench.results import BenchError, Measurement, percentile
 from bench.workloads import Kind
-from kvstore.system.certificates import CertificateFiles
+from kvstore.system.tls.certificates import CertificateFiles
 
 # The time from the start signal until the warm-up begins. The generators only have to read one line.
 _START_S = 0.05

@@ -43,9 +43,9 @@ from kvstore.client.sync import (
     SyncTypedQueue,
     SyncWatch,
 )
-from kvstore.client.tls import tls_of
-from kvstore.client.transaction import Transaction
-from kvstore.client.url import parse_cluster
+from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.transport.tls import tls_of
+from kvstore.client.transport.url import parse_cluster
 from kvstore.client.watch import Watch
 from kvstore.embedded import open_embedded, open_embedded_sync
 from kvstore.protocol import defaults
@@ -112,8 +112,8 @@ from kvstore.protocol.model import (
     present,
     unchanged,
 )
-from kvstore.system.certificates import Kept
-from kvstore.system.https import accept_tls
+from kvstore.system.tls.certificates import Kept
+from kvstore.system.tls.https import accept_tls
 
 __version__ = "1.0.0"
 

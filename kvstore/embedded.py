@@ -22,12 +22,12 @@ import threading
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
 
-from kvstore.client.connection import ConnectionEvents
 from kvstore.client.forks import tell_of_forks
 from kvstore.client.loop_state import LoopState, at_end_of_loop
 from kvstore.client.loop_thread import dropped_are_closed
-from kvstore.client.receivers import Receiver, Receivers
 from kvstore.client.sync import DualClient, SyncClient
+from kvstore.client.transport.connection import ConnectionEvents
+from kvstore.client.transport.receivers import Receiver, Receivers
 from kvstore.protocol import defaults
 from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
 from kvstore.protocol.errors import StartupError, Unavailable
@@ -216,7 +216,7 @@ class EmbeddedClient(DualClient):
             from kvstore.server.assembly import build_node
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
-        from kvstore.raft.birth import founding_id
+        from kvstore.raft.membership.bootstrap import founding_id
         from kvstore.server.node import ServerOptions
 
         loop = asyncio.get_running_loop()

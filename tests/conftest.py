@@ -39,7 +39,7 @@ os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "fakes" / "nobody.crt"
 # To draw one traceback with rich, with the variables of all its frames, takes a quarter of a second.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 # These helpers contain assertions, and pytest must show the compared values.
-pytest.register_assert_rewrite("tests.kvstore.state.access_rights", "tests.services.orders")
+pytest.register_assert_rewrite("tests.kvstore.state.access.access_rights", "tests.services.orders")
 
 # The files that take longest, each more than about 20 s. They begin first. Otherwise one worker would still be busy
 # with the last of them when all others have ended.

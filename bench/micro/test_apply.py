@@ -19,7 +19,7 @@ from bench.workloads import Kind
 from kvstore.protocol import codec
 from kvstore.protocol.model import Range
 from kvstore.state.machine import Machine
-from kvstore.state.storage import RocksStorage
+from kvstore.state.storage.storage import RocksStorage
 
 KEYS = 2000
 # Rounds of each benchmark. A node applies about 200 x 256 requests between two flushes.

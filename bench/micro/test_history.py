@@ -1,7 +1,7 @@
 """Does the history of a key slow down reads of its current value? Read a range of keys that were each written once, and
 one whose keys were each written a thousand times, without compaction. Both come from the storage, not from the cache.
 
-Replaced records are stored in another place (`state/layout.py`), so both reads should cost the same.
+Replaced records are stored in another place (`state/storage/layout.py`), so both reads should cost the same.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from bench.micro.batches import Entries
 from kvstore.protocol import codec
 from kvstore.protocol.model import Put, Range
 from kvstore.state.machine import Machine
-from kvstore.state.storage import RocksStorage
+from kvstore.state.storage.storage import RocksStorage
 
 KEYS = 100
 EVERYTHING = Range(b"k/", b"k0")

@@ -10,7 +10,7 @@ import pytest
 from pytest_benchmark.fixture import BenchmarkFixture
 
 from bench import workloads
-from kvstore.state.storage import RocksStorage
+from kvstore.state.storage.storage import RocksStorage
 
 KEYS = 10_000
 

@@ -33,7 +33,7 @@ from kvstore.cli.text import (
     to_key,
 )
 from kvstore.client.client import Client
-from kvstore.client.url import VARIABLES, Cluster, Credentials, parse_cluster
+from kvstore.client.transport.url import VARIABLES, Cluster, Credentials, parse_cluster
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import ANYBODY, LEASE_TTL_MS_MAX, AccessKey
 from kvstore.protocol.secret import hash_of, new_secret
@@ -368,7 +368,7 @@ def rescue(data_dir: str, output: str, connection: Connection) -> None:
 
     Then use the printed URL to create a key with a good name, and remove this one.
     """
-    from kvstore.server.admin_keys import order
+    from kvstore.server.access.admin_keys import order
     from kvstore.system.env import SystemClock, SystemFiles
 
     name, secret = f"rescue-{secrets.token_hex(3)}", new_secret()

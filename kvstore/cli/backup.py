@@ -19,21 +19,21 @@ import click
 from click.core import ParameterSource
 from msgspec.structs import asdict
 
+from kvstore.backup.changes import Replay, show_time
+from kvstore.backup.directory import DirectoryReader, DirectoryWriter, KeyNeeded, check_file, clear_text
+from kvstore.backup.encryption import Identity
+from kvstore.backup.follow import Follower
+from kvstore.backup.take import back_up_into, back_up_to, noted
 from kvstore.cli.logs import server_log
-from kvstore.cli.nodes import parse_peers, token_option
+from kvstore.cli.nodes.commands import parse_peers, token_option
 from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
 from kvstore.cli.text import as_json, binary_output, print_json, print_result, print_table, progress, say
-from kvstore.client.backup import back_up_into, back_up_to, noted
-from kvstore.client.backup_directory import DirectoryReader, DirectoryWriter, KeyNeeded, check_file, clear_text
-from kvstore.client.backup_follower import Follower
+from kvstore.client.admin.verify import ReplicaDigest
+from kvstore.client.admin.verify import verify as compare
 from kvstore.client.client import Client
-from kvstore.client.verify import ReplicaDigest
-from kvstore.client.verify import verify as compare
-from kvstore.protocol.backup_changes import Replay, show_time
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import BackupResult, Member
-from kvstore.system.encryption import Identity
 from kvstore.system.private import check_private
 
 DIFFERS, NOT_COMPARED = 1, 3
@@ -343,7 +343,7 @@ def restore(
     After an error, the directory is as it was, unless the message says what to remove first.
     """
     from kvstore.server import offline
-    from kvstore.state.storage import RocksStorage
+    from kvstore.state.storage.storage import RocksStorage
     from kvstore.system.env import SystemChance, SystemFiles
 
     if name is None:
@@ -533,7 +533,7 @@ def inspect(data_dir: str, digest: bool, output: str) -> None:
     Exit code 5: this is not the directory of a node, a node is running on it, or it is damaged.
     """
     from kvstore.server import offline
-    from kvstore.state.storage import RocksStorage
+    from kvstore.state.storage.storage import RocksStorage
     from kvstore.system.env import SystemFiles
 
     with _disk_may_fail(f"inspect {data_dir}"), progress("looking"):
@@ -594,7 +594,7 @@ def recover(data_dir: str, name: str, yes: bool, replay: bool, skipped: tuple[in
     Exit code 5: this is not the directory of the node, it is in use, or it is damaged.
     """
     from kvstore.server import offline
-    from kvstore.state.storage import RocksStorage
+    from kvstore.state.storage.storage import RocksStorage
     from kvstore.system.env import SystemChance, SystemFiles
 
     if not yes:

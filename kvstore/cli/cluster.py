@@ -10,8 +10,8 @@ import msgspec
 
 from kvstore.cli.options import Connection, NodeName, connection_options, output_option
 from kvstore.cli.text import UNAVAILABLE, as_json, print_json, print_result, print_table, progress, say
+from kvstore.client.admin.members import member_status, newest_status, probe_quorum
 from kvstore.client.client import Client
-from kvstore.client.members import member_status, newest_status, probe_quorum
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import Member, NodeStatus
 

@@ -10,7 +10,7 @@ import click
 
 from kvstore.cli.options import AbsolutePath, endpoints_option
 from kvstore.cli.text import say
-from kvstore.client.url import parse_cluster
+from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import is_loopback, split_address
 from kvstore.system.descriptors import raise_limit

@@ -41,7 +41,7 @@ from kvstore.cli.text import (
     check_output,
     say,
 )
-from kvstore.client.url import VARIABLES
+from kvstore.client.transport.url import VARIABLES
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Refused, StartupError, Unavailable
 from kvstore.system.installed import not_installed, version
 

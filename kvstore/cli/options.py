@@ -15,7 +15,7 @@ import click
 import kvstore
 from kvstore.client.arguments import TIMEOUT_MAX_S
 from kvstore.client.client import Client
-from kvstore.client.url import VARIABLES
+from kvstore.client.transport.url import VARIABLES
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import INT64_MAX, INT64_MIN

@@ -42,25 +42,25 @@ from kvstore.client.arguments import (
     lease_of,
     ttl_ms,
 )
-from kvstore.client.call import AdminCall, Call, ReadCall
-from kvstore.client.cluster_file import ClusterFile
 from kvstore.client.collection import Collection, ItemKey, Layout
-from kvstore.client.connection import Connector
 from kvstore.client.forks import tell_of_forks
 from kvstore.client.lease import Lease
 from kvstore.client.lock import LOCK_TTL_S, Election, Lock
 from kvstore.client.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
-from kvstore.client.pool import Route
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
-from kvstore.client.refusals import refused_key
-from kvstore.client.session import FollowedCall, WriteCall
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
-from kvstore.client.tls import ClientTls
-from kvstore.client.transaction import Transaction, check_not_in_function, in_function
-from kvstore.client.turns import Attempts, changed_key
-from kvstore.client.url import Credentials
+from kvstore.client.transactions.intents import Attempts, changed_key
+from kvstore.client.transactions.refusals import refused_key
+from kvstore.client.transactions.transaction import Transaction, check_not_in_function, in_function
+from kvstore.client.transport.call import AdminCall, Call, ReadCall
+from kvstore.client.transport.cluster_file import ClusterFile
+from kvstore.client.transport.connection import Connector
+from kvstore.client.transport.pool import Route
+from kvstore.client.transport.session import FollowedCall, WriteCall
+from kvstore.client.transport.tls import ClientTls
+from kvstore.client.transport.url import Credentials
 from kvstore.client.watch import Stream, Watch, What
 from kvstore.protocol import codec, defaults, limits, model
 from kvstore.protocol.errors import InternalError, Refused, Unavailable
@@ -817,7 +817,7 @@ class Client:
         `KvError` if the store cannot be read.
         """
         try:
-            from kvstore.client.backup import back_up_to, noted
+            from kvstore.backup.take import back_up_to, noted
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
         return await noted(self, back_up_to(self, path, overwrite=overwrite, progress=progress))

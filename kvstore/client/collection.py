@@ -19,7 +19,7 @@ from typing import Generic, Protocol, TypeVar
 from kvstore.client.arguments import Level, checked_keys, lease_of
 from kvstore.client.blocks import AsyncBlock
 from kvstore.client.pages import PAGE_RECORDS, Page
-from kvstore.client.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.values import Values
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import RecordMismatch

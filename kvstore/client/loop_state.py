@@ -12,14 +12,14 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
 
-from kvstore.client.call import Dispatcher
-from kvstore.client.cluster_file import ClusterFile
-from kvstore.client.connection import Connector, TcpConnector
-from kvstore.client.deadlines import Deadlines
-from kvstore.client.pool import Pool
-from kvstore.client.session import Sessions
-from kvstore.client.tls import ClientTls
-from kvstore.client.url import Credentials
+from kvstore.client.transport.call import Dispatcher
+from kvstore.client.transport.cluster_file import ClusterFile
+from kvstore.client.transport.connection import Connector, TcpConnector
+from kvstore.client.transport.deadlines import Deadlines
+from kvstore.client.transport.pool import Pool
+from kvstore.client.transport.session import Sessions
+from kvstore.client.transport.tls import ClientTls
+from kvstore.client.transport.url import Credentials
 from kvstore.client.watch import Stream
 from kvstore.protocol.errors import Unavailable
 

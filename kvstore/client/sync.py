@@ -46,8 +46,8 @@ from kvstore.client.queue.typed import (
     TypedQueue,
 )
 from kvstore.client.queue.worker import LEASE_S, STOP_S
-from kvstore.client.transaction import Transaction, check_not_in_function, in_function
-from kvstore.client.turns import Attempts
+from kvstore.client.transactions.intents import Attempts
+from kvstore.client.transactions.transaction import Transaction, check_not_in_function, in_function
 from kvstore.client.watch import Watch
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value

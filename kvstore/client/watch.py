@@ -24,8 +24,8 @@ from collections.abc import AsyncIterator, Callable
 from msgspec import Struct
 
 from kvstore.client.blocks import AsyncBlock
-from kvstore.client.call import BACKOFF_MAX_S, BACKOFF_MIN_S
-from kvstore.client.pool import Link, Pool, Route
+from kvstore.client.transport.call import BACKOFF_MAX_S, BACKOFF_MIN_S
+from kvstore.client.transport.pool import Link, Pool, Route
 from kvstore.protocol.codec import (
     Answer,
     Failure,

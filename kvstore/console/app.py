@@ -33,7 +33,7 @@ from kvstore.console.pages import PAGES, Page, Visit
 from kvstore.console.sessions import Session, Sessions
 from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
-from kvstore.system.https import accept_tls
+from kvstore.system.tls.https import accept_tls
 
 CONNECTIONS_MAX: Final = 384  # a browser opens up to six, and there are up to 64 sessions
 REQUESTS_OF_SESSION_MAX: Final = 8  # that run at once. So one visitor cannot fill the memory with pages of records

@@ -22,8 +22,8 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
+from kvstore.client.admin.members import member_status, probe_quorum
 from kvstore.client.client import Client
-from kvstore.client.members import member_status, probe_quorum
 from kvstore.console.probes import Probe
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import Refused

@@ -19,8 +19,8 @@ from cachetools import TTLCache
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
-from kvstore.client.tls import tls_of
-from kvstore.client.url import Cluster, Credentials
+from kvstore.client.transport.tls import tls_of
+from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.console.monitor import Monitor
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.limits import is_node_name

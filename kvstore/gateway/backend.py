@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Coroutine
 
 from kvstore.client.client import Client
-from kvstore.client.url import Credentials
+from kvstore.client.transport.url import Credentials
 from kvstore.gateway.channels import Channels
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.libraries import Libraries

@@ -71,7 +71,7 @@ from kvstore.shares import Caller, Usage
 from kvstore.system.descriptors import current_limit, shares_of
 from kvstore.system.rate_limited_log import LOG_EVERY_S
 from kvstore.system.sockets import last_peer, unread_bytes
-from kvstore.system.tls import TlsStream
+from kvstore.system.tls.transport import TlsStream
 
 _T = TypeVar("_T")
 _log = logging.getLogger("kvstore")

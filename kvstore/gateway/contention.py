@@ -28,8 +28,8 @@ from msgspec import Struct
 from kvstore.gateway.requests import Command
 from kvstore.gateway.runs import More, Part
 from kvstore.gateway.store import Answered
+from kvstore.protocol.intents import TURN_KEYS_MAX
 from kvstore.protocol.model import WatchedKey
-from kvstore.protocol.turns import TURN_KEYS_MAX
 
 # To forget a key that is still contested costs one batch. A turn that is not needed costs one round trip.
 _QUIET_S, _REMEMBERED_S = 2.0, 30.0

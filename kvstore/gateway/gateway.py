@@ -19,8 +19,8 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
-from kvstore.client.tls import tls_of
-from kvstore.client.url import Cluster, Credentials
+from kvstore.client.transport.tls import tls_of
+from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.gateway.backend import LOG_IN_S, Backend, Connect
 from kvstore.gateway.commands import blocking, client, functions, information, pubsub, scanning, scripts, transactions  # noqa: F401
 from kvstore.gateway.connection import Connection, Connections

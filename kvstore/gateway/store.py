@@ -31,7 +31,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
-from kvstore.client.turns import Turn
+from kvstore.client.transactions.intents import Turn
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import DEFERS, RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis import answers, uploads

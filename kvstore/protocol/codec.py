@@ -39,7 +39,7 @@ class BatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     """One request of a batch. With `session` 0, a request that is sent twice takes effect twice.
 
     `actor` is the number of the secret, or of the access key, with which its client has proved who it is
-    (`state/access.py`). It is left out for a client without a key.
+    (`state/access/keys.py`). It is left out for a client without a key.
     """
 
     session: int

@@ -688,7 +688,7 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     whatever happens to one of them does not affect the others.
 
     If a block writes a key during the turn of another client, the whole request waits. But if the last block is
-    `DEFERS`, only the one that would wait is left out, and its answer says so (`kvstore/server/turns.py`).
+    `DEFERS`, only the one that would wait is left out, and its answer says so (`kvstore/server/writes/intents.py`).
     """
 
     root: bytes

@@ -29,9 +29,6 @@ from kvstore.protocol import versions
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
-from kvstore.raft import proofs
-from kvstore.raft.alarm import Alarm
-from kvstore.raft.changes import Changes
 from kvstore.raft.clocks import Bounds, Clocks
 from kvstore.raft.config import RaftConfig, RaftStatus, role_of
 from kvstore.raft.elections import Elections
@@ -40,15 +37,18 @@ from kvstore.raft.flush import StateFlush, remover
 from kvstore.raft.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.guard import Guard
 from kvstore.raft.lag import Lag
+from kvstore.raft.log.storage_failure import StorageFailure
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
+from kvstore.raft.membership import proofs
+from kvstore.raft.membership.changes import Changes
+from kvstore.raft.membership.roster import Roster, own_identity
 from kvstore.raft.proposals import Proposals, Proposed
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
-from kvstore.raft.roster import Roster, own_identity
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
-from kvstore.raft.storage_failure import StorageFailure
+from kvstore.raft.timer import Alarm
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
     AppendReply,

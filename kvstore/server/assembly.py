@@ -9,7 +9,7 @@ from kvstore.raft.config import RaftConfig
 from kvstore.raft.node import RaftNode
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.state.machine import Machine
-from kvstore.state.storage import OpenStorage, RocksStorage
+from kvstore.state.storage.storage import OpenStorage, RocksStorage
 from kvstore.system.env import Environment, Log
 
 

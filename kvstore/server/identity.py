@@ -1,7 +1,7 @@
 """The identity of a node: its name and its cluster, as the data directory records them.
 
 The server has two files there. `LOCK` is locked while a process uses the directory. `META` has the format, the name of
-the node and its cluster. It is written when the cluster is born (`raft/birth.py`), or at the end of the first start of
+the node and its cluster. It is written when the cluster is born (`raft/membership/bootstrap.py`), or at the end of the first start of
 a node that joins. `KEY`, `wal/` and `state/` belong to consensus. If there is a `META`, there must also be a log: this
 node may have acknowledged what was in it. If there is no `META`, there must be no data: nobody knows whose it is.
 """
@@ -19,9 +19,9 @@ from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
 from kvstore.protocol.model import Member
-from kvstore.raft.birth import is_founded_with
 from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
-from kvstore.raft.state_directory import StateDirectory
+from kvstore.raft.membership.bootstrap import is_founded_with
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import UNBORN
 from kvstore.system.env import Chance, Files
 from kvstore.system.shortage import lacked_by

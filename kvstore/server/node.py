@@ -18,7 +18,7 @@ answer is a `Failure`.
 
 **Start**: lock the directory, open consensus (which opens log and state), open the listeners. Only then claim the
 directory for this node and cluster, and answer requests. So a first start that fails leaves nothing that would stop the
-next one. A founder of a new cluster opens its listeners first, and waits for the birth (`raft/birth.py`). Meanwhile it
+next one. A founder of a new cluster opens its listeners first, and waits for the birth (`raft/membership/bootstrap.py`). Meanwhile it
 tells clients and probes what it waits for.
 
 **Stop**: stop reading, hand over leadership, answer all requests under way, close the listeners, stop consensus. Each
@@ -43,45 +43,45 @@ from msgspec import Struct
 from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.protocol.turns import is_turn
-from kvstore.raft.birth import Birth, born_id
+from kvstore.protocol.intents import is_turn
+from kvstore.raft.log.storage_failure import StorageFailure, check_room
+from kvstore.raft.membership.bootstrap import Birth, born_id
 from kvstore.raft.node import RaftNode
-from kvstore.raft.storage_failure import StorageFailure, check_room
 from kvstore.raft.wire.connection import UNBORN
-from kvstore.server.admin_keys import AdminKeys
-from kvstore.server.admission import Admission, ended
-from kvstore.server.batcher import Batcher, line_of, operations_in
-from kvstore.server.certificate import NodeCertificate
-from kvstore.server.events import RecentEvents
+from kvstore.server.access.admin_keys import AdminKeys
+from kvstore.server.access.authentication import Admission, ended
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
-from kvstore.server.log_clock import LogClock
-from kvstore.server.long_reads import Job
-from kvstore.server.maintenance import Maintenance
-from kvstore.server.native import NativeListener, NativeStats
-from kvstore.server.quota import QUOTA, Quota
-from kvstore.server.read_only import ReadOnlyWrites
-from kvstore.server.reads import Reads, Waiting
+from kvstore.server.listeners.certificate import NodeCertificate
+from kvstore.server.listeners.native import NativeListener, NativeStats
+from kvstore.server.listeners.relay import Relay
+from kvstore.server.reads.long_reads import Job
+from kvstore.server.reads.reads import Reads, Waiting
+from kvstore.server.reads.watch import WatchHub
 from kvstore.server.recovery import Recovery
 from kvstore.server.redis_clock import RedisClock
-from kvstore.server.relay import Relay
 from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
-from kvstore.server.screening import Screening
 from kvstore.server.slow_requests import SlowRequests
-from kvstore.server.turns import Turns
-from kvstore.server.watch import WatchHub
+from kvstore.server.telemetry.recent_logs import RecentEvents
+from kvstore.server.writes.batcher import Batcher, line_of, operations_in
+from kvstore.server.writes.intents import Turns
+from kvstore.server.writes.log_clock import LogClock
+from kvstore.server.writes.maintenance import Maintenance
+from kvstore.server.writes.quota import QUOTA, Quota
+from kvstore.server.writes.read_only import ReadOnlyWrites
+from kvstore.server.writes.screening import Screening
 from kvstore.shares import ADMINS, TimeShares, keep_alives_of
-from kvstore.state.access import NOBODY, Access
+from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
 from kvstore.state.redis_time import leapt_at_most
-from kvstore.system.certificates import CertificateFiles
 from kvstore.system.env import Environment, Log
 from kvstore.system.meters import Meter
+from kvstore.system.tls.certificates import CertificateFiles
 from kvstore.work import pause
 
 if TYPE_CHECKING:
-    from kvstore.server.http import HttpListener
+    from kvstore.server.telemetry.http import HttpListener
 
 # How long a stopping leader tries to hand over: a few election timeouts. If it fails, the others elect a leader.
 HAND_OVER_S = 2.0
@@ -833,7 +833,7 @@ class ServerNode:
             self.listener = listener
         if self.options.http_listen and self.http is None:
             # Imported only here, so that a node without this listener starts faster and needs less memory.
-            from kvstore.server.http import HttpListener
+            from kvstore.server.telemetry.http import HttpListener
 
             http = HttpListener(self._env, self, self._log)
             await self._listen(self.options.http_listen, http.start)

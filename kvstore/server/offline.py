@@ -12,21 +12,22 @@ from typing import Any, BinaryIO
 
 from msgspec import Raw, Struct, msgpack
 
-from kvstore.protocol import backup, codec, versions
-from kvstore.protocol.backup_changes import Replay
+from kvstore.backup import format as backup
+from kvstore.backup.changes import Replay
+from kvstore.backup.restore import FIRST_TERM, Restoring, first_index
+from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import AccessKey, Member, RaiseVersion, SkipRevisions
-from kvstore.raft.birth import born_id, founding_id, from_backup
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration, newest_configuration
-from kvstore.raft.state_directory import StateDirectory
+from kvstore.raft.membership.bootstrap import born_id, founding_id, from_backup
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import UNBORN
 from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, read_meta
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
-from kvstore.state.restore import FIRST_TERM, Restoring, first_index
-from kvstore.state.storage import OpenStorage, Storage
+from kvstore.state.storage.storage import OpenStorage, Storage
 from kvstore.system.env import Chance, Files
 
 # --- restoring --------------------------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """Brings a node back that stopped because of a shortage: of disk space, file descriptors or memory.
 
-Such a node takes no part in consensus and refuses writes (`raft/storage_failure.py`). Every few seconds it checks
+Such a node takes no part in consensus and refuses writes (`raft/log/storage_failure.py`). Every few seconds it checks
 whether there is enough again, with some in reserve. Then it opens log and state anew, as a restart does. It reads them
 from the disk and uses nothing that was in memory. So nothing is lost or done twice. Clients keep their connections.
 """

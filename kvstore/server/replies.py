@@ -11,7 +11,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
 from kvstore.shares import Caller, Usage
-from kvstore.system.x509 import Certificate
+from kvstore.system.tls.x509 import Certificate
 
 Reply = Callable[[codec.ServerFrame], None]
 """Takes the only answer to a frame. It never raises, even if the client is gone: `apply` may be calling it."""
@@ -32,7 +32,7 @@ class ClientConnection(Protocol):
     """The connection on which a request came. If the client reads slowly, further answers wait."""
 
     actor: int
-    """The number of the client's access key (`state/access.py`), or 0 if it has not proved one."""
+    """The number of the client's access key (`state/access/keys.py`), or 0 if it has not proved one."""
 
     @property
     def certificate(self) -> Certificate | None:

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from kvstore.protocol import codec, model
-from kvstore.state.access import NOBODY, NODE, Access
+from kvstore.state.access.keys import NOBODY, NODE, Access
 from kvstore.system.env import Clock
 
 # A healthy cluster answers in a few milliseconds.

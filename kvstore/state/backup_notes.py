@@ -13,8 +13,8 @@ from msgspec.msgpack import decode
 from msgspec.structs import replace
 
 from kvstore.protocol.model import NoteBackup
-from kvstore.state.layout import M_BACKUPS
-from kvstore.state.storage import Storage
+from kvstore.state.storage.layout import M_BACKUPS
+from kvstore.state.storage.storage import Storage
 
 BACKUP_FAILED, BACKUP_LATE = "backup_failed", "backup_late"
 """The names of the alarms."""

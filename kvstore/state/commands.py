@@ -32,12 +32,12 @@ from kvstore.redis.run import run_all
 from kvstore.redis.touched import touched
 from kvstore.redis.view import STEP_US, TimeNotCommitted
 from kvstore.state import redis_counts
+from kvstore.state.access.rights import Rights
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
-from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import Overlay, ReadView
 from kvstore.state.redis_changes import Source, read_changes
 from kvstore.state.redis_time import DOUBT_MS_MAX, RedisTime
-from kvstore.state.rights import Rights
+from kvstore.state.storage.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.txn import count_read, count_replaced, next_record
 from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 
@@ -86,7 +86,7 @@ class Moment(Struct, frozen=True):
     - `committed`: the Redis time of the state.
     - `seed`: makes random numbers. 0: the revision does.
     - `source`: what `_CHANGES` needs. Only reads have it.
-    - `is_time_logged`: true for a read that has had its time written into the log (`server/read_only.py`).
+    - `is_time_logged`: true for a read that has had its time written into the log (`server/writes/read_only.py`).
     """
 
     now_ms: int | None

@@ -20,12 +20,12 @@ from cachetools import FIFOCache
 from msgspec import Struct
 
 from kvstore.protocol import codec, model
-from kvstore.state import layout
 from kvstore.state.budget import BYTES_PER_US
 from kvstore.state.export import is_oversized
-from kvstore.state.layout import HISTORY, check_format, family_end, pack_u64, record_of
 from kvstore.state.mvcc import Change, Overlay, Records
-from kvstore.state.storage import Storage
+from kvstore.state.storage import layout
+from kvstore.state.storage.layout import HISTORY, check_format, family_end, pack_u64, record_of
+from kvstore.state.storage.storage import Storage
 from kvstore.work import pace, paced
 
 # How many of the last entries keep their changes in memory. A node applies a few entries before the watches get their

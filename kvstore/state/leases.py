@@ -44,9 +44,10 @@ from msgspec import Struct
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 from kvstore.shares import Usage
-from kvstore.state import layout
+from kvstore.state.access.rights import EVERYTHING, Rights
 from kvstore.state.deadlines import Deadlines
-from kvstore.state.layout import (
+from kvstore.state.storage import layout
+from kvstore.state.storage.layout import (
     ATTACHED,
     FORMAT,
     LEASE,
@@ -57,8 +58,7 @@ from kvstore.state.layout import (
     family_end,
     pack_u64,
 )
-from kvstore.state.rights import EVERYTHING, Rights
-from kvstore.state.storage import Batch, Storage
+from kvstore.state.storage.storage import Batch, Storage
 from kvstore.work import Work, pace, paced, paced_sorted
 
 # They take at most 100 MB of memory, without their records.

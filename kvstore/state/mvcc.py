@@ -26,10 +26,12 @@ from msgspec import Struct
 from kvstore.protocol import defaults, versions
 from kvstore.protocol.model import prefix_end
 from kvstore.redis.database import REDIS_ROOT
-from kvstore.state import layout, redis_counts
-from kvstore.state.access import Access
+from kvstore.state import redis_counts
+from kvstore.state.access.keys import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, Pairs
-from kvstore.state.layout import (
+from kvstore.state.leases import LeaseChanges, Leases
+from kvstore.state.storage import layout
+from kvstore.state.storage.layout import (
     AFTER_TERMINATOR,
     CURRENT,
     ENDED_BYTES,
@@ -57,8 +59,7 @@ from kvstore.state.layout import (
     unescape,
     unpack_ended,
 )
-from kvstore.state.leases import LeaseChanges, Leases
-from kvstore.state.storage import Batch, Storage
+from kvstore.state.storage.storage import Batch, Storage
 from kvstore.work import pace, paced, paced_sorted
 
 # The cache has two generations of this size. When the newer one is full, it becomes the older one.
@@ -723,7 +724,7 @@ class Overlay:
         if revision <= self._base_revision:
             if self.budget.limits_entry:
                 # The scan passes what has changed since then. Replicas differ in how much of it they pass, so all
-                # changes count. A read is simply ended when it takes too long (`server/reads.py`).
+                # changes count. A read is simply ended when it takes too long (`server/reads/reads.py`).
                 for size_bytes in self._base.changes_since(revision):
                     self.budget.work.spend(2 + size_bytes // _HISTORY_BYTES_PER_US)
             return self._base.scan_at(start, end, revision, reverse)

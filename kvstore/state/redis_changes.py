@@ -12,9 +12,9 @@ from kvstore.redis.reply import ReplyTooLarge
 from kvstore.redis.table import members_of
 from kvstore.state.budget import BYTES_PER_US
 from kvstore.state.feed import Feed, FreshBatch
-from kvstore.state.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.mvcc import ReadView
 from kvstore.state.redis_time import DOUBT_MS_MAX, RedisTime
+from kvstore.state.storage.layout import HEADER_BYTES, mod_revision_of
 from kvstore.work import pace
 
 # If more has changed, it is cheaper for a gateway to read its keys anew. This much takes a node some milliseconds.

@@ -16,8 +16,8 @@ from collections.abc import Iterable
 from kvstore.protocol.model import DATABASES, prefix_end
 from kvstore.redis.database import EXPIRY, REDIS_ROOT
 from kvstore.redis.reply import Reply, encode
-from kvstore.state.layout import RedisCounts
-from kvstore.state.rights import Rights
+from kvstore.state.access.rights import Rights
+from kvstore.state.storage.layout import RedisCounts
 
 NOTHING = RedisCounts(0, [0] * DATABASES, [0] * DATABASES)
 _NUMBERS = b"|".join(b"%d" % number for number in range(DATABASES))

@@ -30,9 +30,9 @@ from kvstore.protocol.codec import BatchItem
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANSWERS_MAX
 from kvstore.shares import ADMINS, Usage
-from kvstore.state import layout
 from kvstore.state.deadlines import Deadlines
-from kvstore.state.layout import (
+from kvstore.state.storage import layout
+from kvstore.state.storage.layout import (
     FORMAT,
     OUTCOME,
     SESSION,
@@ -42,7 +42,7 @@ from kvstore.state.layout import (
     family_end,
     pack_u64,
 )
-from kvstore.state.storage import Batch, Storage
+from kvstore.state.storage.storage import Batch, Storage
 from kvstore.state.txn import refused
 
 TTL_MS = 60_000

@@ -5,8 +5,8 @@ from __future__ import annotations
 from kvstore.protocol import model
 from kvstore.protocol.keys import part_end
 from kvstore.state.budget import BYTES_PER_US
-from kvstore.state.layout import HEADER_BYTES
 from kvstore.state.mvcc import Overlay
+from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.work import pace
 
 # With at most this many groups, of at most this many bytes each, a page fits into a result.

@@ -24,8 +24,8 @@ from collections.abc import Callable
 from itertools import chain
 from typing import NamedTuple
 
+from kvstore.backup.format import RecordsHash
 from kvstore.protocol import codec, model, versions
-from kvstore.protocol.backup import RecordsHash
 from kvstore.protocol.counter import parse_number, sum_after
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import (
@@ -52,9 +52,17 @@ from kvstore.protocol.model import (
     append_key,
 )
 from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, sent_back
-from kvstore.state.layout import FORMAT, HEADER_BYTES, NO_LEASE, RECORD_LEASE, pack_header, record_of, unpack_header
 from kvstore.state.leases import SHARED_IDS, LeaseMoves, not_found
 from kvstore.state.mvcc import Overlay
+from kvstore.state.storage.layout import (
+    FORMAT,
+    HEADER_BYTES,
+    NO_LEASE,
+    RECORD_LEASE,
+    pack_header,
+    record_of,
+    unpack_header,
+)
 from kvstore.work import TooMuchWork, pace, paced, paced_sorted
 
 # The largest size of a record in a result, without its key and value: four numbers and the lengths.

@@ -31,8 +31,8 @@ from kvstore.system.descriptors import ALL_SHARES, Shares, current_limit, shares
 from kvstore.system.dialling import Dialler
 from kvstore.system.private import make_private_directories
 from kvstore.system.sockets import keep_alive
-from kvstore.system.tls import Acceptor, Check, Refusal, Room, Tls, TlsStream
-from kvstore.system.x509 import Purpose
+from kvstore.system.tls.transport import Acceptor, Check, Refusal, Room, Tls, TlsStream
+from kvstore.system.tls.x509 import Purpose
 
 
 class Clock(Protocol):
@@ -81,7 +81,7 @@ class Listener(Protocol):
 
 
 class Network(Protocol):
-    """Byte streams between nodes, as asyncio protocols and transports. `tls.py` encrypts them."""
+    """Byte streams between nodes, as asyncio protocols and transports. `tls/transport.py` encrypts them."""
 
     async def listen(self, address: str, factory: Callable[[], asyncio.Protocol]) -> Listener:
         """Accept connections on `host:port`. Raises OSError, with EADDRINUSE if the port is taken."""

@@ -18,7 +18,7 @@ from typing import Any
 
 import kvstore
 from kvstore import Client
-from kvstore.protocol.backup import PagedHash, read_backup
+from kvstore.backup.format import PagedHash, read_backup
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.model import RESTORED_AHEAD, key_after
 from tests.checkers.verdict import Inconsistent

@@ -8,10 +8,10 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
-from kvstore.protocol.backup_access import RestoredAccess
-from kvstore.server.backup_followers import BackupFollowers
+from kvstore.backup.access import RestoredAccess
+from kvstore.backup.restore import Restoring
+from kvstore.server.reads.backup_followers import BackupFollowers
 from kvstore.state import machine
-from kvstore.state.restore import Restoring
 from tests.cluster import small_limits
 from tests.simulation.faults.mutants import Patches
 

@@ -22,7 +22,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from kvstore import Record, Refused
-from kvstore.protocol.backup import End, Header, Leases, Records, read_backup
+from kvstore.backup.format import End, Header, Leases, Records, read_backup
 from tests.checkers.history import Entry, told
 from tests.checkers.verdict import Inconsistent
 

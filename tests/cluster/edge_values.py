@@ -33,7 +33,7 @@ import click
 import kvstore
 import services
 from kvstore.cli import main as kvstore_command
-from kvstore.client.url import _PARAMETERS
+from kvstore.client.transport.url import _PARAMETERS
 from services.__main__ import main as services_command
 from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
 from tests.cluster.harness import ROOT, ClusterProcesses, free_ports

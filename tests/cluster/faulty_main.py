@@ -14,8 +14,8 @@ import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from kvstore.cli import serve as serving
 from kvstore.cli.main import main
+from kvstore.cli.nodes import serve as serving
 from kvstore.system.env import Environment, File, SystemFiles, system_environment
 
 

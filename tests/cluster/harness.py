@@ -29,8 +29,8 @@ import kvstore
 from kvstore import Client, NodeStatus
 from kvstore.protocol import codec
 from kvstore.server.identity import meta_of
-from kvstore.system.certificates import CertificateFiles, client_context
 from kvstore.system.env import SystemFiles
+from kvstore.system.tls.certificates import CertificateFiles, client_context
 from tests.environment import work_folder
 from tests.patience import PATIENCE_S
 

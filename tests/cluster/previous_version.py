@@ -13,8 +13,8 @@ from typing import Any, NoReturn
 import msgspec
 
 from kvstore import NodeStatus
-from kvstore.cli import join
 from kvstore.cli.main import run
+from kvstore.cli.nodes import join
 from kvstore.protocol import versions
 
 _ask = join._ask

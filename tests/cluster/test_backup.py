@@ -14,9 +14,9 @@ import pytest
 import kvstore
 from kvstore import Client, Put, Refused
 from kvstore.protocol.model import RESTORED_AHEAD
-from kvstore.raft.state_directory import StateDirectory
-from kvstore.state.layout import CURRENT
-from kvstore.state.storage import RocksStorage
+from kvstore.raft.snapshot.state_directory import StateDirectory
+from kvstore.state.storage.layout import CURRENT
+from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
 from tests.cluster.harness import ClusterProcesses, run_command, until
 from tests.patience import PATIENCE_S

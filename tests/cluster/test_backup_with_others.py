@@ -11,8 +11,8 @@ from unittest.mock import Mock
 import pytest
 
 import kvstore
-from kvstore.client.backup_directory import DirectoryReader, DirectoryWriter
-from kvstore.client.backup_follower import Follower
+from kvstore.backup.directory import DirectoryReader, DirectoryWriter
+from kvstore.backup.follow import Follower
 from kvstore.protocol import versions
 from tests.cluster.harness import ClusterProcesses, run_command, until
 from tests.patience import PATIENCE_S

@@ -12,7 +12,7 @@ import pytest
 
 import kvstore
 from kvstore import Client
-from kvstore.client.connection import ConnectionEvents, TcpConnector
+from kvstore.client.transport.connection import ConnectionEvents, TcpConnector
 from tests.cluster.harness import ClusterProcesses
 from tests.kvstore.suites.client_suite import KvFactory
 from tests.kvstore.suites.lease_suite import LeaseSuite

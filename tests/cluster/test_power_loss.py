@@ -25,7 +25,7 @@ import pytest
 
 import kvstore
 from kvstore.protocol.model import Member
-from kvstore.raft.birth import founding_id
+from kvstore.raft.membership.bootstrap import founding_id
 from kvstore.server.node import ServerOptions
 from tests.cluster.harness import free_ports, until
 from tests.cluster.histories import Ledger, everything, write

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 from kvstore import Client, OutcomeUnknown, Unavailable
+from kvstore.backup.format import BackupWriter, Header
 from kvstore.protocol import versions
-from kvstore.protocol.backup import BackupWriter, Header
 from kvstore.protocol.model import Record
 from tests import patience
 from tests.cluster.harness import COMMAND, ROOT, ClusterProcesses, run_command, until

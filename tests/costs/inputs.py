@@ -18,7 +18,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
 from kvstore.redis import effects
-from kvstore.server.batcher import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
+from kvstore.server.writes.batcher import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
 
 T = TypeVar("T")
 Command = tuple[bytes, ...]

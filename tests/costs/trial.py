@@ -26,9 +26,9 @@ from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
 from kvstore.redis import registry, uploads
 from kvstore.redis.errors import RequestRefused
-from kvstore.state.access import NOBODY, NODE
+from kvstore.state.access.keys import NOBODY, NODE
 from kvstore.state.machine import DATA, Machine
-from kvstore.state.storage import RocksStorage
+from kvstore.state.storage.storage import RocksStorage
 from kvstore.state.txn import refused
 from tests.costs import inputs
 

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.protocol.backup import read_backup
+from kvstore.backup.format import read_backup
 from services.shared.store.owners import Service
 from services.shared.web.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.web.tracing import PROBES

@@ -16,7 +16,7 @@ from examples.tiny_client import ADD, ANSWER, PUT, TXN, Client, Error
 from kvstore.protocol.errors import CODES
 from tests.cluster.harness import ClusterProcesses
 from tests.imports import imports
-from tests.kvstore.server.test_access import ALL, SECRET, served
+from tests.kvstore.server.access.test_access import ALL, SECRET, served
 from tests.patience import PATIENCE_S
 
 PATH = Path(tiny_client.__file__)

@@ -10,10 +10,10 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from kvstore.cli import authority
-from kvstore.cli.authority import Issued, issue, new_authority
-from kvstore.system.certificates import CertificateFiles, Kept, NodeContexts, node_contexts
-from kvstore.system.tls import Tls
+from kvstore.cli.certs import authority
+from kvstore.cli.certs.authority import Issued, issue, new_authority
+from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, node_contexts
+from kvstore.system.tls.transport import Tls
 
 NODES = ("n1", "n2", "n3")
 _MONTHS = timedelta(days=60)

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from kvstore.protocol.errors import StartupError
-from kvstore.state.storage import StorageFailed
+from kvstore.state.storage.storage import StorageFailed
 
 
 class MemoryBatch:

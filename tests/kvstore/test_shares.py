@@ -13,18 +13,20 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import GrantLease, OpenSession, Put, Range, RemoveAccess
-from kvstore.server import native, reads, screening, watch
-from kvstore.server.long_reads import Job, LongReads
+from kvstore.server.listeners import native
+from kvstore.server.reads import reads, watch
+from kvstore.server.reads.long_reads import Job, LongReads
+from kvstore.server.writes import screening
 from kvstore.shares import ADMINS, Usage
 from kvstore.state import leases, sessions
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from kvstore.work import SLICE_US, pace
-from tests.kvstore.server import test_native
+from tests.kvstore.server.access.test_access import ALL, served
 from tests.kvstore.server.fakes import World, time_shares, virtual_environment
-from tests.kvstore.server.test_access import ALL, served
-from tests.kvstore.server.watch_hub_setup import Asker
+from tests.kvstore.server.listeners import test_native
+from tests.kvstore.server.reads.watch_hub_setup import Asker
+from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of
-from tests.kvstore.state.test_access import Setup
 from tests.patience import until
 
 

@@ -24,12 +24,12 @@ from kvstore.gateway.sandbox import Sandboxes
 from kvstore.protocol import codec
 from kvstore.protocol.model import Block, Put, Range, RunCommands, SetAccess, Txn
 from kvstore.protocol.secret import hash_of
-from kvstore.server import batcher
-from kvstore.server.metrics import registry_of
+from kvstore.server.telemetry.metrics import registry_of
+from kvstore.server.writes import batcher
 from kvstore.system.meters import Meter
 from kvstore.work import _Stack
 from tests.fakes.gateway import OwnSandbox, RedisClient
-from tests.kvstore.server.test_relay import NAMES, SECRET, Cluster, running
+from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 
 # Work takes this many times as long as it is counted. So small requests are costly, and the tests are short.
 SLOWER = 10

@@ -7,12 +7,12 @@ from pathlib import Path
 # The modules that decide on money, stock, rights, idempotency, erasure, sessions and leases.
 MODULES = (
     "kvstore/protocol/counter.py",
-    "kvstore/client/transaction.py",
-    "kvstore/server/admin_keys.py",
-    "kvstore/server/admission.py",
-    "kvstore/state/access.py",
+    "kvstore/client/transactions/transaction.py",
+    "kvstore/server/access/admin_keys.py",
+    "kvstore/server/access/authentication.py",
+    "kvstore/state/access/keys.py",
     "kvstore/state/leases.py",
-    "kvstore/state/rights.py",
+    "kvstore/state/access/rights.py",
     "kvstore/state/sessions.py",
     "kvstore/state/txn.py",
     "services/orders/order/order_store.py",
@@ -48,9 +48,9 @@ MODULES = (
 
 # Tests that run the product in their own process. A fault exists only in the memory of one process.
 TESTS = (
-    "tests/kvstore/server/test_access.py",
-    "tests/kvstore/server/test_admin_keys.py",
-    "tests/kvstore/server/test_admission.py",
+    "tests/kvstore/server/access/test_access.py",
+    "tests/kvstore/server/access/test_admin_keys.py",
+    "tests/kvstore/server/access/test_authentication.py",
     "tests/kvstore/client/test_transaction.py",
     "tests/kvstore/test_embedded.py",
     "tests/kvstore/state/*.py",
@@ -66,7 +66,7 @@ NOT_AMONG_THEM = (
     "tests/services/test_services_page.py",
     "tests/services/tools/test_shoppers.py",
     "tests/services/shared/work/test_work_metrics.py",
-    "tests/kvstore/state/test_kill.py",
+    "tests/kvstore/state/storage/test_kill.py",
     # Left out: tests of the simulation's checks, and of the auditor.
     "tests/services/tools/test_audit.py",
     "tests/selftests/test_checkers_property.py",

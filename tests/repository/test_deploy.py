@@ -24,8 +24,8 @@ from prometheus_client import CollectorRegistry
 
 from kvstore.cli import main as exit_codes
 from kvstore.protocol.model import NodeStatus, PeerStatus
-from kvstore.server.metrics import STATISTICS, registry_of
-from kvstore.server.native import NativeStats
+from kvstore.server.listeners.native import NativeStats
+from kvstore.server.telemetry.metrics import STATISTICS, registry_of
 from kvstore.system.meters import Meter
 from kvstore.system.pauses import LoopPauses
 from services.__main__ import main as services

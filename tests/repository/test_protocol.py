@@ -16,11 +16,12 @@ import msgpack
 from msgspec import NODEFAULT, Raw, Struct
 from msgspec.structs import fields
 
-from kvstore.client.session import _REFUSED_BEFORE_THE_LOG
-from kvstore.protocol import codec, errors, model, turns
+from kvstore.client.transport.session import _REFUSED_BEFORE_THE_LOG
+from kvstore.protocol import codec, errors, model
+from kvstore.protocol import intents as turns
 from kvstore.protocol.keys import key_bytes
 from tests.imports import ROOT
-from tests.kvstore.server.test_access import served
+from tests.kvstore.server.access.test_access import served
 from tests.patience import PATIENCE_S
 
 PAGE = ROOT / "docs/protocol.md"

@@ -21,20 +21,20 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from kvstore.cli.certs import read_certificate
-from kvstore.client.url import parse_cluster
+from kvstore.cli.certs.commands import read_certificate
+from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import codec, model
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import StartupError
-from kvstore.protocol.turns import TurnRequest
+from kvstore.protocol.intents import TurnRequest
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
-from kvstore.system.certificates import CertificateFiles, node_contexts
-from kvstore.system.tls import HANDSHAKE_S
+from kvstore.system.tls.certificates import CertificateFiles, node_contexts
+from kvstore.system.tls.transport import HANDSHAKE_S
 from tests.cluster.harness import GREETING, ClusterProcesses
 from tests.fakes.pki import Pki
 from tests.kvstore.raft.wire import test_transport
-from tests.kvstore.system import test_tls
+from tests.kvstore.system.tls import test_tls
 from tests.patience import PATIENCE_S
 from tests.security.effort import effort_of
 from tests.security.malformed import damaged, value_of

@@ -13,7 +13,7 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model, versions
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
-from kvstore.system.certificates import client_context
+from kvstore.system.tls.certificates import client_context
 from tests.cluster.harness import GREETING, ClusterProcesses, until
 from tests.fakes.pki import Pki
 from tests.kvstore.raft.wire.test_transport import PREFIX

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from kvstore.protocol.backup import FORMAT, BackupWriter, Header
+from kvstore.backup.format import FORMAT, BackupWriter, Header
 from tests.chaos import backups
 from tests.chaos.backups import Backups
 from tests.checkers.verdict import Inconsistent

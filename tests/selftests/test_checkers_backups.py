@@ -7,7 +7,7 @@ import io
 import pytest
 
 from kvstore import Record
-from kvstore.protocol.backup import FORMAT, BackupWriter, Header, SavedLease
+from kvstore.backup.format import FORMAT, BackupWriter, Header, SavedLease
 from tests.checkers.backups import (
     Backup,
     Change,

@@ -22,7 +22,7 @@ from rich.console import Console
 
 from kvstore import Client, StartupError, Unavailable
 from kvstore.server.node import ServerNode
-from kvstore.state import layout
+from kvstore.state.storage import layout
 from tests.length import length
 from tests.patience import PATIENCE_S
 from tests.simulation import __main__ as command

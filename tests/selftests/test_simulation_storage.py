@@ -1,4 +1,4 @@
-"""Tests `FileStorage`. tests/kvstore/state/test_storage_model.py compares it with RocksDB."""
+"""Tests `FileStorage`. tests/kvstore/state/storage/test_storage_model.py compares it with RocksDB."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from kvstore.protocol.errors import StartupError
-from kvstore.state.storage import Storage, StorageFailed
+from kvstore.state.storage.storage import Storage, StorageFailed
 from tests.fakes.files import FaultyFiles, Stopped, keep_everything, keep_random
 from tests.simulation.cluster.storage import CHECKPOINT_PARTS, PARTS_MAX, FileStorage
 

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from random import Random
 
 from kvstore import Client
-from kvstore.client.url import Credentials
+from kvstore.client.transport.url import Credentials
 from tests.checkers.history import History
 from tests.workloads.access import AccessWorkload
 from tests.workloads.append import AppendWorkload

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from random import Random
 
 from kvstore import Client, OutcomeUnknown, Refused, Unavailable
-from kvstore.client.url import Credentials
+from kvstore.client.transport.url import Credentials
 from kvstore.protocol.model import ANYBODY
 from tests.checkers.access import Change, Seen, Told, Use, check_access
 from tests.checkers.history import Entry, History

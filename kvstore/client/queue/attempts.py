@@ -14,7 +14,7 @@ from typing import Final
 
 from kvstore.client.queue.jobs import Job, Queue
 from kvstore.client.queue.store import Store
-from kvstore.client.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.errors import Conflict, KvError, Refused
 from kvstore.protocol.model import Compare, Delete, Operation, Put, Record, TxnResult, unchanged
 

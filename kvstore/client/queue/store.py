@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Protocol
 
 from kvstore.client.lease import Lease
-from kvstore.client.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.watch import Watch
 from kvstore.protocol.model import Compare, DeleteResult, Operation, PutResult, RangeResult, Record, TxnResult
 

@@ -24,7 +24,7 @@ from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.upgrade import keep_moving, move_old_jobs
 from kvstore.client.queue.worker import LEASE_S, STOP_S, Worker
-from kvstore.client.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.values import Values
 from kvstore.protocol.errors import KvError, RecordMismatch, Refused
 from kvstore.protocol.keys import Key, KeyPart, key_bytes, key_parts, show_key

@@ -32,7 +32,7 @@ from kvstore.raft.fsm import Checkpoint, StateMachine
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.files import describe
 from kvstore.raft.snapshot.messages import Chunk, Done, End, Offer, Want
-from kvstore.raft.state_directory import StateDirectory
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Connection
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, File, Log

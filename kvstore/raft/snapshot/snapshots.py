@@ -20,7 +20,7 @@ from kvstore.raft.snapshot.files import take
 from kvstore.raft.snapshot.messages import Offer
 from kvstore.raft.snapshot.receiver import SnapshotHandler, SnapshotReceiver, Worker
 from kvstore.raft.snapshot.sender import Pace, Sending
-from kvstore.raft.state_directory import StateDirectory
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Purpose, Transport
 from kvstore.system.env import Environment, Log
 

@@ -38,7 +38,7 @@ from kvstore.raft.members import Admission
 
 PROTOCOL_VERSION = 1
 MAGIC = b"kvpeer"
-# The beginning of `Identity.cluster_id` of a node that has no cluster yet (`raft/birth.py`).
+# The beginning of `Identity.cluster_id` of a node that has no cluster yet (`raft/membership/bootstrap.py`).
 UNBORN = "unborn-"
 
 # An append has 2 MiB (4 MiB from earlier versions), and one more entry of up to 1.6 MiB. This is well above that.

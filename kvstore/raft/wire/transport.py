@@ -47,7 +47,7 @@ from kvstore.raft.wire.connection import (
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Listener, Log, connect, listen
 from kvstore.system.rate_limited_log import RateLimitedLog
-from kvstore.system.tls import oldest_of_busiest_host
+from kvstore.system.tls.transport import oldest_of_busiest_host
 
 __all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "TransportHandler"]
 

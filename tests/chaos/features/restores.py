@@ -21,8 +21,8 @@ from typing import NamedTuple
 
 import kvstore
 from kvstore import Put
-from kvstore.client.backup_directory import DirectoryReader, Span
-from kvstore.protocol.backup_changes import show_time
+from kvstore.backup.changes import show_time
+from kvstore.backup.directory import DirectoryReader, Span
 from kvstore.protocol.model import RESTORED_AHEAD
 from tests.campaign import Violation, checking
 from tests.chaos.features.base import Feature, Program, Site

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore import Client, OutcomeUnknown
 from kvstore.cli.main import run
-from tests.kvstore.server.test_access import served
+from tests.kvstore.server.access.test_access import served
 from tests.patience import PATIENCE_S
 
 

@@ -18,13 +18,13 @@ import click
 import pytest
 
 import kvstore
+from kvstore.backup import take as client_backup
+from kvstore.backup.format import BackupWriter, Header
 from kvstore.cli import backup as command
 from kvstore.cli.main import run
-from kvstore.client import backup as client_backup
-from kvstore.protocol.backup import BackupWriter, Header
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import BackupResult
-from kvstore.state.storage import StorageFailed
+from kvstore.state.storage.storage import StorageFailed
 from kvstore.system.env import SystemFiles
 
 

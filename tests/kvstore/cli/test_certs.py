@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.authority import new_authority
+from kvstore.cli.certs.authority import new_authority
 from kvstore.cli.main import run
-from kvstore.system.certificates import certificate_files, client_context, node_contexts
+from kvstore.system.tls.certificates import certificate_files, client_context, node_contexts
 
 
 @pytest.fixture

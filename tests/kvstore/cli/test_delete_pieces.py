@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore import Client, Refused
-from kvstore.cli import data
+from kvstore.cli.data import records as data
 from kvstore.cli.main import run
 from kvstore.cli.options import Connection
 from kvstore.protocol import model

@@ -8,8 +8,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from kvstore import Client
+from kvstore.backup import take as client_backup
 from kvstore.cli.main import run
-from kvstore.client import backup as client_backup
 from tests.kvstore.cli.test_backup import one_made
 
 pyrage = pytest.importorskip("pyrage")  # a client alone works without it

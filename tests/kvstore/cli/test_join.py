@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from kvstore.cli import join
+from kvstore.cli.nodes import join
 from kvstore.client.client import Client
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Member

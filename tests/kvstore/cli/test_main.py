@@ -15,10 +15,11 @@ import click
 import msgspec
 import pytest
 
-from kvstore.cli import cluster, locks, main, txn_text
-from kvstore.cli.data import put
+from kvstore.cli import cluster, main
+from kvstore.cli.data import locks, txn_text
+from kvstore.cli.data.records import put
 from kvstore.cli.main import exit_code, run
-from kvstore.cli.nodes import check_addresses, parse_peers
+from kvstore.cli.nodes.commands import check_addresses, parse_peers
 from kvstore.cli.options import Connection
 from kvstore.cli.text import as_json, to_bytes, to_text
 from kvstore.client.client import Client

@@ -24,7 +24,7 @@ import kvstore
 from kvstore import Client, Put, StartupError, SyncClient, Unavailable
 from kvstore.client.lock import Election, lock_prefix
 from kvstore.client.sync import SyncElection, SyncTransaction, SyncWatch
-from kvstore.client.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.watch import Watch
 from tests.patience import PATIENCE_S, block_until
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.client.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol.counter import combine, sum_after
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX

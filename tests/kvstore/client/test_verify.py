@@ -10,13 +10,13 @@ from typing import Any, cast
 import pytest
 
 import kvstore
+from kvstore.backup.format import PagedHash
 from kvstore.cli import backup as command
 from kvstore.cli.main import run
+from kvstore.client.admin.members import member_status
+from kvstore.client.admin.verify import ReplicaDigest, Verified, verify
 from kvstore.client.client import Client
-from kvstore.client.members import member_status
-from kvstore.client.verify import ReplicaDigest, Verified, verify
 from kvstore.protocol import codec, model
-from kvstore.protocol.backup import PagedHash
 from kvstore.protocol.errors import Refused, Unavailable, error_for
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Digest, DigestResult, ErrorResult, Member, NodeStatus, RangeResult, Record
@@ -29,7 +29,7 @@ PAGE_BYTES = 1000
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.protocol.backup.DIGEST_BYTES_MAX", PAGE_BYTES)
+    monkeypatch.setattr("kvstore.backup.format.DIGEST_BYTES_MAX", PAGE_BYTES)
 
 
 class Replica:

@@ -11,7 +11,7 @@ import pytest
 from msgspec import Raw
 
 from kvstore.client import watch as watch_module
-from kvstore.client.receivers import Receivers
+from kvstore.client.transport.receivers import Receivers
 from kvstore.client.watch import WINDOW_BYTES, Stream, Watch, What
 from kvstore.protocol import codec
 from kvstore.protocol.errors import InternalError, KvError, Refused

@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.console import monitor
-from kvstore.server import admission
+from kvstore.server.access import authentication as admission
 
 
 @pytest.fixture(autouse=True)

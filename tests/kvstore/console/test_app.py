@@ -9,14 +9,14 @@ import pytest
 
 from kvstore import Put, StartupError
 from kvstore.cli.main import run
-from kvstore.client.url import parse_cluster
+from kvstore.client.transport.url import parse_cluster
 from kvstore.console import app, sessions
 from kvstore.console.app import serving
 from kvstore.console.pages import PAGES
 from kvstore.console.sessions import Sessions
 from tests.fakes.pki import Pki
 from tests.kvstore.console.visitor import ADMIN, console, one_node, visiting
-from tests.kvstore.server.test_access import ALL
+from tests.kvstore.server.access.test_access import ALL
 from tests.patience import PATIENCE_S
 
 

@@ -12,7 +12,7 @@ from kvstore import Put
 from kvstore.console import monitor
 from tests.browser import NARROW, NO_CHROMIUM, QUIET, WIDE, chromium
 from tests.kvstore.console.visitor import console, one_node
-from tests.kvstore.server.test_access import ALL
+from tests.kvstore.server.access.test_access import ALL
 from tests.patience import PATIENCE_S
 
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)

@@ -15,7 +15,7 @@ from kvstore.console.monitor import ClusterView, Monitor
 from kvstore.console.pages import PAGES
 from tests.cluster.harness import ClusterProcesses
 from tests.kvstore.console.visitor import console, one_node, visiting
-from tests.kvstore.server.test_access import ALL, SECRET
+from tests.kvstore.server.access.test_access import ALL, SECRET
 from tests.patience import PATIENCE_S, until
 
 

@@ -12,12 +12,12 @@ from typing import Any
 import aiohttp
 from bs4 import BeautifulSoup
 
-from kvstore.client.url import parse_cluster
+from kvstore.client.transport.url import parse_cluster
 from kvstore.console.app import serving
 from kvstore.console.sessions import Sessions
 from kvstore.protocol.model import Member
 from tests.cluster.harness import free_ports
-from tests.kvstore.server.test_access import ALL, SECRET, Served, served
+from tests.kvstore.server.access.test_access import ALL, SECRET, Served, served
 from tests.patience import PATIENCE_S
 
 ADMIN = f"{ALL.name}:{SECRET}"

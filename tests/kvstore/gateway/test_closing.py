@@ -23,7 +23,7 @@ from tests.fakes.gateway import OwnGateway
 from tests.fakes.pki import Pki
 from tests.kvstore.gateway.test_gateway import client, gateway
 from tests.kvstore.gateway.test_shares import Line, closed_gateway, logged_in
-from tests.kvstore.server.test_access import SECRET
+from tests.kvstore.server.access.test_access import SECRET
 from tests.patience import PATIENCE_S, until
 from tests.stores import embedded_store
 

@@ -12,14 +12,14 @@ from typing import Any
 import hiredis
 import pytest
 
-from kvstore.client.turns import HOLD_S_MIN, Turn
+from kvstore.client.transactions.intents import HOLD_S_MIN, Turn
 from kvstore.gateway import contention
 from kvstore.gateway.contention import Lines, ScriptRun
 from kvstore.gateway.runs import Outcome, Task
 from kvstore.gateway.sandbox import Answer, Sandboxes
 from kvstore.redis import table as tables
 from tests.fakes.gateway import Command, OwnGateway, OwnSandbox
-from tests.kvstore.server.test_relay import NAMES, SECRET, Cluster, running
+from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 
 POP = (b"EVAL", b"return redis.call('LPOP', KEYS[1])", b"1", b"jobs")
 POP_UNDECLARED = (b"EVAL", b"return redis.call('LPOP', 'jobs')", b"0")

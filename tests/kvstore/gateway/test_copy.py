@@ -14,7 +14,7 @@ from kvstore.protocol import versions
 from kvstore.protocol.model import ANYBODY, Block, RunCommands, SetAccess
 from kvstore.redis import answers, counts
 from kvstore.redis import table as tables
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from tests.kvstore.gateway.test_like_redis import IN_ANY_ORDER, Chance
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call

@@ -9,7 +9,7 @@ import pytest
 from kvstore.gateway.connection import HANDLERS, Connection, handler
 from kvstore.gateway.rights import Right
 from tests.kvstore.gateway.test_shares import Line, closed_gateway, logged_in
-from tests.kvstore.server.test_access import SECRET
+from tests.kvstore.server.access.test_access import SECRET
 
 # All that a key without rights may run. It is listed here, so that a new command cannot join it unnoticed.
 HARMLESS = "ACL AUTH CLIENT COMMAND DISCARD HELLO INFO LASTSAVE MULTI PUNSUBSCRIBE QUIT RESET ROLE SELECT SENTINEL"

@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from kvstore import Client
-from kvstore.client.url import Cluster, Credentials
+from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.gateway.gateway import Gateway, connect_to
 from kvstore.protocol.addresses import split_address
-from tests.kvstore.server.test_access import ALL, SECRET, served
+from tests.kvstore.server.access.test_access import ALL, SECRET, served
 from tests.patience import PATIENCE_S, until
 
 

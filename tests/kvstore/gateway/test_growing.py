@@ -19,7 +19,7 @@ from tests.fakes.gateway import Command, OwnGateway, OwnSandbox, RedisClient
 from tests.kvstore.gateway.test_copy import LUA, numbers, script
 from tests.kvstore.gateway.test_mirror import Store
 from tests.kvstore.redis.test_state import ROOT, block
-from tests.kvstore.server.test_relay import NAMES, Cluster, running
+from tests.kvstore.server.listeners.test_relay import NAMES, Cluster, running
 
 # --- in the sandbox ---------------------------------------------------------------------------------------------------
 

@@ -16,10 +16,10 @@ from kvstore.protocol.model import Block, RunCommands, SetAccess, WatchedKey
 from kvstore.redis import answers, uploads
 from kvstore.redis.registry import ADDS_NOTHING
 from kvstore.state import commands
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from tests.fakes.gateway import OwnGateway, RedisClient
 from tests.kvstore.redis.test_state import ROOT, Node, block
-from tests.kvstore.server.test_quota import Setup
+from tests.kvstore.server.writes.test_quota import Setup
 from tests.kvstore.state.model import Call
 from tests.stores import embedded_store
 

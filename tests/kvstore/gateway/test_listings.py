@@ -17,7 +17,7 @@ from kvstore.protocol import versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANYBODY, Block, RunCommands, SetAccess
 from kvstore.redis import answers
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from kvstore.work import TooMuchWork
 from tests.fakes.gateway import Command, OwnGateway, RedisClient
 from tests.kvstore.gateway.test_copy import Sandbox, numbers, script

@@ -18,7 +18,7 @@ from kvstore.redis import answers, counts
 from kvstore.redis import table as tables
 from kvstore.redis.errors import DAMAGED
 from kvstore.redis.reply import error
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from kvstore.state.machine import DATA
 from tests.kvstore.gateway.test_copy import LUA, numbers, script
 from tests.kvstore.gateway.test_like_redis import ALL_KEYS, Chance

@@ -14,7 +14,7 @@ import hiredis
 import pytest
 
 from kvstore import Client
-from kvstore.client.url import Credentials
+from kvstore.client.transport.url import Credentials
 from kvstore.gateway.connection import Connection
 from kvstore.gateway.cursors import Cursors
 from kvstore.gateway.gateway import Gateway
@@ -23,7 +23,7 @@ from kvstore.gateway.sandbox import Sandboxes
 from kvstore.protocol.model import BLOCK_BYTES_MAX
 from kvstore.system.descriptors import shares_of
 from tests.fakes.gateway import OwnSandbox, _encode
-from tests.kvstore.server.test_access import ALL, SECRET, served
+from tests.kvstore.server.access.test_access import ALL, SECRET, served
 from tests.patience import PATIENCE_S, until
 
 READ_BYTES = 256 * 1024

@@ -18,9 +18,9 @@ from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import ANYBODY, Block, Delete, Put, RunCommands, SetAccess
 from kvstore.redis import answers
 from kvstore.redis.database import decode_record
-from kvstore.state import layout
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from kvstore.state.mvcc import Records
+from kvstore.state.storage import layout
 from tests.kvstore.gateway.test_gateway import client, gateway
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call

@@ -10,9 +10,9 @@ from unittest import mock
 
 import pytest
 
-from kvstore.client.call import Call, Dispatcher
 from kvstore.client.client import Client
-from kvstore.client.session import FollowedCall
+from kvstore.client.transport.call import Call, Dispatcher
+from kvstore.client.transport.session import FollowedCall
 from kvstore.gateway.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import DEFERS, Block, CommandsResult, RunCommands

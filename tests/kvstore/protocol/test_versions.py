@@ -8,12 +8,12 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.raft.config import RaftConfig
 from kvstore.raft.members import Configuration
-from kvstore.raft.roster import Roster, own_identity
+from kvstore.raft.membership.roster import Roster, own_identity
 from kvstore.raft.wire.transport import Identity
 from kvstore.state.machine import DATA, Machine
 from tests.fakes.storage import MemoryDisk
+from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of, entry
-from tests.kvstore.state.test_access import Setup
 
 PUT = model.Put(b"k", b"")
 

@@ -12,7 +12,7 @@ from kvstore.cli import cluster as commands
 from kvstore.protocol.model import Member, NodeStatus
 from kvstore.raft.lag import BEHIND_MAX, BEHIND_MAX_S, Lag
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadAck, ReadProbe
-from kvstore.server.http import HttpListener
+from kvstore.server.telemetry.http import HttpListener
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import data
 

@@ -12,12 +12,12 @@ import pytest
 
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.protocol.model import Member
-from kvstore.raft.alarm import SOONEST_S, Alarm
 from kvstore.raft.config import RaftConfig
 from kvstore.raft.fsm import Checkpoint
 from kvstore.raft.members import Configuration
+from kvstore.raft.membership.roster import UNKNOWN_MAX, Roster, own_identity
 from kvstore.raft.replicas import AWAY_S, RETRY_S, Replicas
-from kvstore.raft.roster import UNKNOWN_MAX, Roster, own_identity
+from kvstore.raft.timer import SOONEST_S, Alarm
 from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Identity
 from kvstore.system.env import Environment

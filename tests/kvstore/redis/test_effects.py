@@ -14,9 +14,9 @@ from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import ANYBODY, EFFECTS, INT64_MAX, Block, Put, RunCommands, SetAccess
 from kvstore.redis import answers, effects
 from kvstore.redis.copies import decode_changes, decode_raw
-from kvstore.server.quota import Quota
+from kvstore.server.writes.quota import Quota
 from kvstore.state import mvcc
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from kvstore.state.commands import NO_PERMISSION
 from kvstore.state.machine import DATA, Machine
 from tests.kvstore.redis.test_state import ROOT, Node, block

@@ -12,7 +12,7 @@ from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetA
 from kvstore.redis import answers
 from kvstore.redis.database import STRING_BYTES_MAX
 from kvstore.redis.registry import COMMANDS
-from kvstore.state.access import NODE
+from kvstore.state.access.keys import NODE
 from kvstore.state.machine import SILENCE_MS
 from tests.kvstore.state.model import Call
 from tests.kvstore.state.node import StateNode

@@ -13,7 +13,7 @@ from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.log.wal import Wal
 from kvstore.shares import TimeShares
-from kvstore.state.access import NODE, Access
+from kvstore.state.access.keys import NODE, Access
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.system.env import Environment, Files, Network, SystemFiles
 from kvstore.system.meters import Meter

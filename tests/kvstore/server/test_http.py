@@ -10,9 +10,9 @@ from typing import cast
 import pytest
 import pytest_asyncio
 
-from kvstore.server import http as http_module
-from kvstore.server.http import HttpListener
-from kvstore.server.metrics import Observed
+from kvstore.server.telemetry import http as http_module
+from kvstore.server.telemetry.http import HttpListener
+from kvstore.server.telemetry.metrics import Observed
 from kvstore.system.env import system_environment
 from tests.kvstore.server.fakes import RecordingLog
 from tests.patience import PATIENCE_S

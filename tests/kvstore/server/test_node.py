@@ -18,14 +18,14 @@ from msgspec import Raw
 import kvstore
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.raft.birth import born_id, founding_id
+from kvstore.raft.membership.bootstrap import born_id, founding_id
 from kvstore.raft.node import RaftNode
-from kvstore.server import reads as reads_module
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
-from kvstore.server.maintenance import Maintenance
-from kvstore.server.native import NativeListener
+from kvstore.server.listeners.native import NativeListener
 from kvstore.server.node import ServerNode, ServerOptions
-from kvstore.server.reads import Reads, Waiting
+from kvstore.server.reads import reads as reads_module
+from kvstore.server.reads.reads import Reads, Waiting
+from kvstore.server.writes.maintenance import Maintenance
 from kvstore.system.env import Environment, Log, SystemFiles, system_environment
 from tests.kvstore.server.fakes import Answers, FakeRaft, RecordingLog, World, time_shares, virtual_environment
 from tests.patience import PATIENCE_S, until

@@ -12,8 +12,8 @@ import pytest
 
 from kvstore.protocol.errors import InternalError, KvError, StartupError
 from kvstore.raft.log import wal
+from kvstore.raft.log.storage_failure import ROOM_BYTES, SPARE_DESCRIPTORS, StorageFailure, check_room
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.storage_failure import ROOM_BYTES, SPARE_DESCRIPTORS, StorageFailure, check_room
 from kvstore.server.identity import read_meta
 from kvstore.server.recovery import LOOK_MAX_S, LOOK_S, SOON_S, Recovery
 from kvstore.system.env import LoopScheduler

@@ -16,13 +16,14 @@ from kvstore import PrefixSize
 from kvstore.client import sizes
 from kvstore.protocol import codec, model
 from kvstore.protocol.keys import key_bytes
-from kvstore.raft.birth import founding_id
-from kvstore.server import batcher, reads
+from kvstore.raft.membership.bootstrap import founding_id
 from kvstore.server.assembly import build_node
-from kvstore.server.metrics import STATISTICS, registry_of
 from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.server.reads import reads
 from kvstore.server.slow_requests import SlowRequests
-from kvstore.state.access import NOBODY, Access
+from kvstore.server.telemetry.metrics import STATISTICS, registry_of
+from kvstore.server.writes import batcher
+from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.system.env import system_environment
 from kvstore.system.pauses import LoopPauses

@@ -28,8 +28,8 @@ from kvstore.protocol.model import (
 )
 from kvstore.state import feed, txn
 from kvstore.state.budget import LARGE_BYTES
-from kvstore.state.layout import HEADER_BYTES
 from kvstore.state.machine import SENT_BACK_PER_ENTRY_MAX
+from kvstore.state.storage.layout import HEADER_BYTES
 from tests.kvstore.state.model import Call, aspect, code_of
 from tests.kvstore.state.node import StateNode
 

@@ -15,8 +15,8 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Compare, Delete, Put, Range, Relation, SortBy, Target, Txn
 from kvstore.state import mvcc, txn
-from kvstore.state.layout import HEADER_BYTES
 from kvstore.state.machine import DATA, Machine
+from kvstore.state.storage.layout import HEADER_BYTES
 from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import code_of, decoded, entry, in_range
 from tests.length import length

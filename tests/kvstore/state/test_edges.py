@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from kvstore.backup.format import RecordsHash
 from kvstore.protocol import codec, model
-from kvstore.protocol.backup import RecordsHash
 from kvstore.protocol.counter import combine
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
@@ -38,11 +38,11 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.redis.database import REDIS_ROOT
-from kvstore.state import layout
-from kvstore.state.access import Access
+from kvstore.state.access.keys import Access
+from kvstore.state.access.rights import Rights, could_forge
 from kvstore.state.budget import LARGE_BYTES
-from kvstore.state.layout import FORMAT, HEADER_BYTES, pack_header
-from kvstore.state.rights import Rights, could_forge
+from kvstore.state.storage import layout
+from kvstore.state.storage.layout import FORMAT, HEADER_BYTES, pack_header
 from tests.kvstore.state.node import StateNode
 
 KEYS = (b"a", b"b", b"c")

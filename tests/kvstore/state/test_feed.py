@@ -10,9 +10,10 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Delete, Put, Txn
-from kvstore.state import feed, layout
+from kvstore.state import feed
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import DATA, Machine
+from kvstore.state.storage import layout
 from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import entry
 

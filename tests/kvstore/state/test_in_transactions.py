@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from kvstore.client import transaction
-from kvstore.client.transaction import Transaction
+from kvstore.client.transactions import transaction
+from kvstore.client.transactions.transaction import Transaction
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX

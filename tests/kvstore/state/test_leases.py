@@ -24,9 +24,9 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import leases
-from kvstore.state.layout import HEADER_BYTES
 from kvstore.state.machine import SILENCE_MS
-from kvstore.state.storage import StorageFailed
+from kvstore.state.storage.layout import HEADER_BYTES
+from kvstore.state.storage.storage import StorageFailed
 from tests.kvstore.state.model import Call, code_of
 from tests.kvstore.state.node import StateNode
 

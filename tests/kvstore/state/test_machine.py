@@ -29,9 +29,10 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.raft.fsm import Checkpoint, EntryKind, StateMachine
-from kvstore.state import layout, machine, mvcc
+from kvstore.state import machine, mvcc
 from kvstore.state.machine import DATA, MEMBERS, NOOP, Machine
-from kvstore.state.storage import RocksStorage, StorageFailed
+from kvstore.state.storage import layout
+from kvstore.state.storage.storage import RocksStorage, StorageFailed
 from tests.kvstore.state.model import Call, code_of, decoded, entry
 from tests.kvstore.state.node import StateNode
 
@@ -302,7 +303,9 @@ def test_a_directory_without_its_files_is_damaged(tmp_path: Path) -> None:
 
 
 def test_a_directory_in_use_by_another_process_is_refused(tmp_path: Path) -> None:
-    holding = "import sys; from kvstore.state.storage import RocksStorage as R; s = R(sys.argv[1]); print(); input()"
+    holding = (
+        "import sys; from kvstore.state.storage.storage import RocksStorage as R; s = R(sys.argv[1]); print(); input()"
+    )
     with subprocess.Popen(
         [sys.executable, "-c", holding, str(tmp_path)], cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as holder:

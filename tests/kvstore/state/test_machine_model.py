@@ -50,9 +50,9 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import mvcc, sessions
-from kvstore.state.layout import HEADER_BYTES
 from kvstore.state.machine import DATA, MEMBERS, NOOP, Machine
-from kvstore.state.storage import RocksStorage
+from kvstore.state.storage.layout import HEADER_BYTES
+from kvstore.state.storage.storage import RocksStorage
 from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import Call, Model, bare, decoded, entry
 

@@ -21,9 +21,10 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
-from kvstore.state import layout, mvcc
+from kvstore.state import mvcc
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.prefetch import named_keys
+from kvstore.state.storage import layout
 from tests.fakes.storage import MemoryDisk, MemoryStorage
 from tests.kvstore.state.model import decoded, entry
 

@@ -16,9 +16,10 @@ from kvstore.protocol.model import (
     Range,
     SessionResult,
 )
-from kvstore.state import layout, sessions
+from kvstore.state import sessions
 from kvstore.state.machine import NOOP, Machine
 from kvstore.state.sessions import TTL_MS
+from kvstore.state.storage import layout
 from tests.kvstore.state.model import Call, code_of
 from tests.kvstore.state.node import StateNode
 

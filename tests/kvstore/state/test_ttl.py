@@ -20,11 +20,11 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.state import leases
-from kvstore.state.access import NODE
-from kvstore.state.layout import HEADER_BYTES
+from kvstore.state.access.keys import NODE
+from kvstore.state.storage.layout import HEADER_BYTES
+from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of
 from tests.kvstore.state.node import StateNode
-from tests.kvstore.state.test_access import Setup
 
 MINUTE = lease_for(60)
 

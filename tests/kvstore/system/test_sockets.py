@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import uvloop
 
-from kvstore.client.connection import TcpConnector
-from kvstore.client.protocol import ClientProtocol
+from kvstore.client.transport.connection import TcpConnector
+from kvstore.client.transport.frames import ClientProtocol
 from kvstore.system.env import TcpNetwork
 from kvstore.system.sockets import (
     KEEP_ALIVE_IDLE_S,

@@ -13,7 +13,7 @@ from typing import cast
 from weakref import WeakKeyDictionary
 
 import kvstore
-from kvstore.client.url import Credentials
+from kvstore.client.transport.url import Credentials
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
 from services.tools.rights import RIGHTS
 

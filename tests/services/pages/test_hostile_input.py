@@ -20,7 +20,7 @@ from urllib.parse import quote_from_bytes
 import pytest
 from aiohttp.test_utils import TestServer
 
-from kvstore.server import http as node_http
+from kvstore.server.telemetry import http as node_http
 from kvstore.system.env import system_environment
 from services.shared.events.signatures import sign
 from services.shared.web.connections import BoundedRunner

@@ -10,7 +10,7 @@ import aiohttp
 import pytest
 from aiohttp import test_utils, web
 
-from kvstore.system.certificates import server_context
+from kvstore.system.tls.certificates import server_context
 from services.shared.mail.smtp import SmtpMailer
 from services.shared.web.connections import outgoing
 from tests.fakes.pki import Pki

@@ -9,8 +9,8 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from kvstore.client.client import Client
-from kvstore.client.connection import CONNECT_TIMEOUT_S, ConnectionEvents
-from kvstore.client.protocol import SILENCE_S, ClientProtocol
+from kvstore.client.transport.connection import CONNECT_TIMEOUT_S, ConnectionEvents
+from kvstore.client.transport.frames import SILENCE_S, ClientProtocol
 from kvstore.protocol.errors import KvError
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import Member
-from kvstore.raft.birth import founding_id
+from kvstore.raft.membership.bootstrap import founding_id
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Environment

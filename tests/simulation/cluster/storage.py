@@ -1,6 +1,6 @@
 """`FileStorage`: the storage of a state machine, made durable in the files of a simulated machine.
 
-It is a `kvstore.state.storage.Storage` and keeps the promises stated there. A property test compares it with the other
+It is a `kvstore.state.storage.storage.Storage` and keeps the promises stated there. A property test compares it with the other
 storages. All data is in memory. The files hold it durably:
 
     LOCK          locked by the process that has it open for writing
@@ -31,7 +31,7 @@ import google_crc32c
 import msgspec
 
 from kvstore.protocol.errors import StartupError
-from kvstore.state.storage import OpenStorage, StorageFailed
+from kvstore.state.storage.storage import OpenStorage, StorageFailed
 from tests.fakes.files import FaultyFiles
 from tests.fakes.storage import InMemory, MemoryBatch, SortedMap
 

@@ -25,7 +25,7 @@ from typing import Any, NoReturn
 
 from kvstore.client import watch as client_watch
 from kvstore.client.client import Client
-from kvstore.client.url import Credentials
+from kvstore.client.transport.url import Credentials
 from kvstore.gateway import mirror
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
@@ -33,14 +33,15 @@ from kvstore.protocol.model import Member
 from kvstore.raft import engine, flush
 from kvstore.raft import node as raft_node
 from kvstore.raft.log import wal as write_ahead_log
+from kvstore.raft.log.storage_failure import StorageFailure
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
-from kvstore.raft.storage_failure import StorageFailure
 from kvstore.redis import counts as redis_counts
 from kvstore.redis import elements as redis_elements
 from kvstore.redis import table as redis_table
-from kvstore.server import batcher, identity
-from kvstore.server import watch as watch_hub
+from kvstore.server import identity
+from kvstore.server.reads import watch as watch_hub
+from kvstore.server.writes import batcher
 from kvstore.state import feed, sessions
 from kvstore.state import machine as state_machine
 from tests.checkers.history import History

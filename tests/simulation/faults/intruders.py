@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.members import Configuration
-from kvstore.raft.proofs import NodeKey
+from kvstore.raft.membership.proofs import NodeKey
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.transport import Identity
 

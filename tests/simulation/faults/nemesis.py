@@ -29,7 +29,7 @@ from kvstore.raft.wire import messages
 from tests.simulation.faults.intruders import Intruders
 
 if TYPE_CHECKING:
-    from kvstore.client.protocol import ClientProtocol
+    from kvstore.client.transport.frames import ClientProtocol
     from tests.simulation.cluster.machine import Machine
     from tests.simulation.cluster.world import World
 

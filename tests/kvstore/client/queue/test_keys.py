@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from kvstore import Transaction, TypedJob
 from kvstore.client.queue.jobs import encode
-from kvstore.client.url import Credentials
+from kvstore.client.transport.url import Credentials
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
 from tests.kvstore.client.queue.helpers import count_becomes, count_of
 from tests.kvstore.client.queue.test_typed import counts_become, working

@@ -16,7 +16,7 @@ import pytest
 
 import kvstore
 from kvstore import JobRun, SyncTransaction, Transaction, TypedJob, Worker
-from kvstore.client.turns import Attempts
+from kvstore.client.transactions.intents import Attempts
 from tests.kvstore.client.queue.helpers import (
     DONE,
     QUEUE,
@@ -347,7 +347,7 @@ async def test_a_backlog_costs_one_transaction_for_each_job_also_after_a_stop(st
 async def test_repeated_conflicts_of_a_slow_handler_fail_the_attempt_and_hold_nobody_up(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr("kvstore.client.turns.HOLD_MS_MAX", 5)
+    monkeypatch.setattr("kvstore.client.transactions.intents.HOLD_MS_MAX", 5)
     monkeypatch.setattr("kvstore.client.queue.attempts._SLOW_S", 0.005)
     turns: list[object] = []
     take_turn: Callable[..., Awaitable[bool]] = Attempts._take_turn

@@ -13,7 +13,7 @@ from kvstore.raft.fsm import Checkpoint
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.messages import CHUNK_BYTES
 from kvstore.raft.snapshot.receiver import SYNC_BYTES, SnapshotReceiver
-from kvstore.raft.state_directory import StateDirectory
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Purpose
 from tests.fakes.files import FaultyFile
 from tests.kvstore.raft.snapshot.world import MIB, Node, World

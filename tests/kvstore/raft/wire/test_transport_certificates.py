@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.raft.wire.transport import START_S, Identity, Transport
 from kvstore.system.env import Environment, SystemFiles
-from kvstore.system.tls import Tls
+from kvstore.system.tls.transport import Tls
 from tests.fakes.network import FakeNetwork, VirtualTime, run
 from tests.fakes.pki import Pki
 from tests.kvstore.raft import cluster as raft_cluster

@@ -14,7 +14,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 import kvstore
 from kvstore import JobRun
-from kvstore.cli.history import forget_history
+from kvstore.cli.data.history import forget_history
 from services.shared.store.owners import Service
 from services.shared.store.refusals import problem_of
 from services.shared.web.app import operators_app

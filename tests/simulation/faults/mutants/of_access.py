@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.server.node import ServerNode
-from kvstore.server.reads import Reads
+from kvstore.server.reads.reads import Reads
 from kvstore.state.machine import Machine
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.raft import proofs
-from kvstore.raft.roster import Roster
+from kvstore.raft.membership import proofs
+from kvstore.raft.membership.roster import Roster
 from kvstore.raft.wire import messages
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
 

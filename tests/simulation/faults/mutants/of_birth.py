@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvstore.raft import birth
-from kvstore.raft.birth import Birth
-from kvstore.raft.roster import Roster
+from kvstore.raft.membership import bootstrap as birth
+from kvstore.raft.membership.bootstrap import Birth
+from kvstore.raft.membership.roster import Roster
 from kvstore.raft.wire.transport import Transport
 from kvstore.server import node
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches

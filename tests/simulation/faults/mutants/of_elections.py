@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvstore.raft.changes import Changes
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.guard import Guard
 from kvstore.raft.members import Configuration
+from kvstore.raft.membership.changes import Changes
+from kvstore.raft.membership.roster import Roster
 from kvstore.raft.node import RaftNode
-from kvstore.raft.roster import Roster
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvstore.client.client import Client
 from kvstore.raft.reads import ReadIndex
-from kvstore.server.reads import Reads
+from kvstore.server.reads.reads import Reads
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()

@@ -3,12 +3,12 @@ to X5, X7, X8, X10, X11)."""
 
 from __future__ import annotations
 
-from kvstore.client.call import Call
-from kvstore.client.protocol import ClientProtocol
-from kvstore.client.session import WriteCall
-from kvstore.client.transaction import Transaction
+from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.transport.call import Call
+from kvstore.client.transport.frames import ClientProtocol
+from kvstore.client.transport.session import WriteCall
 from kvstore.protocol import counter
-from kvstore.server.log_clock import LogClock
+from kvstore.server.writes.log_clock import LogClock
 from kvstore.state import txn
 from kvstore.state.machine import Machine
 from kvstore.state.sessions import Sessions

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from kvstore.raft.flush import StateFlush
+from kvstore.raft.membership.roster import Roster
 from kvstore.raft.node import RaftNode
-from kvstore.raft.roster import Roster
 from kvstore.raft.snapshot.receiver import SnapshotReceiver
-from kvstore.raft.state_directory import StateDirectory
+from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.server.node import ServerNode
 from kvstore.state.machine import Machine
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches

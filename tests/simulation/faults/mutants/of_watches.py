@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.client.watch import Stream
-from kvstore.server.watch import WatchHub
+from kvstore.server.reads.watch import WatchHub
 from kvstore.state import feed
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
 

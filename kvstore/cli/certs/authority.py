@@ -1,0 +1,145 @@
+"""Makes certificates: a private certificate authority (CA), and what it signs. Nothing here touches a file.
+
+A node's certificate has the node's name and addresses as alternative names, and works for both ends of a connection. A
+client's certificate has only the client's name, and only works for the end that connects. A server's certificate only
+works for the end that is dialled. `system/tls/x509.py` says what each may do.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime, timedelta
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from msgspec import Struct
+
+from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA
+
+# A new CA means new files on every machine, so it lasts. A certificate that was stolen should not.
+CA_DAYS = 10 * 365
+DAYS = 365
+# Every node's certificate has these as well: for tunnels, published ports, and load balancers, whose addresses no
+# certificate can know. A client behind one passes `server_name=kvstore`.
+COMMON_NAMES = ("kvstore", "localhost", "127.0.0.1", "::1")
+
+
+class Issued(Struct, frozen=True):
+    """A certificate and its private key, both as PEM."""
+
+    certificate: bytes
+    key: bytes
+
+
+def new_authority(days: int = CA_DAYS, *, key: bytes | None = None, now: datetime | None = None) -> Issued:
+    """Return a CA. With the `key` of an older one, it is a renewed CA: everything that the old one signed stays valid.
+
+    Raises ValueError if `key` is not a private key.
+    """
+    own = _private_key(key) if key is not None else ec.generate_private_key(ec.SECP256R1())
+    key_id = x509.SubjectKeyIdentifier.from_public_key(own.public_key())
+    # The name has a part of the key's hash, so two authorities never have the same name.
+    name = _name(f"{OWN_CA}{key_id.digest.hex()[:8]}")
+    builder = (
+        _builder(name, name, own.public_key(), days, now)
+        .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(key_id, critical=False)
+    )
+    return _signed(builder, own, own)
+
+
+def issue(
+    authority: Issued,
+    name: str,
+    addresses: Sequence[str] | None,
+    days: int = DAYS,
+    *,
+    is_server: bool = False,
+    now: datetime | None = None,
+) -> Issued:
+    """Return a certificate for a node with these host names and IP addresses, or for a client if they are None. With
+    `is_server`, it is for a server that is not a node.
+
+    Raises ValueError if the CA cannot be read.
+    """
+    ca = x509.load_pem_x509_certificate(authority.certificate)
+    ca_key = _private_key(authority.key)
+    own = ec.generate_private_key(ec.SECP256R1())
+    usages = [] if is_server else [ExtendedKeyUsageOID.CLIENT_AUTH]
+    builder = (
+        _builder(_name(name), ca.subject, own.public_key(), days, now)
+        .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
+        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False)
+    )
+    if addresses is not None:
+        usages.append(ExtendedKeyUsageOID.SERVER_AUTH)
+        names = dict.fromkeys((name, *addresses, *(() if is_server else COMMON_NAMES)))
+        builder = builder.add_extension(x509.SubjectAlternativeName(_alternatives(name, names)), critical=False)
+    return _signed(builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False), own, ca_key)
+
+
+def _alternatives(name: str, names: Iterable[str]) -> list[x509.GeneralName]:
+    found: list[x509.GeneralName] = []
+    for each in names:
+        try:
+            if each == name:  # always as a name, even if the node is called 10.0.0.1
+                raise ValueError
+            found.append(x509.IPAddress(ipaddress.ip_address(each)))
+        except ValueError:
+            found.append(x509.DNSName(each))
+    return found
+
+
+def _name(name: str) -> x509.Name:
+    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)])
+
+
+def _private_key(key: bytes) -> ec.EllipticCurvePrivateKey:
+    found = serialization.load_pem_private_key(key, password=None)
+    if not isinstance(found, ec.EllipticCurvePrivateKey):
+        raise ValueError("this is not a key for ECDSA")
+    return found
+
+
+def _builder(
+    subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePublicKey, days: int, now: datetime | None
+) -> x509.CertificateBuilder:
+    now = now or datetime.now(UTC)
+    return (
+        x509.CertificateBuilder()
+        .subject_name(subject)
+        .issuer_name(issuer)
+        .public_key(key)
+        .serial_number(x509.random_serial_number())
+        .not_valid_before(now - timedelta(seconds=BACKDATED_S))
+        .not_valid_after(now + timedelta(days=days))
+    )
+
+
+def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+    return x509.KeyUsage(
+        digital_signature=not signs_certificates,
+        key_cert_sign=signs_certificates,
+        crl_sign=signs_certificates,
+        content_commitment=False,
+        key_encipherment=False,
+        data_encipherment=False,
+        key_agreement=False,
+        encipher_only=False,
+        decipher_only=False,
+    )
+
+
+def _signed(
+    builder: x509.CertificateBuilder, key: ec.EllipticCurvePrivateKey, signer: ec.EllipticCurvePrivateKey
+) -> Issued:
+    certificate = builder.sign(signer, hashes.SHA256())
+    return Issued(
+        certificate.public_bytes(serialization.Encoding.PEM),
+        key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()),
+    )

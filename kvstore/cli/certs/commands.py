@@ -1,0 +1,477 @@
+"""`kvstore certs`: makes, renews, shows and revokes the certificates of a cluster. All files are in one directory.
+
+    ca.pem, ca.key        the CA. Everybody needs ca.pem. Only ca.key can make certificates
+    n1.pem, n1.key        the certificate and the private key of a node, a client or a server
+
+The same command that made a certificate also renews it. The old files stay until the new ones are complete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import ssl
+import time
+import warnings
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime, timedelta
+from itertools import chain
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+import click
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.utils import CryptographyDeprecationWarning
+from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from kvstore.cli.certs.authority import CA_DAYS, COMMON_NAMES, DAYS, Issued, issue, new_authority
+from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
+from kvstore.cli.text import print_json, print_result, print_table, say
+from kvstore.client.client import Client
+from kvstore.client.transport.url import parse_cluster
+from kvstore.protocol import versions
+from kvstore.protocol.addresses import check_address, split_address
+from kvstore.protocol.errors import KvError, Refused, StartupError
+from kvstore.protocol.limits import is_node_name
+from kvstore.protocol.model import RevokeCertificates
+from kvstore.system import disk
+from kvstore.system.private import make_private_directories, private
+from kvstore.system.tls.transport import HANDSHAKE_S
+from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA, purpose_of
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+_CA = "ca"
+_RENEW_CA = "renew it with `kvstore certs init` or where it was issued, and copy ca.pem to every node and client"
+COLUMNS = ("file", "of", "name", "valid until", "days", "ends with", "addresses")
+_SERVES, _DIALS = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+_SECOND = timedelta(seconds=1)
+
+directory_option = click.option(
+    "--certs",
+    "directory",
+    type=AbsolutePath(file_okay=False),
+    default="certs",
+    show_default=True,
+    metavar="DIR",
+    help="The directory of the certificates.",
+)
+
+
+def days_option(default: int) -> Callable[[F], F]:
+    return click.option(
+        "--days", type=Integer(1, 100 * 365), default=default, show_default=True, help="How long it is valid."
+    )
+
+
+address_option = click.option(
+    "--address",
+    "addresses",
+    multiple=True,
+    metavar="HOST",
+    help="A host name or IP address that clients dial. Give one for each. Not needed to renew.",
+)
+
+
+class Certificate(NamedTuple):
+    """A certificate in a file. `addresses` are the host names and IP addresses in it; a client's has none.
+
+    It is valid until the first certificate of its chain ends. If that is a CA above it, `ends_with` has its name.
+    """
+
+    file: str
+    of: str
+    name: str
+    made: datetime
+    valid_until: datetime
+    ends_with: str
+    addresses: tuple[str, ...]
+
+
+def read_certificates(path: Path, authorities: Sequence[Path] = ()) -> list[Certificate]:
+    """Read a PEM file: its first certificate, or all if it is a file of CAs. Raises `StartupError`.
+
+    The CAs above a certificate are those in the same file, and in the files `authorities`."""
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", CryptographyDeprecationWarning)  # a strange serial number does no harm
+            own, *others = (x509.load_pem_x509_certificates(each.read_bytes()) for each in (path, *authorities))
+            found = [_described(path.name, each, [*own, *chain(*others)]) for each in own]
+    except (OSError, ValueError, x509.InvalidVersion, x509.DuplicateExtension) as error:
+        # Each part is only decoded, and checked, when it is used.
+        raise StartupError(
+            f"{path} holds no certificate that can be read: {error}", code="certificate_unusable"
+        ) from None
+    return found if found[0].of == "CA" else found[:1]
+
+
+def read_certificate(path: Path) -> Certificate:
+    """Read the first certificate in a PEM file. Raises `StartupError`."""
+    return read_certificates(path)[0]
+
+
+def _described(file: str, found: x509.Certificate, known: Sequence[x509.Certificate]) -> Certificate:
+    extensions = {type(extension.value): extension.value for extension in found.extensions}
+    alternatives = extensions.get(x509.SubjectAlternativeName, ())
+    usages = extensions.get(x509.ExtendedKeyUsage, (_SERVES, _DIALS))
+    has_names = any(isinstance(each, x509.DNSName) for each in alternatives)
+    is_ca = x509.BasicConstraints in extensions and extensions[x509.BasicConstraints].ca
+    first = min(_chain_of(found, known), key=_end)
+    return Certificate(
+        file,
+        "CA" if is_ca else purpose_of(serves=_SERVES in usages, dials=_DIALS in usages, has_names=has_names),
+        _name(found.subject),
+        found.not_valid_before_utc + timedelta(seconds=BACKDATED_S * _name(found.issuer).startswith(OWN_CA)),
+        _end(first),
+        "" if first is found else _name(first.subject),
+        tuple(str(each.value) for each in alternatives),
+    )
+
+
+def _chain_of(found: x509.Certificate, known: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """Return a certificate and the known CAs above it. If a CA was renewed, take the one that ends last."""
+    path = [found]
+    while path[-1].issuer != path[-1].subject:
+        issuers = [each for each in known if each not in path and _has_signed(each, path[-1])]
+        if not issuers:
+            break
+        path.append(max(issuers, key=_end))
+    return path
+
+
+def _has_signed(issuer: x509.Certificate, signed: x509.Certificate) -> bool:
+    try:
+        signed.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+        return False
+    return True
+
+
+def _end(certificate: x509.Certificate) -> datetime:
+    return certificate.not_valid_after_utc
+
+
+def _name(name: x509.Name) -> str:
+    return next((str(each.value) for each in name.get_attributes_for_oid(NameOID.COMMON_NAME)), "")
+
+
+def _write(directory: Path, name: str, issued: Issued) -> None:
+    """Write a certificate and its key. The key is never readable for others, not even for a moment."""
+    for ending, data, mode in (("key", issued.key, 0o600), ("pem", issued.certificate, 0o644)):
+        path = directory / f"{name}.{ending}"
+        new = directory / f"{name}.{ending}.new"
+        new.unlink(missing_ok=True)
+        with open(new, "xb", opener=private) as file:
+            file.write(data)
+            os.fchmod(file.fileno(), mode)
+            file.flush()
+            disk.sync(file.fileno())
+        new.replace(path)
+
+
+def _authority(directory: Path) -> Issued:
+    try:
+        return Issued((directory / "ca.pem").read_bytes(), (directory / "ca.key").read_bytes())
+    except OSError as error:
+        raise StartupError(
+            f"there is no CA in {directory} ({error.strerror}: {error.filename}): make one with `kvstore certs init`, "
+            "or name its directory with --certs",
+            code="certificate_unusable",
+        ) from None
+
+
+def _is_own_or_unreadable(path: Path) -> bool:
+    """Return whether `certs init` may write this file of CAs again. A damaged file is repaired in that way."""
+    try:
+        return read_certificate(path).name.startswith(OWN_CA)
+    except StartupError:
+        return True
+
+
+def _make(directory: Path, name: str, kind: str, addresses: tuple[str, ...], days: int) -> tuple[str, ...]:
+    """Make or renew a certificate, and say which files it has. Returns the addresses in it.
+
+    Raises `StartupError` and `click.UsageError`.
+    """
+    if not is_node_name(name) or name == _CA:
+        raise click.UsageError(f"{name!r} cannot be the name: use 1 to 64 letters, digits, '.', '_', '-', but not ca")
+    for address in addresses:
+        try:
+            check_address(f"[{address}]:1" if ":" in address else f"{address}:1")
+        except KvError:
+            raise click.UsageError(f"--address {address!r} is neither a host name nor an IP address") from None
+    authority = _authority(directory)
+    ca_until = read_certificate(directory / "ca.pem").valid_until
+    if ca_until < datetime.now(UTC):
+        raise StartupError(
+            f"the CA in {directory} has expired on {ca_until:%Y-%m-%d}, and so has all that it signed: {_RENEW_CA}",
+            code="certificate_expired",
+        )
+    path, now = directory / f"{name}.pem", datetime.now(UTC)
+    if path.exists():
+        old = read_certificate(path)
+        if old.of != kind:
+            raise StartupError(
+                f"{path} is the certificate of a {old.of}: choose another name for this {kind}; nothing was changed",
+                code="certificate_mismatch",
+            )
+        addresses = addresses or tuple(each for each in old.addresses if each not in _given_anyway(old))
+        if timedelta(0) < old.made + _SECOND - now < timedelta(minutes=1):
+            now = old.made + _SECOND  # times have whole seconds, and `revoke --older` must tell the two apart
+    try:
+        issued = issue(
+            authority, name, None if kind == "client" else addresses, days, is_server=kind == "server", now=now
+        )
+    except ValueError as error:
+        raise StartupError(f"the CA in {directory} cannot be used: {error}", code="certificate_unusable") from None
+    _write(directory, name, issued)
+    until = datetime.now(UTC) + timedelta(days=days)
+    where = f", for {', '.join(addresses)}" if addresses else ""
+    say(f"{path} and {name}.key: valid until {min(until, ca_until):%Y-%m-%d}{where}")
+    if ca_until < until:
+        say(f"it ends early, together with the CA: {_RENEW_CA}. Then it is valid until {until:%Y-%m-%d}", err=True)
+    return addresses
+
+
+def _given_anyway(certificate: Certificate) -> tuple[str, ...]:
+    """Return the addresses that a certificate has without any --address."""
+    return (certificate.name, *(COMMON_NAMES if certificate.of == "node" else ()))
+
+
+@click.group()
+def certs() -> None:
+    """Make the certificates of a cluster.
+
+    \b
+      kvstore certs init
+      kvstore certs node n1 --address 10.0.0.1
+      kvstore certs client shop
+      kvstore certs server proxy --address shop.example
+      kvstore certs show
+      kvstore certs revoke shop
+
+    To renew a certificate, give the same command again.
+    """
+
+
+@certs.command()
+@days_option(CA_DAYS)
+@directory_option
+def init(days: int, directory: str) -> None:
+    """Make a certificate authority (CA), which signs all certificates of a cluster.
+
+    \b
+      kvstore certs init
+      kvstore certs init --certs /etc/kvstore/certs
+
+    If there is a CA in the directory, it is renewed. Everything that it has signed stays valid.
+    """
+    path = Path(directory)
+    make_private_directories(directory)
+    key = path / "ca.key"
+    if not key.exists() and (path / "ca.pem").exists():
+        raise StartupError(
+            f"{path}/ca.pem is there, but not its key: put ca.key back to renew this CA, or choose an empty directory "
+            "for a new one; nothing was changed",
+            code="certificate_unusable",
+        )
+    if (path / "ca.pem").exists() and not _is_own_or_unreadable(path / "ca.pem"):
+        raise StartupError(
+            f"{path}/ca.pem was not made by this command, which would replace it by another CA: renew it where it was "
+            "issued, or choose an empty directory for a new one; nothing was changed",
+            code="certificate_unusable",
+        )
+    try:
+        authority = new_authority(days, key=key.read_bytes() if key.exists() else None)
+    except ValueError as error:
+        raise StartupError(f"{key} cannot be used: {error}", code="certificate_unusable") from None
+    _write(path, _CA, authority)
+    say(f"{path}/ca.pem: copy it to every node and client")
+    say(f"{path}/ca.key: keep it here, and a copy in a safe place. Anyone who gets it can make certificates")
+    say("next, make a certificate for each node: kvstore certs node n1 --address 10.0.0.1", err=True)
+
+
+@certs.command()
+@click.argument("name")
+@address_option
+@days_option(DAYS)
+@directory_option
+def node(name: str, addresses: tuple[str, ...], days: int, directory: str) -> None:
+    """Make or renew the certificate of a node.
+
+    \b
+      kvstore certs node n1 --address 10.0.0.1 --address shop-1.example
+      kvstore certs node n1                        renew it, with the same addresses
+
+    NAME is the node's name, as in `kvstore serve --name`. Give its key to nothing but the node.
+    """
+    if not _make(Path(directory), name, "node", addresses, days):
+        say("without --address, only clients on the same machine accept this node", err=True)
+    say(
+        f"next, copy {name}.pem, {name}.key and ca.pem to the machine of {name}, and start it with --certs DIR. If it "
+        "runs already, it takes up the new files by itself",
+        err=True,
+    )
+
+
+@certs.command()
+@click.argument("name")
+@days_option(DAYS)
+@directory_option
+def client(name: str, days: int, directory: str) -> None:
+    """Make or renew the certificate of a client, such as a program or a person.
+
+    \b
+      kvstore certs client shop
+    """
+    _make(Path(directory), name, "client", (), days)
+    say(f"next, copy {name}.pem, {name}.key and ca.pem to the client, and set its cluster:", err=True)
+    say(f"export KVSTORE_URL='kvstore://HOST:PORT?ca={directory}/ca.pem&certificate={directory}/{name}.pem'", err=True)
+
+
+@certs.command()
+@click.argument("name")
+@address_option
+@days_option(DAYS)
+@directory_option
+def server(name: str, addresses: tuple[str, ...], days: int, directory: str) -> None:
+    """Make or renew the certificate of a proxy, a gateway or a service.
+
+    \b
+      kvstore certs server proxy --address shop.example
+
+    It only proves the server to those who dial it. No node accepts it, and no client takes it for a node.
+    """
+    if not _make(Path(directory), name, "server", addresses, days):
+        say(f"without --address, only clients that dial the host {name} accept this server", err=True)
+    say(f"next, copy {name}.pem and {name}.key to the server, and start it with --certificate {name}.pem", err=True)
+
+
+@certs.command()
+@directory_option
+@output_option
+def show(directory: str, output: str) -> None:
+    """List the certificates in a directory, and how long they are valid.
+
+    \b
+      kvstore certs show --certs /etc/kvstore/certs
+
+    A certificate ends with the first CA above it that ends. The column `ends with` then names that CA.
+    """
+    now = datetime.now(UTC)
+    paths = sorted(Path(directory).glob("*.pem"))
+    authorities = [path for path in paths if read_certificate(path).of == "CA"]
+    found = sorted(chain(*(read_certificates(path, authorities) for path in paths)), key=lambda each: each.valid_until)
+    if output == "json":
+        print_json(
+            [
+                {**each._asdict(), "made": each.made.isoformat(), "valid_until": each.valid_until.isoformat()}
+                for each in found
+            ]
+        )
+        return
+    print_table(
+        COLUMNS,
+        [
+            (
+                each.file,
+                each.of,
+                each.name,
+                f"{each.valid_until:%Y-%m-%d}",
+                str((each.valid_until - now).days) if each.valid_until > now else "expired",
+                each.ends_with,
+                " ".join(address for address in each.addresses if address not in _given_anyway(each)),
+            )
+            for each in found
+        ],
+    )
+
+
+@certs.command()
+@click.argument("name")
+@click.option("--older", is_flag=True, help="Keep the certificate NAME.pem in --certs, and revoke all earlier ones.")
+@click.option("--undo", is_flag=True, help="Make all revoked certificates with this name valid again.")
+@click.option("--force", is_flag=True, help="Also revoke a certificate that a member may still use.")
+@directory_option
+@output_option
+@connection_options
+def revoke(
+    name: str, older: bool, undo: bool, force: bool, directory: str, output: str, connection: Connection
+) -> None:
+    """Revoke all certificates with this name that were made until now. Their files are not needed.
+
+    \b
+      kvstore certs revoke n3
+      kvstore certs revoke backup --older          after you have renewed it, and copied the new files
+
+    Every node refuses them at all its ports, and ends their connections. A certificate that you make afterwards is
+    valid. This needs an admin key.
+    """
+    if undo:
+        if older:
+            raise click.UsageError("give either --older or --undo")
+        connection.call(lambda client: client.certificates_revoke(name, 0))
+        print_result(output, {"name": name, "before": None}, f"no certificate of {name} is revoked any more")
+        return
+    path = Path(directory) / f"{name}.pem"
+    next_second = before = datetime.now(UTC).replace(microsecond=0) + _SECOND
+    if older or path.exists():
+        newest = read_certificate(path)
+        if newest.name != name or newest.of not in ("node", "client"):
+            raise Refused(
+                f"{path} is the certificate of the {newest.of} {newest.name!r}. Only those of nodes and clients can be "
+                "revoked, by the name in them: no node accepts that of a server, and a CA is taken out of ca.pem"
+            )
+        before = newest.made if older else max(before, newest.made + _SECOND)
+
+    async def run(client: Client) -> None:
+        own = parse_cluster(connection.endpoints).certificate
+        if own and (mine := read_certificate(Path(own))).name == name and mine.made < before:
+            raise Refused(f"{own} is the certificate with which you ask: renew it, and use --older")
+        status = await client.status()
+        versions.check(RevokeCertificates(name, 1), status.cluster_version)  # an older leader could not say why
+        for member in status.members:
+            if member.name == name and not force and not await _shows_newer(member.client_address, before):
+                raise Refused(
+                    f"{name} is a member, and may still use such a certificate. If it is lost, run `kvstore member "
+                    f"remove {name}` first. Otherwise give it a new certificate, and use --older"
+                )
+        await client.certificates_revoke(name, int(before.timestamp()))
+
+    connection.call(run)
+    if not older:  # a certificate that is made in this very second would be revoked too
+        time.sleep(max(0.0, next_second.timestamp() - time.time()))
+    text = f"all certificates of {name} that were made before {before:%Y-%m-%d %H:%M:%S} UTC are revoked"
+    if not path.exists():  # any name is accepted, also one with a typing error
+        text += f". There is no {path}, so check the name: `kvstore certs show` lists those that are known here"
+    print_result(output, {"name": name, "before": before.isoformat()}, text)
+
+
+async def _shows_newer(address: str, before: datetime) -> bool:
+    """Return whether a node can be reached, and shows a certificate that was not made before this time."""
+    try:
+        pem = await asyncio.to_thread(ssl.get_server_certificate, split_address(address), timeout=HANDSHAKE_S)
+        return _described("", x509.load_pem_x509_certificate(pem.encode()), ()).made >= before
+    except (OSError, ValueError):
+        return False
+
+
+@certs.command()
+@output_option
+@connection_options
+def revoked(output: str, connection: Connection) -> None:
+    """List the names whose certificates are revoked.
+
+    \b
+      kvstore certs revoked
+    """
+    found = connection.call(lambda client: client.certificates_revoked())
+    times = {name: datetime.fromtimestamp(before_s, UTC) for name, before_s in found.items()}
+    if output == "json":
+        print_json([{"name": name, "before": before.isoformat()} for name, before in times.items()])
+    else:
+        print_table(("name", "made before"), [(name, f"{at:%Y-%m-%d %H:%M:%S} UTC") for name, at in times.items()])
+
+
+COMMANDS: tuple[click.Command, ...] = (certs,)

@@ -1,0 +1,150 @@
+"""`watch` and `compact`: the changes of the store, and how long they are kept."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from kvstore.cli.data.records import bounds
+from kvstore.cli.options import (
+    Connection,
+    DataCommand,
+    Integer,
+    connection_options,
+    encoding_option,
+    output_option,
+)
+from kvstore.cli.text import (
+    as_json,
+    for_people,
+    is_output_lost,
+    key_for_people,
+    print_json,
+    print_result,
+    progress,
+    say,
+)
+from kvstore.client.client import Client
+from kvstore.protocol import model
+from kvstore.protocol.errors import Refused
+
+
+@click.command(cls=DataCommand)
+@click.argument("key", required=False)
+@click.argument("end", required=False)
+@click.option("--prefix", is_flag=True, help="Watch every key that starts with KEY.")
+@click.option(
+    "--from-revision",
+    type=Integer(0, model.INT64_MAX),
+    default=0,
+    help="Begin with the changes of this revision. Without it, begin now.",
+)
+@click.option("--future", is_flag=True, help="Wait if the store has not reached --from-revision yet.")
+@click.option("--prev", is_flag=True, help="Also show the old value.")
+@click.option("--no-puts", is_flag=True, help="Show only deletions.")
+@click.option("--no-deletes", is_flag=True, help="Show only puts.")
+@click.option("--count", type=Integer(0), default=0, help="End after this many changes. Without it, never end.")
+@encoding_option
+@output_option
+@connection_options
+def watch(
+    key: str | None,
+    end: str | None,
+    prefix: bool,
+    from_revision: int,
+    future: bool,
+    prev: bool,
+    no_puts: bool,
+    no_deletes: bool,
+    count: int,
+    encoding: str,
+    output: str,
+    connection: Connection,
+) -> None:
+    """Show every change of a key, a range or a prefix.
+
+    \b
+      kvstore watch                          all keys
+      kvstore watch user/1                   one key
+      kvstore watch order/ --prefix          all keys that start with order/
+      kvstore watch order/1 order/5          from order/1 up to, not including, order/5
+
+    The command runs until you press Ctrl-C. If a node fails, it continues with another one. If no node can be reached
+    for --timeout seconds, it ends with exit code 3. With --output json, each change is one line of JSON.
+    """
+    if no_puts and no_deletes:
+        raise click.UsageError("with both --no-puts and --no-deletes there is nothing to watch")
+    start, stop = bounds(key, end, prefix, encoding)
+
+    async def follow(client: Client) -> None:
+        shown = 0
+        async with client.watch(
+            start, stop, from_revision=from_revision, future=future, prev=prev, puts=not no_puts, deletes=not no_deletes
+        ) as events:
+            if sys.stderr.isatty():
+                say(f"watching from revision {events.next_revision}; Ctrl-C ends it", err=True)
+            async for event in events:
+                if output == "table":
+                    _say_event(event, encoding)
+                else:
+                    kind = "delete" if event.deleted else "put"
+                    print_json({"type": kind, **as_json(event, encoding)}, on_one_line=True)
+                shown += 1
+                if shown == count or is_output_lost():
+                    return
+
+    connection.call(follow)
+
+
+@click.command()
+@click.argument("revision", type=Integer(1, model.INT64_MAX), required=False)
+@output_option
+@connection_options
+def compact(revision: int | None, output: str, connection: Connection) -> None:
+    """Forget the history before REVISION, or all history.
+
+    \b
+      kvstore compact 41000
+      kvstore compact
+
+    After that, nobody can read or watch older revisions. You rarely need this: the cluster keeps an hour of history, a
+    million log entries or 1 GiB, whichever is least, and forgets the rest by itself.
+
+    If a follower of backups has not saved these revisions yet, the command waits for it, for up to a minute.
+    """
+
+    async def forget(client: Client) -> int:
+        return (await client.compact(revision)).revision if revision else await forget_history(client)
+
+    with progress("compacting, as soon as the follower of backups has these revisions"):
+        forgotten = connection.call(forget)
+    print_result(output, {"compacted_revision": forgotten}, f"compacted up to revision {forgotten}")
+
+
+async def forget_history(client: Client) -> int:
+    """Forget all history, and return the revision up to which it is forgotten."""
+    revision = 0
+    # A part of the history is deleted as a whole. If others write at the same time, the first request only ends the
+    # part that was being written, and the second one deletes it.
+    for _ in range(2):
+        revision = (await client.range(prefix=b"", limit=1, keys_only=True)).revision
+        try:
+            await client.compact(revision)
+        except Refused as refusal:
+            if refusal.code != "revision_compacted":  # this code means that nothing was written since
+                raise
+    return revision
+
+
+def _say_event(event: model.Event, encoding: str) -> None:
+    kind, colour = ("del", "red") if event.record is None else ("put", "green")
+    text = key_for_people(event.key, encoding)
+    if event.record is not None:
+        text += f" = {for_people(event.record.value, encoding)}"
+    if event.prev is not None:
+        text += f"  (before: {for_people(event.prev.value, encoding)})"
+    say(text, head=f"{event.revision:>10}  {click.style(kind, fg=colour)}  ")
+
+
+COMMANDS: tuple[click.Command, ...] = (watch, compact)

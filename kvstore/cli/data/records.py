@@ -1,0 +1,343 @@
+"""`get`, `put`, `add`, `del`, `range` and `txn`: the commands that read and write data. Each is one call of the
+client."""
+
+from __future__ import annotations
+
+import shlex
+import sys
+from typing import BinaryIO
+
+import click
+
+from kvstore.cli.data import txn_text
+from kvstore.cli.options import (
+    BYTES,
+    Connection,
+    DataCommand,
+    Integer,
+    connection_options,
+    encoding_option,
+    output_option,
+)
+from kvstore.cli.text import (
+    as_json,
+    for_people,
+    key_for_people,
+    print_json,
+    print_records,
+    print_result,
+    say,
+    to_bytes,
+    to_key,
+    write_bytes,
+)
+from kvstore.client.client import Client
+from kvstore.protocol import model
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
+from kvstore.protocol.model import key_after
+
+NOT_FOUND = 6
+
+level_option = click.option(
+    "--level",
+    type=click.Choice(["linearizable", "local"]),
+    default="linearizable",
+    show_default=True,
+    help="linearizable sees every acknowledged write. local asks a single node, which may be a little behind.",
+)
+revision_option = click.option(
+    "--revision", type=Integer(0), default=0, help="Read the store as it was at this revision."
+)
+
+
+@click.command(cls=DataCommand)
+@click.argument("key")
+@click.option("--value-only", is_flag=True, help="Print the bytes of the value as they are, even to a terminal.")
+@level_option
+@revision_option
+@encoding_option
+@click.option(
+    "--output",
+    "-o",
+    type=click.Choice(["value", "table", "json"]),
+    default="value",
+    show_default=True,
+    help="Print the value only, or the whole record.",
+)
+@connection_options
+def get(
+    key: str, value_only: bool, level: str, revision: int, encoding: str, output: str, connection: Connection
+) -> int:
+    """Print the value of KEY.
+
+    \b
+      kvstore get user/1
+      kvstore get '("user", 1)'              a key that is a tuple
+      kvstore get logo > logo.png
+      kvstore get user/1 --output json       the whole record
+
+    If there is no such key, the exit code is 6.
+
+    A file or another program gets the bytes of the value as they are. On a terminal, control characters are escaped.
+    """
+    name = to_key(key, encoding)
+    record = connection.call(lambda client: client.get(name, level=level, revision=revision))  # type: ignore[arg-type]
+    if record is None:
+        if output == "json":
+            print_json(None)
+        else:
+            say(f"no such key: {key}", err=True)
+        return NOT_FOUND
+    if value_only or (output == "value" and encoding == "utf8" and not sys.stdout.isatty()):
+        write_bytes(record.value)
+    elif output == "value":
+        say(for_people(record.value, encoding), keep="\n\t")
+    elif output == "json":
+        print_json(as_json(record, encoding))
+    else:
+        print_records([record], encoding)
+    return 0
+
+
+@click.command(cls=DataCommand, dashes_after=1)
+@click.argument("key")
+@click.argument("value")
+@click.option(
+    "--lease", type=Integer(0, model.LEASE_ID_MAX), default=0, help="Delete the key when the lease with this id ends."
+)
+@click.option(
+    "--ttl", type=Integer(1, model.LEASE_TTL_MS_MAX // 1000), metavar="SECONDS", help="Delete the key after this time."
+)
+@encoding_option
+@output_option
+@connection_options
+def put(key: str, value: str, lease: int, ttl: int | None, encoding: str, output: str, connection: Connection) -> None:
+    """Set KEY to VALUE.
+
+    \b
+      kvstore put user/1 Ada
+      kvstore put code/ada 1234 --ttl 60     deleted after a minute
+      kvstore put logo - < logo.png          read the value from standard input
+      kvstore put -- "$KEY" "$VALUE"         in a script
+
+    VALUE may begin with a dash. Write -- before both arguments if KEY may also begin with a dash, or if VALUE may be
+    one of the long options below.
+
+    A VALUE that is only a dash means standard input, even after --. If a script may pass this value, write:
+
+    \b
+      printf %s "$VALUE" | kvstore put -- "$KEY" -
+    """
+    if ttl and lease:
+        raise click.UsageError("give --ttl or --lease, not both")
+    name = to_key(key, encoding)
+    data = sys.stdin.buffer.read(model.VALUE_BYTES_MAX + 1) if value == "-" else to_bytes(value, encoding)
+    result = connection.call(lambda client: client.put(name, data, ttl=ttl, lease=lease))
+    print_result(output, {"revision": result.revision}, f"revision {result.revision}")
+
+
+_INT64 = Integer(model.INT64_MIN, model.INT64_MAX)
+
+
+@click.command(cls=DataCommand)
+@click.argument("key")
+@click.argument("delta", type=_INT64)
+@click.option("--min", "lowest", type=_INT64, help="Refuse a sum below this.")
+@click.option("--max", "highest", type=_INT64, help="Refuse a sum above this.")
+@encoding_option
+@output_option
+@connection_options
+def add(
+    key: str, delta: int, lowest: int | None, highest: int | None, encoding: str, output: str, connection: Connection
+) -> None:
+    """Add DELTA to the number at KEY, and print the sum.
+
+    \b
+      kvstore add visitors 1
+      kvstore add stock/42 -1 --min 0        take one from stock, if there is one
+
+    A missing key counts as 0. If the sum is out of bounds, or if the value is not a number, nothing changes and the
+    exit code is 1.
+    """
+    name = to_key(key, encoding)
+    result = connection.call(lambda client: client.add(name, delta, min=lowest, max=highest))
+    print_result(output, as_json(result), str(result.value))
+
+
+@click.command(name="del", cls=DataCommand)
+@click.argument("key")
+@click.argument("end", required=False)
+@click.option("--prefix", is_flag=True, help="Delete every key that starts with KEY.")
+@click.option("--pieces", is_flag=True, help="Delete page by page, without a limit.")
+@encoding_option
+@output_option
+@connection_options
+def delete(
+    key: str, end: str | None, prefix: bool, pieces: bool, encoding: str, output: str, connection: Connection
+) -> None:
+    """Delete a key, a range of keys, or a prefix.
+
+    \b
+      kvstore del user/1                     one key
+      kvstore del user/1 user/5              from user/1 up to, not including, user/5
+      kvstore del user/1 ""                  from user/1 on
+      kvstore del user/ --prefix             all keys that start with user/
+
+    At most 25,000 records or 32 MiB are deleted, all at the same moment. For more, add --pieces.
+    """
+    start, stop = bounds(key, end, prefix, encoding)
+    try:
+        result = connection.call(lambda client: (delete_pieces if pieces else Client.delete)(client, start, stop))
+    except Refused as refusal:
+        if refusal.code != "range_too_large":
+            raise
+        raise Refused(f"{refusal.message}. To delete page by page, add --pieces", code=refusal.code) from None
+    document = {"revision": result.revision, "deleted": result.deleted}
+    print_result(output, document, f"deleted {result.deleted}, revision {result.revision}")
+
+
+async def delete_pieces(client: Client, start: bytes, end: bytes | None) -> model.DeleteResult:
+    """Delete a range page by page. Returns how many records were deleted.
+
+    A page fits into one result, so one request may delete it. Keys that others write meanwhile are also deleted if they
+    come after the current page. If it fails after the first page, it raises `OutcomeUnknown`: the other errors would
+    say that nothing has changed.
+    """
+    deleted = 0
+    while True:
+        try:
+            page = await client.range(start, end, limit=model.SCANNED_MAX)
+            if not page.records:
+                return model.DeleteResult(page.revision, deleted)
+            after = key_after(page.records[-1].key)
+            piece = await client.delete(start, after)
+        except KvError as error:
+            if not deleted:
+                raise
+            raise OutcomeUnknown(
+                f"at least {deleted:,} records are deleted, and others may be left. Run the command again for the "
+                f"rest. It has stopped at this error: [{error.code}] {error.message}"
+            ) from error
+        deleted += piece.deleted
+        if not page.more:
+            return model.DeleteResult(piece.revision, deleted)
+        start = after
+
+
+@click.command(name="range", cls=DataCommand)
+@click.argument("key", required=False)
+@click.argument("end", required=False)
+@click.option("--prefix", is_flag=True, help="List every key that starts with KEY.")
+@click.option("--after", type=BYTES, metavar="KEY", help="Continue after this key (with --reverse: before it).")
+@click.option("--limit", type=Integer(0), default=0, help="List at most this many keys.")
+@click.option("--keys-only", is_flag=True, help="Print only the keys, one on each line.")
+@click.option("--count-only", is_flag=True, help="Print only the number of keys.")
+@click.option("--reverse", is_flag=True, help="Begin with the last key.")
+@level_option
+@revision_option
+@encoding_option
+@output_option
+@connection_options
+def range_(
+    key: str | None,
+    end: str | None,
+    prefix: bool,
+    after: str | None,
+    limit: int,
+    keys_only: bool,
+    count_only: bool,
+    reverse: bool,
+    level: str,
+    revision: int,
+    encoding: str,
+    output: str,
+    connection: Connection,
+) -> None:
+    """List keys and their values.
+
+    \b
+      kvstore range                          all keys
+      kvstore range order/1                  one key
+      kvstore range order/1 order/5          from order/1 up to, not including, order/5
+      kvstore range order/1 ""               from order/1 on
+      kvstore range order/ --prefix          all keys that start with order/
+      kvstore range '("order",)' --prefix    all tuples whose first part is "order"
+
+    One call lists at most 1 MiB. If there are more keys, standard error says which options to add for the next page. In
+    JSON, "more" is then true. Continue with --after and the last key. Add the same --revision, so that all pages show
+    the store at one moment.
+    """
+    first, stop = bounds(key, end, prefix, encoding)
+    if after is not None:
+        first, stop = _rest(first, stop, to_key(after, encoding), reverse)
+
+    async def read(client: Client) -> model.RangeResult:
+        return await client.range(
+            first, stop, limit=limit or model.SCANNED_MAX, revision=revision, keys_only=keys_only,
+            count_only=count_only, reverse=reverse, level=level,  # type: ignore[arg-type]
+        )  # fmt: skip
+
+    result = connection.call(read)
+    if output == "json":
+        print_json(as_json(result, encoding))
+        return
+    if count_only:
+        say(str(result.count))
+        return
+    if keys_only:
+        for record in result.records:
+            say(key_for_people(record.key, encoding))
+    else:
+        print_records(result.records, encoding)
+    summary = f"revision {result.revision}, keys: {len(result.records)}"
+    if result.more:
+        last = shlex.quote(key_for_people(result.records[-1].key, encoding))
+        summary += f" of at least {result.count}. For the next page, add: --after {last} --revision {result.revision}"
+    say(summary, err=True)
+
+
+def _rest(first: bytes, stop: bytes | None, after: bytes, reverse: bool) -> tuple[bytes, bytes]:
+    """Return the bounds of the rest of a range, after a page that ended at `after`. Raises `click.UsageError`."""
+    if stop is None:
+        raise click.UsageError("--after continues a range, but KEY alone is one key: also give END or --prefix")
+    if reverse:
+        return first, max(first, min(after, stop) if stop else after)
+    following = max(first, key_after(after))
+    return min(following, stop) if stop else following, stop
+
+
+@click.command(help=txn_text.HELP)
+@click.argument("file", type=click.File("rb"), default="-")
+@encoding_option
+@output_option
+@connection_options
+def txn(file: BinaryIO, encoding: str, output: str, connection: Connection) -> None:
+    # Keys and values in the input are JSON strings or {"base64": "…"}. --encoding is only for the output.
+    request = txn_text.parse(file.read(8 * model.REQUEST_BYTES_MAX))
+
+    async def commit(client: Client) -> model.TxnResult:
+        return await client.txn(request.compare, request.success, request.failure)
+
+    result = connection.call(commit)
+    if output == "json":
+        print_json(txn_text.result_json(result, encoding))
+        return
+    say(f"{'succeeded' if result.succeeded else 'a condition does not hold'}, revision {result.revision}")
+    for line in txn_text.result_lines(result, encoding):
+        say(line)
+
+
+def bounds(key: str | None, end: str | None, prefix: bool, encoding: str) -> tuple[bytes, bytes | None]:
+    """Return the range for KEY, END and --prefix, which mean the same in every command: (start, end), as `Client.range`
+    takes them."""
+    if key is None:
+        return b"", b""
+    first = to_key(key, encoding)
+    if prefix:
+        if end is not None:
+            raise click.UsageError("give END or --prefix, not both")
+        return first, model.prefix_end(first)
+    return first, None if end is None else to_key(end, encoding)
+
+
+COMMANDS: tuple[click.Command, ...] = (get, put, add, delete, range_, txn)

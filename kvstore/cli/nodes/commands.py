@@ -1,0 +1,413 @@
+"""`serve`, `join` and `dev`: the commands that run nodes."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+import msgspec
+
+from kvstore.cli.logs import FORMATS, LEVELS, server_log
+from kvstore.cli.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
+from kvstore.cli.text import say
+from kvstore.protocol import defaults
+from kvstore.protocol.addresses import check_address
+from kvstore.protocol.errors import KvError, Refused, StartupError
+from kvstore.protocol.limits import check_mutation
+from kvstore.protocol.model import Member, SetAccess
+from kvstore.protocol.secret import check_secret, hash_of
+from kvstore.system.env import Log
+from kvstore.system.installed import version
+from kvstore.system.private import read_private
+from kvstore.system.tls.certificates import certificate_files
+
+if TYPE_CHECKING:
+    from kvstore.server.node import ServerOptions
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def parse_peers(text: str) -> tuple[Member, ...]:
+    """Return the members in `name=peer_address[/client_address],…`. Raises `click.BadParameter`."""
+    from kvstore.raft.members import MEMBERS_MAX
+    from kvstore.server.identity import check_name
+
+    members = []
+    for part in text.split(","):
+        name, equals, addresses = part.strip().partition("=")
+        peer, _, client = addresses.partition("/")
+        if not equals:
+            raise click.BadParameter(f"{part.strip()!r} is not name=host:port or name=host:port/host:port")
+        try:
+            check_name(name)
+            check_address(peer)
+            if client:
+                check_address(client)
+        except KvError as error:
+            raise click.BadParameter(f"{part.strip()!r}: {error.message}") from None
+        members.append(Member(name, peer, client, "", True))
+    if len(members) > MEMBERS_MAX:
+        raise click.BadParameter(f"a cluster has at most {MEMBERS_MAX} members")
+    if len({member.name for member in members}) != len(members):
+        raise click.BadParameter("two nodes have the same name")
+    taken = [address for member in members for address in (member.peer_address, member.client_address) if address]
+    if len(set(taken)) != len(taken):
+        raise click.BadParameter("an address is used twice")
+    return tuple(members)
+
+
+log_level_option = click.option(
+    "--log-level",
+    type=click.Choice(LEVELS),
+    default="info",
+    show_default=True,
+    help="Write log lines of this level and above.",
+)
+
+
+def node_options(command: F) -> F:
+    """Add the options that every node has. The command gets them as `options`, `log` and `parent_pipe`.
+
+    All options that are named like a field of `ServerOptions` go to `options`, also those that only this command has.
+
+    The command ends with exit code 0 if its node was removed from the cluster.
+    """
+    options = [
+        click.option("--name", required=True, help="The node's name. It is unique in the cluster and never changes."),
+        click.option(
+            "--data-dir",
+            required=True,
+            type=AbsolutePath(file_okay=False),
+            help="The directory for the node's data. It is created if it is missing.",
+        ),
+        click.option("--listen", "peer_listen", metavar="HOST:PORT", default="", help="Listen here for other nodes."),
+        click.option("--client-listen", metavar="HOST:PORT", default="", help="Listen here for clients."),
+        click.option(
+            "--http-listen",
+            metavar="HOST:PORT",
+            default="",
+            help="Serve health checks and metrics here. Without it, they are not served.",
+        ),
+        click.option(
+            "--advertise",
+            "peer_advertise",
+            metavar="HOST:PORT",
+            default="",
+            help="The address that other nodes connect to, if not --listen. Needed if that is 0.0.0.0 or [::].",
+        ),
+        click.option(
+            "--client-advertise",
+            metavar="HOST:PORT",
+            default="",
+            help="The address that clients connect to, if not --client-listen. Needed if that is 0.0.0.0 or [::].",
+        ),
+        click.option(
+            "--certs",
+            type=AbsolutePath(file_okay=False),
+            metavar="DIR",
+            help="Use TLS, with the certificates in this directory, from `kvstore certs`: ca.pem, NAME.pem, NAME.key.",
+        ),
+        click.option("--ca", default="", metavar="FILE", help="The file with the CA, if it is not in --certs."),
+        click.option("--certificate", default="", metavar="FILE", help="The node's certificate, if not in --certs."),
+        click.option("--key", default="", metavar="FILE", help="The key of --certificate, if not beside it."),
+        click.option(
+            "--insecure",
+            is_flag=True,
+            help="Allow addresses that other machines can reach, although everybody can then read and change "
+            "everything. If the node has a certificate, it also accepts connections without TLS: use this while you "
+            "introduce certificates.",
+        ),
+        click.option(
+            "--quota",
+            "quota_bytes",
+            type=Size(),
+            default=f"{defaults.QUOTA_BYTES // 1024**3}GiB",
+            show_default=True,
+            metavar="SIZE",
+            help="The largest size of the store, including its history. If the store is larger, it takes no new "
+            "lasting records, and shows an alarm. 0: no limit.",
+        ),
+        click.option(
+            "--history-age",
+            type=Number(0, 10 * 365 * 86400),
+            default=defaults.HISTORY_AGE_S,
+            show_default=True,
+            metavar="SECONDS",
+            help="How long old revisions can be read and watched, unless --history-size is reached first.",
+        ),
+        click.option(
+            "--history-size",
+            type=Size(),
+            default=f"{defaults.HISTORY_BYTES // 1024**3}GiB",
+            show_default=True,
+            metavar="SIZE",
+            help="The largest size of the history.",
+        ),
+        click.option(
+            "--client-rate",
+            type=Integer(0, 10_000_000),
+            default=0,
+            show_default=True,
+            metavar="REQUESTS",
+            help="The most requests a second from one client connection. Further requests wait, and are refused if "
+            "they wait too long. 0: no limit.",
+        ),
+        click.option(
+            "--log-format",
+            type=click.Choice(FORMATS),
+            default="auto",
+            show_default=True,
+            help="auto: console on a terminal, otherwise json.",
+        ),
+        log_level_option,
+        click.option("--with-parent", "parent_pipe", is_flag=True, hidden=True, help="Stop when standard input ends."),
+    ]
+
+    @functools.wraps(command)
+    def run(
+        *args: Any,
+        certs: str | None,
+        ca: str,
+        certificate: str,
+        key: str,
+        history_age: float,
+        history_size: int,
+        log_format: str,
+        log_level: str,
+        **kwargs: Any,
+    ) -> Any:
+        from kvstore.server.node import ServerOptions
+        from kvstore.state.mvcc import Retention
+
+        given = {field: kwargs.pop(field) for field in ServerOptions.__struct_fields__ if field in kwargs}
+        retention = Retention(age_ms=round(history_age * 1000), size_bytes=history_size)
+        if certs:
+            ca, certificate = ca or f"{certs}/ca.pem", certificate or f"{certs}/{given['name']}.pem"
+        try:
+            files = certificate_files(ca, certificate, key)
+        except ValueError as error:
+            raise click.UsageError(f"{error} (--ca, --certificate, --key), or use --certs") from None
+        if files is not None and not files.certificate:
+            raise click.UsageError("a node needs a certificate of its own: give --certificate or --certs")
+        own = ServerOptions(**given, certificates=files, retention=retention, version=version())
+        try:
+            return command(*args, options=own, log=server_log(own.name, log_format, log_level), **kwargs)
+        except StartupError as error:
+            if error.code != "removed_from_cluster":
+                raise
+            say(f"{error.message}; its data directory may be deleted", err=True)
+            return 0
+
+    decorated: Any = run
+    for option in reversed(options):
+        decorated = option(decorated)
+    return decorated  # type: ignore[no-any-return]
+
+
+def check_addresses(options: ServerOptions) -> None:
+    """Check that the node can listen, and that other machines can connect to the addresses that the cluster is going to
+    record. Raises `click.UsageError`."""
+    if not options.peer_listen or not options.client_listen:
+        raise click.UsageError(
+            "say where this node listens: pass --listen and --client-listen, or for `kvstore serve` also --peers, "
+            "with both addresses of this node"
+        )
+    for option, own, told in (
+        ("", options.peer_listen, options.peer_advertise),
+        ("client-", options.client_listen, options.client_advertise),
+    ):
+        try:
+            check_address(told or own)
+        except Refused as error:
+            what = f"--{option}advertise" if told else f"--{option}listen, and there is no --{option}advertise"
+            raise click.UsageError(f"{what}: {error.message}") from None
+
+
+token_option = click.option(
+    "--cluster-token",
+    envvar="KVSTORE_CLUSTER_TOKEN",
+    show_envvar=True,
+    help="Any text that is the same on all nodes of the cluster. Nodes with different tokens refuse each other.",
+)
+
+
+def _first_key(path: str) -> SetAccess:
+    """Return the request that creates the access key in a file. Raises `click.BadParameter`."""
+    try:
+        name, _, secret = read_private(path).partition(":")
+        request = SetAccess(name, True, admin=True, secret=hash_of(check_secret(secret)))
+        check_mutation(request, 0)
+    except (ValueError, Refused) as error:
+        raise click.BadParameter(f"{path} needs one line, NAME:SECRET: {error}", param_hint="--admin-key") from None
+    return request
+
+
+@click.command()
+@node_options
+@click.option(
+    "--peers",
+    metavar="NAME=PEER[/CLIENT],…",
+    help="All nodes of a new cluster, with their addresses for other nodes and for clients. Use the same text on all "
+    "nodes. Later you need it only if all nodes have moved: then pass the new addresses.",
+)
+@token_option
+@click.option(
+    "--heartbeat-ms",
+    type=Integer(10, 10_000),
+    default=defaults.HEARTBEAT_MS,
+    show_default=True,
+    help="The leader sends a heartbeat this often.",
+)
+@click.option(
+    "--election-ms",
+    "election_min_ms",
+    type=Integer(50, 60_000),
+    default=defaults.ELECTION_MIN_MS,
+    show_default=True,
+    help="Without a leader, this node starts an election after this time, or up to twice as long.",
+)
+@click.option(
+    "--admin-key",
+    "key_file",
+    type=AbsolutePath(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="Begin a new cluster with this access key, so that it never serves a client without one. FILE has one line, "
+    "NAME:SECRET. Use the same file on all nodes. A cluster that has access keys already ignores it.",
+)
+def serve(
+    options: ServerOptions,
+    log: Log,
+    parent_pipe: bool,
+    peers: str | None,
+    cluster_token: str | None,
+    key_file: str | None,
+) -> None:
+    """Run one node of a cluster.
+
+    A cluster of three nodes. Run one line on each machine, or in three terminals:
+
+    \b
+      PEERS=n1=127.0.0.1:7411/127.0.0.1:7421,n2=127.0.0.1:7412/127.0.0.1:7422,n3=127.0.0.1:7413/127.0.0.1:7423
+      kvstore serve --name n1 --data-dir d1 --cluster-token t --peers $PEERS
+      kvstore serve --name n2 --data-dir d2 --cluster-token t --peers $PEERS
+      kvstore serve --name n3 --data-dir d3 --cluster-token t --peers $PEERS
+
+    The cluster begins when all these nodes run, and all their directories are empty. So nodes that have lost their
+    disks cannot begin a second one beside a node that still has the data.
+
+    The node runs until Ctrl-C or SIGTERM. A second one ends it at once. Without --listen and --client-listen, the node
+    listens on its addresses in --peers.
+    """
+    from kvstore.cli.nodes import serve as serving
+    from kvstore.raft.membership.bootstrap import founding_id
+
+    name, members = options.name, parse_peers(peers) if peers is not None else ()
+    own = next((member for member in members if member.name == name), None)
+    if members and own is None:
+        raise click.UsageError(f"{name} is not in --peers; to add a node to a running cluster, use `kvstore join`")
+    options = msgspec.structs.replace(
+        options,
+        # Without a token, --peers only names addresses. The data directory must then know its cluster already.
+        founding_id=founding_id([member.name for member in members], cluster_token)
+        if members and cluster_token
+        else "",
+        members=members,
+        peer_listen=options.peer_listen or (own.peer_address if own else ""),
+        client_listen=options.client_listen or (own.client_address if own else ""),
+        election_max_ms=2 * options.election_min_ms,
+        admin_key=None if key_file is None else _first_key(key_file),
+    )
+    check_addresses(options)
+    if options.heartbeat_ms * 3 > options.election_min_ms:
+        raise click.UsageError("--election-ms must be at least three times --heartbeat-ms")
+    serving.serve(options, log, parent_pipe=parent_pipe)
+
+
+@click.command()
+@node_options
+@click.option(
+    "--learner",
+    is_flag=True,
+    help="Never give the node a vote. It is then a replica to read from. `kvstore member promote` changes that.",
+)
+@connection_options
+def join(options: ServerOptions, log: Log, parent_pipe: bool, learner: bool, connection: Connection) -> None:
+    """Add a new node to a running cluster, and run it.
+
+    \b
+      kvstore join --name n4 --data-dir d4 --listen 127.0.0.1:7414 --client-listen 127.0.0.1:7424 \\
+        --endpoints 127.0.0.1:7421
+
+    The node first copies the data, without a vote. When it has caught up, it gets its vote. If you interrupt the
+    command, run it again. Later, start the node with `kvstore serve`, without --peers.
+
+    The data directory must be new or empty, or belong to this node. If the cluster has certificates or access keys, the
+    URL must prove an admin. The certificate of the node does not.
+    """
+    from kvstore.cli.nodes import join as joining
+
+    check_addresses(options)
+    joining.join(
+        options, connection.endpoints, connection.timeout_s, log, stay_learner=learner, parent_pipe=parent_pipe
+    )
+
+
+@click.command()
+@click.option("--nodes", type=Integer(1, 9), default=3, show_default=True, help="The number of nodes. Use 1, 3 or 5.")
+@click.option(
+    "--data-dir",
+    type=AbsolutePath(file_okay=False),
+    required=True,
+    help="The directory for the data of all nodes. It is kept, so the same command finds its data again.",
+)
+@click.option(
+    "--base-port",
+    type=Integer(1024, 65000),
+    default=defaults.PEER_PORT,
+    show_default=True,
+    help="The first node listens here for other nodes, and 10 ports higher for clients. Each further node adds 1.",
+)
+@click.option(
+    "--restart-after",
+    type=Number(0, 3600),
+    default=None,
+    metavar="SECONDS",
+    help="Restart a dead node after this long. Without it, a dead node stays dead.",
+)
+@click.option(
+    "--admin-key",
+    "key_file",
+    type=AbsolutePath(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="Serve only clients with an access key, and begin with this one. FILE has one line, NAME:SECRET.",
+)
+@log_level_option
+def dev(
+    nodes: int, data_dir: str, base_port: int, restart_after: float | None, key_file: str | None, log_level: str
+) -> int:
+    """Run a whole cluster on this machine, to try things out.
+
+    \b
+      kvstore dev --data-dir data
+      kvstore dev --data-dir data --restart-after 5
+
+    Each node is a process of its own. The cluster runs until Ctrl-C or SIGTERM. DATA-DIR/cluster.json holds the process
+    ids and addresses of the nodes. So you can kill one, and watch the others go on.
+    """
+    from kvstore.cli.nodes.dev import DevOptions, run_dev
+
+    return run_dev(
+        DevOptions(
+            nodes=nodes,
+            data_dir=data_dir,
+            base_port=base_port,
+            restart_after_s=restart_after,
+            log_level=log_level,
+            admin_key=key_file or "",
+        )
+    )
+
+
+COMMANDS: tuple[click.Command, ...] = (serve, join, dev)

@@ -1,0 +1,338 @@
+"""`kvstore dev`: a whole cluster on this machine, for development and for tests of failures.
+
+A supervisor starts one child process for each node. It prints the child's output with the node's name in front, and
+restarts a dead node if it is told to. `DATA/cluster.json` tells other programs which node runs where, such as a demo
+that kills the leader. The file is replaced atomically whenever that changes. The supervisor holds `DATA/dev.lock`, so a
+second one in the same directory changes nothing.
+
+Each child runs in a session of its own, so Ctrl-C reaches only the supervisor. It also holds a pipe to the supervisor,
+so it ends even if the supervisor is killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import os
+import secrets
+import shlex
+import signal
+import sys
+from asyncio.subprocess import PIPE, STDOUT, Process
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+from msgspec import Struct
+
+import kvstore
+from kvstore.cli.text import STARTUP, OutputLost, check_output, say
+from kvstore.client.transport.url import VARIABLES
+from kvstore.protocol import defaults
+from kvstore.protocol.errors import KvError, StartupError
+from kvstore.server.identity import meta_of
+from kvstore.system.env import SystemFiles
+from kvstore.system.private import check_private, private
+
+HOST = "127.0.0.1"
+CLIENT_PORT_ABOVE = defaults.CLIENT_PORT - defaults.PEER_PORT
+HTTP_PORT_ABOVE = 30
+# A node stops within 6 s (hand over 2 s, drain 2 s, close 2 s). After `STOP_S` it is killed.
+STOP_S = 8.0
+# Longer lines are printed in parts.
+_LINE_BYTES_MAX = 64 * 1024
+_LEADER_POLL_S = 0.1
+
+
+class DevOptions(Struct, frozen=True, kw_only=True):
+    nodes: int
+    data_dir: str
+    base_port: int
+    restart_after_s: float | None
+    log_level: str
+    admin_key: str = ""
+    """The file with the first access key, or empty."""
+
+
+class _Node:
+    """One child: its addresses, its directory, and its process while it runs."""
+
+    def __init__(self, name: str, peer_port: int, data_dir: Path) -> None:
+        self.name = name
+        self.peer_address = f"{HOST}:{peer_port}"
+        self.client_address = f"{HOST}:{peer_port + CLIENT_PORT_ABOVE}"
+        self.http_address = f"{HOST}:{peer_port + HTTP_PORT_ABOVE}"
+        self.data_dir = data_dir / name
+        self.process: Process | None = None
+        self.starts = 0
+        self.last_error = ""
+        """The last error that the child printed."""
+
+
+class Supervisor:
+    """Runs the nodes until it is told to stop."""
+
+    def __init__(self, options: DevOptions) -> None:
+        self._options = options
+        self._path = Path(options.data_dir)
+        self._token = ""
+        self._nodes = [
+            _Node(f"n{number}", options.base_port + number - 1, self._path) for number in range(1, options.nodes + 1)
+        ]
+        self._stopping = asyncio.Event()
+        self._exit_code = 0
+        self._refused: _Node | None = None
+        self._width = max(len(node.name) for node in self._nodes)
+
+    @property
+    def endpoints(self) -> str:
+        return ",".join(node.client_address for node in self._nodes)
+
+    @property
+    def url(self) -> str:
+        """The URL of the cluster, with the first access key if there is one."""
+        key = self._options.admin_key
+        return f"kvstore://{self.endpoints}?secret_file={quote(key)}" if key else self.endpoints
+
+    @property
+    def cluster_id(self) -> str:
+        """The id that the directories of the nodes name. Empty until the cluster is born."""
+        for node in self._nodes:
+            with contextlib.suppress(StartupError):  # the node itself reports a damaged directory
+                if (meta := meta_of(SystemFiles(), str(node.data_dir))) is not None and meta.is_born:
+                    return meta.cluster_id
+        return ""
+
+    async def run(self) -> int:
+        """Run until SIGINT, SIGTERM, or until no node is left. Returns the exit code. Raises `StartupError`."""
+        release = self._lock()
+        try:
+            return await self._run()
+        finally:
+            release()
+
+    def _lock(self) -> Callable[[], None]:
+        """Lock the directory for this supervisor. Returns a function that unlocks it."""
+        path = self._path / "dev.lock"
+        try:
+            SystemFiles().make_dirs(str(self._path))
+            release = SystemFiles().lock(str(path))
+        except OSError as error:
+            raise StartupError(f"cannot use the data directory {self._path}: {error}") from error
+        if release is None:
+            raise StartupError(
+                f"another `kvstore dev` runs in {self._path}: use that one, stop it, or start this one with another "
+                "--data-dir and --base-port",
+                code="data_dir_in_use",
+            )
+        return release
+
+    async def _run(self) -> int:
+        self._token = _kept_token(self._path / "token")
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, self._signalled)
+        watching = [asyncio.create_task(self._watch(node)) for node in self._nodes]
+        announcing = asyncio.create_task(self._announce())
+        try:
+            all_ended = asyncio.gather(*watching)
+            stopping = asyncio.create_task(self._stopping.wait())
+            awaited: list[asyncio.Future[Any]] = [all_ended, stopping]
+            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+            self._stopping.set()
+            await all_ended
+        finally:
+            announcing.cancel()
+            await asyncio.wait([announcing])
+            (self._path / "cluster.json").unlink(missing_ok=True)
+        self._say("all nodes have ended")
+        if self._refused is not None:  # printed again, because later output has hidden it
+            error = self._refused.last_error
+            hint = ": use --base-port" if error.startswith("[address_in_use]") else ""
+            self._say(f"{self._refused.name} refused to start: {error}{hint}")
+        return self._exit_code
+
+    # --- children -----------------------------------------------------------------------------------------------------
+
+    async def _watch(self, node: _Node) -> None:
+        """Keep one node running."""
+        while not self._stopping.is_set():
+            code = await self._run_once(node)
+            if self._stopping.is_set():
+                return
+            self._say(f"{node.name} ended: {_describe(code)}")
+            if code == 0:
+                return  # it was told to stop, or it has left the cluster
+            if code == STARTUP and node.starts == 1:
+                # Another start would also fail (a port is in use, or the data belongs to another cluster), so give up.
+                self._exit_code = STARTUP
+                self._refused = self._refused or node
+                self._stopping.set()
+                return
+            if self._options.restart_after_s is None or code == STARTUP:
+                self._exit_code = 1
+                return
+            self._say(f"{node.name} starts again in {self._options.restart_after_s:g} s")
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._stopping.wait(), self._options.restart_after_s)
+
+    async def _run_once(self, node: _Node) -> int:
+        """Run a node once. Returns its exit code. A negative one is the signal that ended it."""
+        process = node.process = await asyncio.create_subprocess_exec(
+            *self._command(node),
+            stdin=PIPE,
+            stdout=PIPE,
+            stderr=STDOUT,
+            env={**os.environ, "KVSTORE_CLUSTER_TOKEN": self._token},
+            start_new_session=True,
+        )
+        node.starts += 1
+        self._write_cluster()
+        passing_on = asyncio.create_task(self._pass_on(node, process))
+        ended = asyncio.create_task(process.wait())
+        stopping = asyncio.create_task(self._stopping.wait())
+        await asyncio.wait([ended, stopping], return_when=asyncio.FIRST_COMPLETED)
+        stopping.cancel()
+        if not ended.done():
+            await self._stop(node.name, process)
+        await asyncio.wait([passing_on, ended])
+        passing_on.result()
+        node.process = None
+        if not self._stopping.is_set():
+            self._write_cluster()
+        return ended.result()
+
+    async def _stop(self, name: str, process: Process) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            process.terminate()
+        try:
+            await asyncio.wait_for(process.wait(), STOP_S)
+        except TimeoutError:
+            self._say(f"{name} did not stop within {STOP_S:g} s: killed")
+            with contextlib.suppress(ProcessLookupError):
+                process.kill()
+
+    def _command(self, node: _Node) -> list[str]:
+        peers = ",".join(f"{other.name}={other.peer_address}/{other.client_address}" for other in self._nodes)
+        admin_key = ("--admin-key", self._options.admin_key) if self._options.admin_key else ()
+        return [
+            sys.executable, "-m", "kvstore.cli.main", "serve",
+            "--name", node.name, "--data-dir", str(node.data_dir), "--peers", peers,
+            "--http-listen", node.http_address,
+            "--log-format", "console", "--log-level", self._options.log_level, "--with-parent", *admin_key,
+        ]  # fmt: skip
+
+    async def _pass_on(self, node: _Node, process: Process) -> None:
+        """Print a child's output, line by line, with its name in front."""
+        assert process.stdout is not None, "started with a pipe"
+        rest = b""
+        while chunk := await process.stdout.read(_LINE_BYTES_MAX):
+            *lines, rest = (rest + chunk).split(b"\n")
+            if len(rest) > _LINE_BYTES_MAX:
+                lines, rest = [*lines, rest], b""
+            for line in lines:
+                self._pass_on_line(node, line)
+        if rest:
+            self._pass_on_line(node, rest)
+
+    def _pass_on_line(self, node: _Node, line: bytes) -> None:
+        text = line.decode(errors="replace")
+        if text.startswith("error ["):
+            node.last_error = text.removeprefix("error ")
+        self._print(node.name, text)
+
+    # --- what others are told -----------------------------------------------------------------------------------------
+
+    async def _announce(self) -> None:
+        """Print how to use the cluster, when it can be used. `cluster_id` makes sure that it is this cluster, not
+        another one on the same ports."""
+        while not self.cluster_id:  # noqa: ASYNC110  # other processes write it
+            await asyncio.sleep(_LEADER_POLL_S)
+        self._write_cluster()
+        async with kvstore.connect(self.url, timeout_s=2.0, cluster_id=self.cluster_id) as client:
+            while True:
+                try:
+                    status = await client.status()
+                    if status.leader:
+                        break
+                except KvError as error:
+                    if error.code == "unauthenticated":
+                        self._say(f"{len(self._nodes)} nodes; data in {self._path}")
+                        self._say(f"this cluster has access keys: put the URL of one into {VARIABLES[0]}")
+                        return
+                    # Not ready: no node listens, there is no leader, or another cluster uses the ports.
+                await asyncio.sleep(_LEADER_POLL_S)
+        self._say(f"{len(self._nodes)} nodes, {status.leader} leads; data in {self._path}")
+        self._say("to use it from another terminal, paste this line there:")
+        self._write(f"export {VARIABLES[0]}={shlex.quote(self.url)}")
+
+    def _write_cluster(self) -> None:
+        """Write `cluster.json`, if the cluster is born."""
+        if not self.cluster_id:
+            return
+        document = {
+            "cluster_id": self.cluster_id,
+            "endpoints": self.endpoints,
+            "supervisor_pid": os.getpid(),
+            "nodes": [
+                {
+                    "name": node.name,
+                    "pid": node.process.pid if node.process is not None else None,
+                    "peer_address": node.peer_address,
+                    "client_address": node.client_address,
+                    "data_dir": str(node.data_dir),
+                    "starts": node.starts,
+                }
+                for node in self._nodes
+            ],
+        }
+        SystemFiles().replace(str(self._path / "cluster.json"), json.dumps(document, indent=2).encode() + b"\n")
+
+    def _signalled(self) -> None:
+        if self._stopping.is_set():
+            self._say("stopping at once")
+            for node in self._nodes:
+                if node.process is not None:
+                    with contextlib.suppress(ProcessLookupError):
+                        node.process.kill()
+        else:
+            self._say("stopping; press Ctrl-C again to stop at once")
+            self._exit_code = 0
+            self._stopping.set()
+
+    def _say(self, text: str) -> None:
+        self._print("dev", text)
+
+    def _print(self, name: str, text: str) -> None:
+        self._write(f"{name:<{self._width}} | {text}")
+
+    def _write(self, line: str) -> None:
+        # A line that cannot be written is lost, because the cluster must survive a full disk.
+        with contextlib.suppress(OutputLost):
+            say(line)
+            check_output()
+
+
+def run_dev(options: DevOptions) -> int:
+    """Run `kvstore dev`, and return its exit code."""
+
+    return asyncio.run(Supervisor(options).run())
+
+
+def _kept_token(path: Path) -> str:
+    """Return the token of this cluster. It is random, and is kept beside the data in a private file. Raises
+    `StartupError` if others can read that file."""
+    try:
+        with open(path, "x", opener=private) as file:
+            token = secrets.token_hex(16)
+            file.write(token + "\n")
+            return token
+    except FileExistsError:
+        check_private(str(path))
+        return path.read_text().strip()
+
+
+def _describe(code: int) -> str:
+    return f"killed by {signal.Signals(-code).name}" if code < 0 else f"exit code {code}"

@@ -1,0 +1,319 @@
+"""The attempts of one `run_transaction`, and the turns that it takes between them. Also the turns of scripts.
+
+The first attempt asks nobody. After a conflict, the client tells the leader what the failed commit read and wrote, and
+waits for its turn. During the turn, other writes of those keys wait, so the next attempt commits. `server/writes/intents.py` has
+the rules, and what a turn cannot prevent.
+
+If the leader is too old to know turns, or if a turn did not help, the client also waits for a random time. After an
+attempt that took longer than a turn may last, it does only that: a turn would hold up other writers in vain.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
+from itertools import accumulate, islice
+from math import ceil
+from random import Random
+from typing import Protocol, cast
+
+from kvstore.client.arguments import check_int
+from kvstore.client.loop_state import LoopState
+from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.transport.call import Call, ReadCall
+from kvstore.client.transport.pool import Route
+from kvstore.client.transport.session import WriteCall
+from kvstore.protocol import codec
+from kvstore.protocol.errors import Conflict, KvError, Refused, Unavailable
+from kvstore.protocol.intents import (
+    HOLD_MS_MAX,
+    TURN_BYTES_MAX,
+    TURN_KEYS_MAX,
+    TURN_RANGES_MAX,
+    WAIT_MS_MAX,
+    EndTurn,
+    TakeTurn,
+    TakeTurnEarly,
+    TurnRequest,
+    encode_turn,
+    written_keys,
+)
+from kvstore.protocol.model import (
+    TXN_OPERATIONS_MAX,
+    CommandsResult,
+    Compare,
+    DoneResult,
+    Mutation,
+    Operation,
+    Range,
+    RangeResult,
+    Read,
+    RunCommands,
+    Txn,
+    TxnResult,
+)
+
+# A turn may last this long, plus twice the time of the last attempt. Others wait so long for a client that hangs.
+HOLD_S_MIN = 0.5
+# The leader answers a `TakeTurn` when its time is over. The client waits this much longer for that answer.
+_ANSWER_S = 1.0
+# The bytes of the keys in each of the three lists of a `TakeTurn`. The last quarter is for their lengths.
+_LIST_BYTES_MAX = TURN_BYTES_MAX // 4
+# The requests of one `Turn`. They have room for 10,000 short keys, and fill about half of an access key's share.
+_PARTS_MAX = 40
+
+
+class TurnCalls(Protocol):
+    """The calls of the client that the attempts use."""
+
+    around_request: Callable[[object], AbstractContextManager[object]] | None
+
+    async def txn(self, *, success: Sequence[Operation], timeout: float | None = None) -> TxnResult: ...
+    async def wait_for_others(self, attempt: int) -> None: ...
+    async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult: ...
+    async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult: ...
+    async def _answer(self, call: Call, request: object = None) -> object: ...
+    def _begin_read(self, request: Read, level: int, revision: int, timeout: float, route: Route) -> ReadCall: ...
+    def _begin_write(self, request: Mutation, timeout: float | None) -> WriteCall: ...
+    def _loop_state(self) -> LoopState: ...
+    def _timeout(self, timeout: float | None) -> float: ...
+
+
+class Attempts:
+    """Call `begin` for each attempt, and `wait_for_turn` after each conflict. At the end, call `end_turn` if
+    `has_turn`. Only `begin` may be called outside the client's event loop."""
+
+    __slots__ = ("_began", "_client", "_failed", "_left", "_made", "_timeout", "_took_s", "_turn", "_wait_s")
+
+    def __init__(self, client: TurnCalls, attempts: int, timeout: float | None) -> None:
+        check_int("attempts", attempts)
+        if attempts < 1:
+            raise ValueError("attempts must be at least 1")
+        self._client = client
+        self._timeout = timeout
+        self._wait_s = client._timeout(timeout)  # what is left of it
+        self._left, self._made = attempts, 0
+        self._began: float | None = None  # when this attempt first read
+        self._took_s = 0.0
+        self._failed: Txn | None = None  # the last commit whose conditions did not hold
+        self._turn: TakeTurn | None = None
+
+    @property
+    def has_turn(self) -> bool:
+        """True while the leader may think that this transaction has a turn, or waits for one."""
+        return self._turn is not None
+
+    def begin(self) -> Transaction:
+        """Return the next attempt."""
+        self._left -= 1
+        self._made += 1
+        self._began = None
+        return Transaction(self._read, self._commit, self._timeout)
+
+    async def wait_for_turn(self, refusal: Refused) -> None:
+        """Return when the next attempt may begin. `refusal` is what the last one raised.
+
+        Raises `Conflict` if no attempt or no time is left, and `Unavailable` if the leader cannot be reached.
+        """
+        self.end_turn()
+        if not self._left:
+            if not isinstance(refusal, Conflict):
+                raise refusal
+            raise await self._gave_up(f"other writers were faster in each of {self._made} attempts")
+        loop = self._client._loop_state().loop
+        until = loop.time() + self._wait_s
+        is_too_slow = self._took_s * 1000 > HOLD_MS_MAX
+        if self._made > 1 or self._failed is None or is_too_slow:
+            await self._client.wait_for_others(self._made)
+        if is_too_slow:
+            return
+        while self._failed is not None and not await self._take_turn(self._failed, until - loop.time()):
+            if loop.time() >= until:
+                raise await self._gave_up(f"it got no turn within {self._client._timeout(self._timeout):g} s")
+        self._wait_s = until - loop.time()
+
+    def end_turn(self, commit: WriteCall | None = None) -> None:
+        """Tell the leader that the turn is over, and let `commit` go first. Does not wait for the answer."""
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            _end(self._client, turn, commit)
+
+    def _read(self, request: Range, timeout: float | None) -> Awaitable[RangeResult]:
+        if self._began is None:
+            self._began = self._client._loop_state().loop.time()
+        return self._client._transaction_read(request, timeout)
+
+    async def _commit(self, request: Txn, timeout: float | None) -> TxnResult:
+        client = self._client
+        if self._began is not None:
+            self._took_s = client._loop_state().loop.time() - self._began
+        if self._turn is None:
+            result = await client._transaction_commit(request, timeout)
+        else:
+            with client.around_request(request) if client.around_request else nullcontext():
+                call = client._begin_write(request, timeout)
+                self.end_turn(call)
+                result = cast(TxnResult, await client._answer(call, request))
+        if not result.succeeded:
+            self._failed = request
+        return result
+
+    async def _take_turn(self, failed: Txn, wait_s: float) -> bool:
+        """Wait for a turn. Returns False if the time is over, or if the leader has dropped the request."""
+        if wait_s <= 0:
+            return False
+        state = self._client._loop_state()
+        ranges = {each.key: each.end for each in failed.compare if each.end is not None}
+        starts = _first(ranges, TURN_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
+        self._turn = TakeTurn(
+            state.sessions.id,
+            state.pool.next_id(),
+            _first((each.key for each in failed.compare if each.end is None), TURN_KEYS_MAX),
+            tuple((start, ranges[start]) for start in starts),
+            _first(written_keys(failed), TURN_KEYS_MAX),
+            min(int(wait_s * 1000) + 1, WAIT_MS_MAX),
+            _hold_ms(self._took_s),
+        )
+        try:
+            answer = await self._client._answer(_send(self._client, self._turn, wait_s + _ANSWER_S))
+        except Refused as refusal:
+            self._turn = None
+            if refusal.code != "invalid_request":
+                raise
+            if self._made == 1:  # this leader does not know turns
+                await self._client.wait_for_others(self._made)
+            return True
+        if not cast(DoneResult, answer).count:
+            self._turn = None
+        return self.has_turn
+
+    async def _gave_up(self, why: str) -> Conflict:
+        assert self._failed is not None
+        return Conflict(
+            f"this transaction wrote nothing, because {why}: try again later, allow more time or attempts, or change "
+            "the key with `add`, which has no conflicts",
+            key=await changed_key(self._client, self._failed.compare, self._timeout),
+        )
+
+
+class Turn:
+    """The turn of a gateway for some records, on which it runs scripts. Call `commit` or `end` in any case.
+
+    A turn only makes a commit likely. So if the leader gives none, no method raises. The caller goes on without one,
+    and its next request meets the same failure. `took_s` is how long the last attempt took.
+    """
+
+    def __init__(self, client: TurnCalls, chance: Random, was_needed: Callable[[], object] = lambda: None) -> None:
+        """`was_needed` is called after each turn during which others wanted to write its keys."""
+        self._was_needed = was_needed
+        self._client = client
+        self._chance = chance
+        self._parts: list[TakeTurn] = []
+        self.keys: set[bytes] = set()
+        """The records whose writes wait."""
+
+    async def take(self, keys: Iterable[bytes], wait_s: float, took_s: float) -> None:
+        """Wait for a turn to read and write the first keys, as many as fit into a request.
+
+        The writes before the turn may still be under way. Only `read` waits for them.
+        """
+        loop = self._client._loop_state().loop
+        some, until = _first(keys, TURN_KEYS_MAX), loop.time() + wait_s
+        while (left_s := until - loop.time()) > 0:
+            if await self._ask(some, some, left_s, took_s) is not False:
+                return
+
+    async def guard(self, keys: Iterable[bytes], took_s: float) -> bool:
+        """Let the writes of further keys wait as well. Returns True if there were new ones among them."""
+        left, parts = [key for key in keys if key not in self.keys], list[tuple[bytes, ...]]()
+        while left and len(self._parts) + len(parts) < _PARTS_MAX:
+            parts.append(_first(left, TURN_KEYS_MAX))
+            del left[: len(parts[-1])]
+        return any(await asyncio.gather(*[self._ask(part, (), 0, took_s) for part in parts]))
+
+    def read(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
+        """Send a read that the leader answers without asking a majority. Raises what `Client.run_commands` raises.
+
+        If the leader was replaced since the turn began, the answer may be old. So check its revisions afterwards.
+        """
+        call = self._client._begin_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
+        return cast("asyncio.Future[CommandsResult]", call.future)
+
+    def commit(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
+        """Send a write that goes before all that wait, and end the turn. Raises what `Client.run_commands` raises."""
+        call = self._client._begin_write(request, timeout_s)
+        self.end(call)
+        return cast("asyncio.Future[CommandsResult]", call.future)
+
+    def end(self, commit: WriteCall | None = None) -> None:
+        """End the turn, if there is one. Does not wait for the answer."""
+        parts, self._parts, self.keys = self._parts, [], set()
+        for part in parts:
+            _end(self._client, part, commit, self._was_needed)
+
+    async def _ask(
+        self, reads: tuple[bytes, ...], writes: tuple[bytes, ...], wait_s: float, took_s: float
+    ) -> bool | None:
+        """Return whether the turn has begun, or None if the leader has not said so."""
+        session = self._client._loop_state().sessions.id
+        # Gateways that have not written yet all have the session 0.
+        take = TakeTurnEarly if writes else TakeTurn
+        part = take(session, self._chance.getrandbits(62), reads, (), writes, ceil(wait_s * 1000), _hold_ms(took_s))
+        self._parts.append(part)
+        try:
+            answer = await self._client._answer(_send(self._client, part, wait_s + _ANSWER_S))
+        except KvError:
+            return None
+        if not cast(DoneResult, answer).count:
+            self._parts.remove(part)
+            return False
+        self.keys.update(reads)
+        return True
+
+
+def _hold_ms(took_s: float) -> int:
+    return min(round((HOLD_S_MIN + 2 * took_s) * 1000), HOLD_MS_MAX)
+
+
+def _send(client: TurnCalls, request: TurnRequest, timeout_s: float) -> ReadCall:
+    state = client._loop_state()
+    deadline, level = state.loop.time() + timeout_s, codec.ReadLevel.LINEARIZABLE
+    call = ReadCall(state.dispatcher, state.loop, deadline, encode_turn(request), level, 0, Route.LEADER)
+    state.dispatcher.submit_read(call)
+    return call
+
+
+def _end(
+    client: TurnCalls, turn: TakeTurn, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
+) -> None:
+    def ended(done: asyncio.Future[object]) -> None:
+        if not done.cancelled() and not done.exception() and cast(DoneResult, done.result()).count:
+            was_needed()
+
+    seq = commit.seq if commit and commit.session and commit.session.id == turn.session else 0
+    # If this fails, the turn ends when its time is over.
+    with suppress(Unavailable):
+        call = _send(client, EndTurn(turn.session, turn.number, seq), HOLD_MS_MAX / 1000)
+        call.future.add_done_callback(ended)
+
+
+async def changed_key(client: TurnCalls, compares: Sequence[Compare], timeout: float | None) -> bytes | None:
+    """Return the key of a condition that does not hold, or the start of its range. None if it cannot be found."""
+    if len({compare.key for compare in compares}) == 1:
+        return compares[0].key
+    size = TXN_OPERATIONS_MAX // 2  # each condition stands in a transaction of its own
+    with suppress(KvError):  # the caller has to get the conflict, not this error
+        for at in range(0, len(compares), size):
+            asked = compares[at : at + size]
+            answer = await client.txn(success=[Txn((compare,)) for compare in asked], timeout=timeout)
+            for compare, result in zip(asked, answer.results, strict=True):
+                if not cast(TxnResult, result).succeeded:
+                    return compare.key
+    return None
+
+
+def _first(keys: Iterable[bytes], count: int, size: Callable[[bytes], int] = len) -> tuple[bytes, ...]:
+    """Return as many of the first keys as fit into one list of a `TakeTurn`."""
+    some = list(islice(keys, count))
+    return tuple(key for key, total in zip(some, accumulate(map(size, some)), strict=True) if total <= _LIST_BYTES_MAX)

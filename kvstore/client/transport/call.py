@@ -1,0 +1,408 @@
+"""A call: one request, sent as often as needed until its answer comes or its deadline ends.
+
+Each sending of the request is an *attempt*. An attempt is *in doubt* if it may have taken effect, and nobody knows. The
+end of an attempt decides what happens next:
+
+| the attempt ended with | it | then the call |
+|---|---|---|
+| an answer or a refusal | is done | ends |
+| `not_leader`, `overloaded`, `storage_failed`, `shutting_down` … | took no effect | sends again |
+| `outcome_unknown`, or a lost connection | is in doubt | sends again; for writes, the session makes that safe |
+| `session_expired` | took no effect | gets a new session. If an earlier attempt is in doubt, the outcome is unknown |
+
+A write keeps its session and its number through all attempts, so the store applies it once. At the deadline, a write
+with an attempt in doubt ends with `OutcomeUnknown`. Every other call ends with `Unavailable`. The code of that error is
+the last reason that a node gave for not doing the work (`storage_failed`, `no_leader` …). The node may have given it to
+this call, to the call that opens its session, or to the pool. If there was no reason, or a newer attempt is unanswered,
+the code is `timeout`.
+
+A call has one future, which the caller awaits, and no task. Attempts, waits and the deadline are callbacks.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable
+from typing import cast
+
+from msgspec import Raw
+
+from kvstore.client.transport.deadlines import Deadlines
+from kvstore.client.transport.pool import Link, Pool, Reason, Route
+from kvstore.protocol import codec
+from kvstore.protocol.codec import Answer, ClientFrame, Failure, Read, RelayableFrame, Relayed, ServerFrame
+from kvstore.protocol.errors import UNAVAILABLE_CODES, KvError, OutcomeUnknown, Refused, Unavailable, error_for
+from kvstore.protocol.model import ErrorResult
+from kvstore.system.backoff import backoff_s
+
+# The first retry comes when a busy leader has about finished its batch. The longest wait keeps the load of refused
+# clients low, and they still notice a recovery within half a second.
+BACKOFF_MIN_S, BACKOFF_MAX_S = 0.010, 0.500
+# Unanswered reads of one client. They keep any node busy. (A session limits the number of writes.)
+READS_MAX = 16_384
+
+
+class Call:
+    """Base of all calls. It receives frames, and it can wait in the pool for a connection."""
+
+    __slots__ = (
+        "_dispatcher",
+        "_frame_id",
+        "_link",
+        "_over",
+        "_timer",
+        "address",
+        "attempts",
+        "deadline",
+        "future",
+        "in_doubt",
+        "last_code",
+        "last_error",
+        "parked",
+        "route",
+        "slot",
+    )
+
+    def __init__(self, dispatcher: Dispatcher, loop: asyncio.AbstractEventLoop, deadline: float, route: Route) -> None:
+        self._dispatcher = dispatcher
+        self._frame_id = 0
+        self._link: Link | None = None
+        self._over = False
+        self._timer: asyncio.TimerHandle | None = None
+        self.address = ""
+        """The node that has to answer. If it is empty, `route` says which nodes may."""
+        self.attempts = 0
+        self.deadline = deadline
+        self.future: asyncio.Future[object] = loop.create_future()
+        self.parked = False
+        self.in_doubt = False
+        """True if an attempt has ended that may have taken effect."""
+        self.last_code = ""
+        """The code with which a node refused the last attempt. Empty if there was none, or if the attempt is in
+        doubt."""
+        self.last_error = ""
+        self.route = route
+        self.slot = 0
+
+    # --- different for each kind of call ------------------------------------------------------------------------------
+
+    def frame(self, frame_id: int) -> ClientFrame:
+        raise NotImplementedError
+
+    def refused(self, code: str, message: str, operation: tuple[int, ...]) -> None:
+        """The store has refused the request for good."""
+        self.fail(error_for(code, message, operation))
+
+    def lost(self) -> None:
+        """An attempt has ended in doubt."""
+        self._dispatcher.again(self)
+
+    def released(self) -> None:
+        """The call has ended, with a result or without."""
+
+    def on_new_cluster(self) -> None:
+        """Another cluster has taken the place of the one that the call was for. No attempt is unanswered at that
+        moment."""
+
+    def late(self, what: str, code: str) -> KvError:
+        """Return the error for a call that ends without an answer, because of its deadline or because the client
+        closes."""
+        return Unavailable(self._message(what), code=code)
+
+    # --- for callers and the dispatcher -------------------------------------------------------------------------------
+
+    def choose(self, pool: Pool) -> Link | None:
+        return pool.at(self.address) if self.address else pool.choose(self.route)
+
+    def needs_relay(self, pool: Pool, link: Link) -> bool:
+        """Return whether the node at this link has to pass the request on to another one."""
+        if self.address:
+            return link.address != self.address
+        return self.route is Route.LEADER and not pool.leads(link)
+
+    @property
+    def under_way(self) -> bool:
+        return self._link is not None
+
+    def finish(self, result: object) -> None:
+        self._release()
+        if not self.future.done():
+            self.future.set_result(result)
+
+    def fail(self, error: KvError) -> None:
+        self._release()
+        if not self.future.done():
+            self.future.set_exception(error)
+
+    def expire(self) -> None:
+        self.fail(self.late("no answer in time", self.reason().code or "timeout"))
+
+    def drop(self) -> None:
+        """The caller no longer waits for the answer."""
+        self._release()
+        self.future.cancel()
+
+    def sent(self, link: Link, frame_id: int) -> None:
+        self._link = link
+        self._frame_id = frame_id
+        self.attempts += 1
+
+    def wait(self, timer: asyncio.TimerHandle) -> None:
+        self._timer = timer
+
+    def wake(self) -> None:
+        self._timer = None
+        self.parked = False
+        self._dispatcher.attempt(self)
+
+    def rest(self) -> None:
+        """Make no attempt until `wake` or `Dispatcher.attempt` is called."""
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        if self.parked:
+            self.parked = False
+            self._dispatcher.unpark(self)
+
+    def refuse(self, error: KvError) -> None:
+        # Each caller gets its own error object. If many tasks raised the same one, their tracebacks would mix.
+        self.fail(error_for(error.code, error.message))
+
+    def _release(self) -> None:
+        if self._over:
+            return
+        self._over = True
+        self.rest()
+        if self._link is not None:
+            if self._link.channel is not None:
+                self._link.channel.forget(self._frame_id)
+            self._link = None
+        self._dispatcher.done(self)
+        self.released()
+
+    def reason(self) -> Reason:
+        """Return why the call is not done yet, as far as the client knows."""
+        if self.last_error:
+            return Reason("" if self.under_way else self.last_code, self.last_error)
+        if self._link is not None:
+            return Reason("", f"{self._link.address} has not answered")
+        return self._why_not_sent()
+
+    def _why_not_sent(self) -> Reason:
+        return self._dispatcher.why_parked(self.route)
+
+    def _message(self, what: str) -> str:
+        notes = [self.reason().text, f"attempts: {self.attempts}" if self.attempts else ""]
+        note = "; ".join(filter(None, notes))
+        return f"{what} ({note})" if note else what
+
+    # --- receiver -----------------------------------------------------------------------------------------------------
+
+    def on_frame(self, frame: ServerFrame) -> None:
+        if self._over:
+            return
+        link, self._link = self._link, None
+        if type(frame) is Answer:
+            try:
+                result = codec.decode_result(frame.result)
+            except Refused as error:  # the node did something, but the answer cannot be read
+                self.last_code, self.last_error = "", str(error)
+                self.in_doubt = True
+                if link is not None:
+                    link.close(f"it sent an answer that cannot be read: {error}")
+                self.lost()
+                return
+            if type(result) is not ErrorResult:
+                self.finish(result)
+                return
+            code, message, operation, hint = result.code, result.message, result.operation, ""
+        elif type(frame) is Failure:
+            code, message, operation, hint = frame.code, frame.message, (), frame.leader
+        else:
+            self.finish(frame)
+            return
+        if code in UNAVAILABLE_CODES:
+            self.last_code, self.last_error = code, f"{link.address if link else ''}: {message} [{code}]"
+            self._dispatcher.unavailable(self, link, code, message, hint)
+        elif code == "outcome_unknown":
+            self.last_code, self.last_error = "", f"{link.address if link else ''}: {message} [{code}]"
+            self.in_doubt = True
+            self.lost()
+        else:
+            self.refused(code, message, operation)
+
+    def on_lost(self) -> None:
+        if self._over:
+            return
+        link, self._link = self._link, None
+        self.last_code = ""
+        self.last_error = link.last_error if link is not None else self.last_error
+        self.in_doubt = True
+        self.lost()
+
+
+class ReadCall(Call):
+    """A read. It changes nothing, so it can be repeated at any node."""
+
+    __slots__ = ("_level", "_min_revision", "_request")
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        loop: asyncio.AbstractEventLoop,
+        deadline: float,
+        request: bytes,
+        level: int,
+        min_revision: int,
+        route: Route,
+        address: str = "",
+    ) -> None:
+        """`address` is the node to ask. If it is empty, any node may answer."""
+        super().__init__(dispatcher, loop, deadline, route)
+        self.address = address
+        self._request = request
+        self._level = level
+        self._min_revision = min_revision
+
+    def released(self) -> None:
+        self._dispatcher.read_done()
+
+    def on_new_cluster(self) -> None:
+        # The new cluster counts revisions of its own, and answers itself whether it has the requested one.
+        self._min_revision = 0
+
+    def frame(self, frame_id: int) -> ClientFrame:
+        return Read(frame_id, self._level, self._min_revision, Raw(self._request))
+
+
+class AdminCall(Call):
+    """A request for a status, or a change of the cluster. A status request is repeated until it is answered. A change
+    has no session that would make repeating safe, so it ends as soon as an attempt is in doubt."""
+
+    __slots__ = ("_make_frame",)
+
+    def __init__(
+        self,
+        dispatcher: Dispatcher,
+        loop: asyncio.AbstractEventLoop,
+        deadline: float,
+        make_frame: Callable[[int], ClientFrame],
+        *,
+        changes: bool,
+        address: str = "",
+    ) -> None:
+        super().__init__(dispatcher, loop, deadline, Route.LEADER if changes else Route.ANY)
+        self._make_frame = make_frame
+        self.address = address
+
+    def frame(self, frame_id: int) -> ClientFrame:
+        return self._make_frame(frame_id)
+
+    def lost(self) -> None:
+        if self.route is Route.LEADER:
+            self.fail(self.late("the connection was lost", "unavailable"))
+        else:
+            super().lost()
+
+    def late(self, what: str, code: str) -> KvError:
+        if self.route is Route.LEADER and (self.in_doubt or self.under_way):
+            what = f"{what}; the change may have taken effect, so look at the members before you try again"
+            return OutcomeUnknown(self._message(what))
+        return super().late(what, code)
+
+
+class Dispatcher:
+    """Sends calls, repeats them, and ends them at their deadline."""
+
+    __slots__ = ("_chance", "_deadlines", "_loop", "_next_id", "_pool", "_reads")
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        pool: Pool,
+        deadlines: Deadlines,
+        chance: random.Random,
+        next_id: Callable[[], int],
+    ) -> None:
+        self._loop = loop
+        self._pool = pool
+        self._deadlines = deadlines
+        self._chance = chance
+        self._next_id = next_id
+        self._reads = 0
+
+    def why_parked(self, route: Route) -> Reason:
+        return self._pool.why_parked(route)
+
+    @property
+    def leader_ready(self) -> bool:
+        return self._pool.leader_ready
+
+    def submit_read(self, call: ReadCall) -> None:
+        """Send a read. Raises `Unavailable` (`overloaded`) if too many reads are unanswered."""
+        if self._reads >= READS_MAX:
+            raise Unavailable(
+                f"{READS_MAX} reads of this client are unanswered; send fewer at a time", code="overloaded"
+            )
+        self._reads += 1
+        self.submit(call)
+
+    def read_done(self) -> None:
+        self._reads -= 1
+
+    def submit(self, call: Call) -> None:
+        self._deadlines.add(call)
+        self.attempt(call)
+
+    def hold(self, call: Call) -> None:
+        """Only watch the deadline of a call. The session decides when it is sent."""
+        self._deadlines.add(call)
+
+    def attempt(self, call: Call) -> None:
+        """Send the call over a connection that is ready. Without one, the call waits in the pool."""
+        link = call.choose(self._pool)
+        channel = link.channel if link is not None else None
+        if link is None or channel is None:
+            call.parked = True
+            self._pool.park(call)
+            return
+        frame_id = self._next_id()
+        call.sent(link, frame_id)
+        frame = call.frame(frame_id)
+        if call.needs_relay(self._pool, link):
+            frame = Relayed(cast(RelayableFrame, frame), call.address)
+        channel.send(frame, call)
+
+    def unavailable(self, call: Call, link: Link | None, code: str, message: str, hint: str) -> None:
+        """An attempt took no effect. Make another one, perhaps later."""
+        if not call.address:
+            self._pool.failed(link, code, hint)
+        if code == "transfer_failed":
+            call.fail(error_for(code, message))  # the operator decides whether to try again
+        elif code == "not_leader" and hint and call.attempts == 1:
+            self.attempt(call)  # a first redirection is normal, so there is no wait
+        else:
+            self.again(call)
+
+    def again(self, call: Call) -> None:
+        """Make another attempt after a random wait, which may be longer after each attempt (backoff with full
+        jitter)."""
+        pause_s = backoff_s(call.attempts - 1, BACKOFF_MIN_S, BACKOFF_MAX_S, self._chance.random())
+        call.wait(self._loop.call_later(pause_s, call.wake))
+
+    def calls(self) -> list[Call]:
+        """Return all calls that have not ended."""
+        return [call for call in self._deadlines.items() if isinstance(call, Call)]
+
+    def unpark(self, call: Call) -> None:
+        self._pool.unpark(call)
+
+    def done(self, call: Call) -> None:
+        self._deadlines.remove(call)
+
+    def close(self) -> None:
+        """End every call that has not ended."""
+        for call in self._deadlines.close():
+            assert isinstance(call, Call)
+            call.fail(call.late("this client was closed", "closed"))

@@ -1,0 +1,78 @@
+"""The certificate of a node: opened at its start, taken up again when it was renewed, and watched until it expires."""
+
+from __future__ import annotations
+
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import KvError
+from kvstore.system.countdown import Countdown
+from kvstore.system.env import Environment, Log
+from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, has_host, node_contexts
+from kvstore.system.tls.transport import Tls
+
+# A month is enough to notice the warning, and to renew the certificates of a whole cluster without haste.
+WARN_S = 30 * 86400
+_DAY_S = 86400
+
+
+class NodeCertificate:
+    """Holds the TLS contexts of a node, and warns once a day when the certificate has less than `WARN_S` left."""
+
+    def __init__(self, name: str, files: CertificateFiles, env: Environment, log: Log, *, accepts_plain: bool) -> None:
+        """Raises `StartupError` if the files cannot be used."""
+        self._files = files
+        self._env = env
+        self._log = log
+        contexts: Kept[NodeContexts] = Kept(
+            (files.ca, files.certificate, files.key),
+            lambda: node_contexts(files, name),
+            self._not_renewed,
+            env.clock.monotonic,
+        )
+        self.tls = Tls(contexts, files, accepts_plain=accepts_plain)
+        self._daily = Countdown(env.scheduler.call_later)
+
+    def start(self, client_address: str) -> None:
+        """Begin to watch the certificate. Clients are told to dial `client_address`, so it must be in there."""
+        self._look()
+        host = split_address(client_address, port_min=0)[0] if client_address else ""
+        if host and not has_host(self.tls.contexts.get(), self._files, host):
+            self._log.warning(
+                "certificate_lacks_address",
+                file=self._files.certificate,
+                address=host,
+                message=f"clients that dial {host} refuse this node: make a new certificate, with --address {host}",
+            )
+
+    def stop(self) -> None:
+        self._daily.stop()
+
+    @property
+    def left_s(self) -> float:
+        """The seconds until the certificate, or a CA above it, expires. Negative afterwards."""
+        return self.tls.contexts.get().valid_until_s - self._env.clock.wall_ms() / 1000
+
+    def _look(self) -> None:
+        left_s = self.left_s
+        self._daily.start(left_s + 1 if 0 < left_s < _DAY_S else _DAY_S, self._look)
+        early_s = self.tls.contexts.get().valid_from_s - self._env.clock.wall_ms() / 1000
+        renew = (
+            "`kvstore certs show` says whether the certificate or a CA above it ends first. Make a new one, and put it "
+            "in the same place; a restart is not needed"
+        )
+        if early_s > 0:
+            self._log.error(
+                "certificate_not_valid_yet",
+                file=self._files.certificate,
+                message="others will refuse this node: see that the clock of this machine is right",
+            )
+        elif left_s <= 0:
+            self._log.error("certificate_expired", file=self._files.certificate, message=f"others refuse it: {renew}")
+        elif left_s < WARN_S:
+            self._log.warning(
+                "certificate_expires", file=self._files.certificate, days=int(left_s // _DAY_S), message=renew
+            )
+
+    def _not_renewed(self, error: KvError) -> None:
+        self._log.error(
+            "certificate_not_renewed", code=error.code, message=f"{error.message}. Until then, the old one is used"
+        )

@@ -1,0 +1,372 @@
+"""Serves reads. Linearizable reads share barriers, and local reads wait for a revision.
+
+- A **linearizable** read must see every write that was acknowledged before it. For this, the node asks the leader
+  through a barrier (`read_index`). All reads of one turn share a barrier. While `ROUNDS_MAX` barriers are under way,
+  further reads wait for the next one. A read never uses a barrier that began before the read came.
+- A **local** read is answered at once from this replica. If the client has already seen a later revision, the read
+  waits up to `CATCH_UP_S` until the replica has it. If the leader itself lacks it, the disks may have been rolled back.
+  The read then becomes linearizable, so it gets the newest state that there is.
+
+A read is judged when it is answered, by the access keys of the same state. So a right that was taken away is gone for
+every linearizable read that begins later.
+
+Reads that are ready together are served together, so that their records can be read from the disk at once. After
+`SLICE_READS` reads, `SLICE_BYTES` of results or `SLICE_S`, the loop does other work. So many reads cannot delay a
+heartbeat. If a client reads its answers slowly, its next read waits until the connection has room. The number of
+waiting reads is bounded, and each access key has a share of it; further ones are refused (`overloaded`). The keys take
+turns, so that the many reads of one do not hold up the others. The reads of a key that has used too much time wait
+(`TimeShares`).
+
+A single read that takes longer than a slice goes on in `long_reads.py`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+from msgspec import Raw
+
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.raft.node import RaftNode
+from kvstore.server.reads.backup_followers import BackupFollowers
+from kvstore.server.reads.exports import Exports
+from kvstore.server.reads.long_reads import Job, LongReads
+from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
+from kvstore.server.slow_requests import SLOW_S, SlowRequests
+from kvstore.shares import ADMINS, FairQueue, TimeShares, Usage
+from kvstore.state.access.keys import NOBODY
+from kvstore.state.machine import Machine
+from kvstore.state.txn import is_few_keys
+from kvstore.system.countdown import Countdown
+from kvstore.system.env import Environment
+
+# With two, the next barrier can begin while one is under way. With more, each would serve fewer reads.
+ROUNDS_MAX = 2
+# As many requests as 16 connections may have in flight. They take about 10 MiB.
+WAITING_MAX = 65_536
+# How long a local read waits for a revision. A healthy replica lags by a heartbeat (100 ms) at most.
+CATCH_UP_S = 1.0
+_CATCH_UP_POLL_S = 0.05
+# About 5 ms of work, at 5 to 10 us a read, or for copying large results.
+SLICE_READS = 512
+SLICE_BYTES = 4 * 1024 * 1024
+# A count scans many records but returns little.
+SLICE_S = 0.005
+# These reads return one page, and have nothing else to do.
+_SHORT = frozenset(
+    {model.DescribeLease, model.ListLeases, model.ListAccess, model.ListRevoked, model.Export, model.Report}
+)
+# The rest of a frame is for the id.
+_ANSWER_BYTES_MAX = codec.FRAME_BYTES_MAX - 32
+
+
+class Waiting(NamedTuple):
+    """A checked read, and the connection on which it came. `account` is charged for its time. With `at_state_time`,
+    Redis commands run at the time of the last entry, which must have been proposed after the read came."""
+
+    id: int
+    request: model.Read
+    reply: Reply
+    connection: ClientConnection | None
+    caller: int = ADMINS
+    account: int = ADMINS
+    at_state_time: bool = False
+
+
+class _Behind(NamedTuple):
+    read: Waiting
+    min_revision: int
+    deadline: float
+
+
+class Reads:
+    """Each node has one."""
+
+    def __init__(
+        self,
+        env: Environment,
+        raft: RaftNode,
+        machine: Callable[[], Machine],
+        failure: Callable[[int, KvError], codec.Failure],
+        log_time_ms: Callable[[], int],
+        redis_time_ms: Callable[[], int | None],
+        report: Callable[[int], model.NodeReport],
+        slow: SlowRequests,
+        time: TimeShares,
+        cluster_id: str = "",
+    ) -> None:
+        """`log_time_ms` returns what log time would be now, and `redis_time_ms` the time for `Machine.run_commands`.
+        `report(actor)` returns the node's report for a client."""
+        self._report = report
+        self._slow = slow
+        self._cluster_id = cluster_id
+        self._env = env
+        self._log_time_ms = log_time_ms
+        self._redis_time_ms = redis_time_ms
+        self._raft = raft
+        self._machine = machine
+        self._failure = failure
+        self._exports = Exports(env, machine)
+        self.long = LongReads(env, machine, time)
+        self._time = time
+        self._held: list[Waiting] = []  # these were ready, but their keys wait for time
+        self.followers = BackupFollowers(env.clock, machine)
+        self._collecting: list[Waiting] = []
+        self._rounds = 0
+        self._under_way = 0
+        self._round_due = False
+        self._ready: FairQueue[Waiting] = FairQueue()
+        self._usage = Usage()
+        self._serve_due = False
+        self._behind: list[_Behind] = []
+        self._behind_lowest = 0  # the lowest revision that a read in `_behind` waits for
+        self._behind_countdown = Countdown(env.scheduler.call_later)
+        self._is_stopped = False
+
+    @property
+    def waiting(self) -> int:
+        ready = len(self._ready) + len(self._held)
+        return len(self._collecting) + self._under_way + ready + len(self._behind) + self.long.waiting
+
+    def linearizable(self, read: Waiting) -> None:
+        if self._full(read):
+            return
+        self._collecting.append(read)
+        if not self._round_due and self._rounds < ROUNDS_MAX:
+            self._round_due = True
+            self._env.scheduler.call_soon(self._round)
+
+    def local(self, read: Waiting, min_revision: int) -> None:
+        if self._full(read):
+            return
+        if self._machine().revision >= min_revision:
+            # It is served at the end of the turn, together with all others that come in this turn.
+            self._ready.append(read)
+            self._serve_soon()
+            return
+        deadline = self._env.clock.monotonic() + CATCH_UP_S
+        self._behind_lowest = min(min_revision, self._behind_lowest) if self._behind else min_revision
+        self._behind.append(_Behind(read, min_revision, deadline))
+        if not self._behind_countdown.runs:
+            self._behind_countdown.start(_CATCH_UP_POLL_S, self._give_up_late)
+
+    def applied(self) -> None:
+        """Serve the reads that waited for the revision that was just applied."""
+        if not self._behind:
+            return
+        revision = self._machine().revision
+        if revision < self._behind_lowest:
+            return
+        now_served = [entry.read for entry in self._behind if entry.min_revision <= revision]
+        self._behind = [entry for entry in self._behind if entry.min_revision > revision]
+        self._behind_lowest = min((entry.min_revision for entry in self._behind), default=0)
+        self._enqueue(now_served)
+
+    def stop(self) -> None:
+        """Refuse all waiting reads. Call nothing else afterwards."""
+        self._is_stopped = True
+        self._exports.stop()
+        self.long.stop(shutting_down())
+        waiting = [*self._collecting, *self._ready, *self._held, *(entry.read for entry in self._behind)]
+        self._collecting, self._held, self._behind = [], [], []
+        self._ready.clear()
+        self._behind_countdown.stop()
+        self._refuse(waiting, shutting_down())
+
+    # --- barriers -----------------------------------------------------------------------------------------------------
+
+    def _round(self) -> None:
+        self._round_due = False
+        if not self._collecting:
+            return
+        reads, self._collecting = self._collecting, []
+        self._rounds += 1
+        self._under_way += len(reads)
+        began = self._env.clock.monotonic()
+
+        def passed(error: KvError | None) -> None:
+            self._rounds -= 1
+            self._under_way -= len(reads)
+            self._note_if_slow(reads[0], began, len(reads))
+            if self._collecting and not self._round_due:
+                self._round_due = True
+                self._env.scheduler.call_soon(self._round)
+            if error is None:
+                self._enqueue(reads)
+            else:
+                for read in reads:
+                    self._usage.add(read.caller, -1)
+                self._refuse(reads, error)
+
+        self._raft.read_index(passed)
+
+    # --- serving ------------------------------------------------------------------------------------------------------
+
+    def _enqueue(self, reads: list[Waiting]) -> None:
+        self._ready.extend(reads)
+        if not self._serve_due:
+            self._serve()
+
+    def _serve(self) -> None:
+        """Answer one slice of the reads that are ready, in order."""
+        self._serve_due = False
+        ready, time = self._ready, self._time
+        account, began = next(iter(ready)).account if ready else ADMINS, time.now()
+        until = began + SLICE_S
+        served_bytes = 0
+        count = min(len(ready), SLICE_READS)
+        if count > 1:
+            self._prefetch(count)
+        for _ in range(count):
+            read = ready.popleft()
+            if time.waiting and time.waits(read.account, self._release):
+                self._held.append(read)
+                continue
+            self._usage.add(read.caller, -1)
+            if read.connection is not None and read.connection.congested:
+                read.connection.postpone(partial(self._answer_late, read))
+                continue
+            if read.account != account:
+                account, began = read.account, time.charge_step(account, began)
+            served_bytes += self._begin(read)
+            if served_bytes >= SLICE_BYTES or time.now() >= until:
+                break
+        time.charge_step(account, began)
+        if ready:
+            self._serve_soon()
+
+    def _release(self) -> None:
+        self._ready.extend(self._held)
+        self._held.clear()
+        self._serve_soon()
+
+    def _serve_soon(self) -> None:
+        if not self._serve_due:
+            self._serve_due = True
+            self._env.scheduler.call_soon(self._serve)
+
+    def _prefetch(self, count: int) -> None:
+        """Read the records of the first ready reads together."""
+        # If this fails, the read that needs the record fails as well, and its client is told.
+        with suppress(OSError):
+            self._machine().prefetch([read.request for read in islice(self._ready, count)])
+
+    def _answer_late(self, read: Waiting) -> None:
+        """Answer a read whose connection was congested. After `stop`, the state could be too old for it."""
+        if self._is_stopped:
+            self._refuse([read], shutting_down())
+        else:
+            self._begin(read)
+
+    def _begin(self, read: Waiting) -> int:
+        """Answer a read, now or in slices. Returns the size of the result, if the read is one that is always short."""
+        request = read.request
+        if (type(request) is model.Range and request.end is None) or type(request) in _SHORT or is_few_keys(request):
+            return self._answer(read)
+        self._usage.add(read.caller)
+        began = self._env.clock.monotonic()
+        job = Job(partial(self._run_long, read, began), partial(self._fail_long, read, began), caller=read.account)
+        self.long.run(read.connection, job)
+        return 0
+
+    def _run_long(self, read: Waiting, began: float) -> None:
+        if read.connection is not None and read.connection.congested:
+            read.connection.postpone(partial(self._answer_late, read))
+        else:
+            self._answer(read)
+            self._note_if_slow(read, began)
+        self._usage.add(read.caller, -1)
+
+    def _fail_long(self, read: Waiting, began: float, error: KvError) -> None:
+        self._note_if_slow(read, began)
+        self._usage.add(read.caller, -1)
+        read.reply(refusal(read.id, error) if isinstance(error, Refused) else self._failure(read.id, error))
+
+    def _note_if_slow(self, read: Waiting, began: float, together: int = 1) -> None:
+        seconds = self._env.clock.monotonic() - began
+        if seconds >= SLOW_S:
+            actor = NOBODY if read.connection is None else read.connection.actor
+            self._slow.read(seconds, read.request, actor, together)
+
+    def _answer(self, read: Waiting) -> int:
+        """Answer one read. Returns the size of its result."""
+        request = read.request
+        actor = NOBODY if read.connection is None else read.connection.actor
+        is_commands = type(request) is model.RunCommands  # each block of them is allowed or refused by itself
+        refused = None if is_commands else self._machine().refusal(request, actor)
+        if refused is not None:
+            read.reply(codec.Answer(read.id, Raw(refused)))
+            return len(refused)
+        try:
+            if type(request) is model.Range:
+                result = self._machine().read(request)
+            elif type(request) is model.RunCommands:
+                now_ms, bounds = 0 if read.at_state_time else self._redis_time_ms(), self._raft.real_time()
+                latest_ms = bounds and bounds.high_ms
+                result = self._machine().run_commands(request, actor, now_ms, latest_ms, self._cluster_id)
+            elif type(request) is model.DescribeLease:
+                result = self._machine().read(request, self._log_time_ms())
+            elif type(request) is model.Report:
+                result = codec.encode_result(self._report(actor))
+            elif type(request) is model.Export:
+                result = self._exports.read(request, read.caller)
+            elif type(request) is model.ReadChanges:
+                self.followers.asked(request)
+                result = self._machine().changes_page(request, self._env.clock.wall_ms(), self._log_time_ms())
+            else:
+                result = self._machine().read(request)
+        except Unavailable as error:
+            read.reply(self._failure(read.id, error))
+            return 0
+        except OSError as error:  # the disk failed
+            read.reply(self._failure(read.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
+            return 0
+        if len(result) > _ANSWER_BYTES_MAX:
+            read.reply(refusal(read.id, _record_too_large()))
+            return 0
+        read.reply(codec.Answer(read.id, Raw(result)))
+        return len(result)
+
+    # --- refusing -----------------------------------------------------------------------------------------------------
+
+    def _full(self, read: Waiting) -> bool:
+        """Count a new read and return False, or refuse it and return True."""
+        if self._usage.allows(WAITING_MAX, read.caller):
+            self._usage.add(read.caller)
+            return False
+        all_used = Unavailable(f"{WAITING_MAX} reads wait already; try again", code="overloaded")
+        self._refuse([read], all_used if read.caller == ADMINS else share_used("waiting reads"))
+        return True
+
+    def _refuse(self, reads: list[Waiting], error: KvError) -> None:
+        for read in reads:
+            read.reply(self._failure(read.id, error))
+
+    def _give_up_late(self) -> None:
+        now = self._env.clock.monotonic()
+        late = [entry for entry in self._behind if entry.deadline <= now]
+        if late:
+            self._behind = [entry for entry in self._behind if entry.deadline > now]
+            held = self._machine().revision
+            for entry in late:
+                self._usage.add(entry.read.caller, -1)
+                if self._raft.is_leader:
+                    self.linearizable(entry.read)
+                    continue
+                message = f"this replica holds revision {held}, the read asks for {entry.min_revision}; use another"
+                entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
+        if self._behind:
+            self._behind_countdown.start(_CATCH_UP_POLL_S, self._give_up_late)
+
+
+def _record_too_large() -> Refused:
+    return Refused(
+        "this range has a record that is too large to send: an earlier version has stored too many messages of Redis "
+        "in it. Delete the record that ends with `*messages`",
+        code="result_too_large",
+    )

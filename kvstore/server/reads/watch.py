@@ -1,0 +1,818 @@
+"""The watch hub: it sends to each watch every event of its keys, once and in order, as fast as the client reads.
+
+A watch is only a position in the history of the store. No event is kept for it. A watch is in one of three states:
+
+- **live**: it has all events so far. The changes of each new entry are matched against all live watches at once.
+- **behind**: it has room for events, and must read them from history. The hub reads one slice of history at a time,
+  for the watch that has waited longest. All watches whose position is within the slice get their events as well. A
+  watch that then has everything becomes live.
+- **parked**: it has no room, because its window is used up, its connection is full, or its access key waits for time
+  (`TimeShares`). No change is matched against it. It waits for a credit, or in line. Then it is behind.
+
+One revision may have tens of thousands of changes. Live watches that match it fall behind, and the others pass over it.
+A slice of history may end within a revision. So no watch reads a change twice, and the node never does this work for
+longer than a slice.
+
+One change may match tens of thousands of watches. So the hub's work pauses, and its methods wait for each other
+(`in_order.py`). Meanwhile the node applies further entries.
+
+The time for a change is charged to the access keys whose watches match it, even if they do not want the event.
+
+A slow watch costs almost nothing. It ends when the history that it needs next is compacted (`revision_compacted`). The
+listener closes its connection if the client reads nothing at all.
+
+Before a watch opens, this node must have every write that was acknowledged before. It asks the leader for this
+(`read_index`), once for all watches that wait. A watch that begins in the past needs no such question. A watch ends
+with a `Failure` that says why: its history is gone, this node stops, or it has known no leader for `LEADERLESS_S`.
+Without a leader, a watch would only look as if nothing happened.
+
+A watch needs the right to read its range. It is judged when it opens, and again whenever access keys change, before the
+changes of the same entry or a later one are sent.
+
+Each frame has the fingerprint of the node's history. A watch that continues shows its last one. If the disks were
+rolled back meanwhile, the history does not have it, and the watch is refused: its client has seen undone changes.
+"""
+
+from __future__ import annotations
+
+import itertools
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from enum import IntEnum
+from functools import partial
+from itertools import islice
+from operator import attrgetter
+
+from intervaltree import IntervalTree
+from msgspec import Raw
+
+from kvstore.protocol import codec, limits, model
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.raft.node import RaftNode
+from kvstore.server.access.authentication import ended
+from kvstore.server.reads.in_order import InOrder, in_order
+from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
+from kvstore.shares import ADMINS, STEP_S_MAX, TimeShares, Usage
+from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
+from kvstore.state.machine import Machine
+from kvstore.system.countdown import Countdown
+from kvstore.system.env import Environment
+from kvstore.work import pace, paced, paced_sorted
+
+# Each watch takes about 1 KiB. A client that needs more should watch a prefix, or use several connections or nodes.
+WATCHES_PER_CONNECTION_MAX = 10_000
+WATCHES_MAX = 100_000
+# A frame is closed at this size. It is large enough to cost little for each event, and small enough to let watches take
+# turns.
+FRAME_BYTES = 64 * 1024
+# How many bytes of events a connection gets in one turn. The window only bounds a single watch. Thousands of watches
+# that match one large event would together leave more unread than a listener allows. The native listener counts a
+# connection as congested at the same size.
+GATHERED_BYTES_MAX = 1024 * 1024
+# How many of the watches in line for a connection go on first: it has room for this many full frames. If thousands went
+# on at once, most would find the connection full again. While there is room left, twice as many follow each time.
+ADMITTED_FIRST = GATHERED_BYTES_MAX // FRAME_BYTES
+# A slice of history ends after this many changes, which take 1 ms if no watch matches them. It also ends after this
+# time, if many watches match, or if the records before have to be found. A larger revision is read from history.
+SLICE_CHANGES = 512
+SLICE_S = 0.002
+# With more watches, most changes match one of them. To search this many keys takes about 2 ms.
+_FEW_WATCHES, _FEW_KEYS = 32, 4096
+# The work to open or end a watch, or to search the ranges, and to send events (`kvstore/work.py`).
+_WATCH_US, _SENT_BYTES_PER_US = 50, 512
+# How often a connection is told the position of its watches. So a watch whose keys never change can resume from a
+# revision that is not compacted. The hub also looks this often for watches that must end.
+PROGRESS_S = 1.0
+# Time for several elections: the first ones may fail.
+LEADERLESS_S = 3.0
+# An interval needs an end, so this is a key above all others.
+_ABOVE_ALL_KEYS = b"\xff" * (KEY_BYTES_MAX + 1)
+_serial_of = attrgetter("serial")
+
+
+class _State(IntEnum):
+    LIVE = 0
+    BEHIND = 1
+    PARKED = 2
+
+
+class _Watcher:
+    """A connection that has watches."""
+
+    __slots__ = (
+        "account",
+        "admits",
+        "caller",
+        "connection",
+        "gathered_bytes",
+        "line",
+        "machine",
+        "told_revision",
+        "waits_for_room",
+        "watches",
+    )
+
+    def __init__(self, connection: ClientConnection, machine: Callable[[], Machine]) -> None:
+        self.caller = machine().access.caller(connection.actor)
+        self.account = machine().access.account(connection.actor)
+        self.machine = machine
+        self.connection = connection
+        self.watches: dict[int, _Watch] = {}
+        self.gathered_bytes = 0  # events for its watches that are not sent yet
+        self.line: dict[_Watch, None] = {}  # parked watches with credit left: they wait for room, in this order
+        self.waits_for_room = False  # true if a callback will let the line go on
+        self.admits = ADMITTED_FIRST
+        self.told_revision = -1
+
+    @property
+    def has_room(self) -> bool:
+        return self.gathered_bytes < GATHERED_BYTES_MAX and not self.connection.congested
+
+
+class _Watch:
+    """One watch. All its events before `place` are sent. While it is live, `place` may be too low."""
+
+    __slots__ = (
+        "_newest",
+        "_pending",
+        "_pending_bytes",
+        "credit",
+        "end",
+        "has_part",
+        "id",
+        "place",
+        "prev",
+        "serial",
+        "start",
+        "state",
+        "wants_deletes",
+        "wants_puts",
+        "watcher",
+    )
+
+    def __init__(self, frame: codec.Watch, watcher: _Watcher, first: int, serial: int) -> None:
+        self.id = frame.id
+        self.watcher = watcher
+        self.start = frame.start
+        self.end = frame.end
+        self.prev = frame.prev
+        self.wants_puts = frame.puts
+        self.wants_deletes = frame.deletes
+        self.credit = frame.window_bytes
+        self.state = _State.BEHIND
+        self.place = place_of(first)
+        self.has_part = False  # true if it has only a part of the last revision that was sent to it
+        self.serial = serial
+        self._newest = 0  # the revision of its last event
+        self._pending: list[Raw] = []
+        self._pending_bytes = 0
+
+    @property
+    def has_room(self) -> bool:
+        return self.credit > self._pending_bytes and self.watcher.has_room
+
+    def add(self, changed: Changed, event: bytes) -> None:
+        if self._pending and self._pending_bytes + len(event) > FRAME_BYTES:
+            self.flush(changed.place)
+        self._pending.append(Raw(event))
+        self._pending_bytes += len(event)
+        self.watcher.gathered_bytes += len(event)
+        self._newest = changed.revision
+        self.place = changed.after
+
+    def flush(self, place: Place) -> None:
+        """Send the pending events. The watch then has everything before `place`.
+
+        If the client has a part of a revision, and no more of it matches, an empty frame says that it is complete.
+        """
+        revision = revision_of(place)
+        more = revision == self._newest
+        if not self._pending and (more or not self.has_part):
+            return
+        size_bytes = self._pending_bytes
+        through = revision if more else revision - 1
+        self.credit -= size_bytes
+        self.watcher.gathered_bytes -= size_bytes
+        frame = codec.RawWatchEvents(
+            self.id, through, self._pending, size_bytes, more, self.watcher.machine().fingerprint
+        )
+        self.watcher.connection.push(frame)
+        self._pending = []
+        self._pending_bytes = 0
+        self.has_part = more
+
+
+class _Index:
+    """Finds the watches that match a key. Most watches are on a key or a prefix, which are found by hash."""
+
+    def __init__(self) -> None:
+        self._keys: dict[bytes, dict[_Watch, None]] = {}
+        self._prefixes: dict[int, dict[bytes, dict[_Watch, None]]] = {}
+        self._ranges = IntervalTree()
+
+    def matching(self, key: bytes) -> Iterator[_Watch]:
+        pace(2 + len(self._prefixes))
+        watches = self._keys.get(key)
+        if watches is not None:
+            yield from tuple(watches)
+        for length, prefixes in tuple(self._prefixes.items()):  # the caller may remove watches
+            watches = prefixes.get(key[:length])
+            if watches is not None:
+                yield from tuple(watches)
+        if self._ranges:
+            pace(_WATCH_US)
+            yield from paced_sorted([interval.data for interval in self._ranges.at(key)], key=_serial_of)
+
+    def matching_any(self, keys: list[bytes]) -> Iterator[_Watch]:
+        """Yield the watches that match any of very many keys, each once. Costs a few dict lookups for a key."""
+        for key in paced(keys, 1):
+            if key in self._keys:
+                yield from tuple(self._keys[key])
+        for length, prefixes in self._prefixes.items():
+            pace(len(keys) * (256 + length) // 1024)
+            for prefix in dict.fromkeys([key[:length] for key in keys]):
+                if prefix in prefixes:
+                    yield from tuple(prefixes[prefix])
+        if self._ranges:
+            keys = paced_sorted(keys)
+            for interval in paced(paced_sorted(self._ranges, key=lambda interval: interval.data.serial), 1):
+                at = bisect_left(keys, interval.begin)
+                if at < len(keys) and keys[at] < interval.end:
+                    yield interval.data
+
+    def add(self, watch: _Watch) -> None:
+        if watch.end is None:
+            self._keys.setdefault(watch.start, {})[watch] = None
+        elif watch.end == model.prefix_end(watch.start):
+            prefixes = self._prefixes.setdefault(len(watch.start), {})
+            prefixes.setdefault(watch.start, {})[watch] = None
+        elif watch.start < (end := watch.end or _ABOVE_ALL_KEYS):
+            pace(_WATCH_US)
+            self._ranges.addi(watch.start, end, watch)
+
+    def remove(self, watch: _Watch) -> None:
+        if watch.end is None:
+            _discard(self._keys, watch.start, watch)
+        elif watch.end == model.prefix_end(watch.start):
+            prefixes = self._prefixes[len(watch.start)]
+            _discard(prefixes, watch.start, watch)
+            if not prefixes:
+                del self._prefixes[len(watch.start)]
+        elif watch.start < (end := watch.end or _ABOVE_ALL_KEYS):
+            pace(_WATCH_US)
+            self._ranges.removei(watch.start, end, watch)
+
+
+def _discard(watches: dict[bytes, dict[_Watch, None]], key: bytes, watch: _Watch) -> None:
+    del watches[key][watch]
+    if not watches[key]:
+        del watches[key]
+
+
+# By connection and watch id. The last part is the caller.
+_Arrivals = dict[tuple[ClientConnection, int], tuple[codec.Watch, Reply, int]]
+
+
+class WatchHub:
+    """Each node has one."""
+
+    def __init__(
+        self,
+        env: Environment,
+        raft: RaftNode,
+        machine: Callable[[], Machine],
+        failure: Callable[[int, KvError], codec.Failure],
+        time: TimeShares,
+    ) -> None:
+        self._env = env
+        self._time = time
+        self._raft = raft
+        self._machine = machine
+        self._failure = failure
+        self._revision = machine().revision
+        self._index = _Index()
+        self._watchers: dict[ClientConnection, _Watcher] = {}
+        self._count = 0
+        self._usage = Usage()  # the watches that are open or wait for a barrier
+        self._behind: dict[_Watch, None] = {}  # in the order in which history is read for them
+        self._catch_up_due = False
+        self._arriving: _Arrivals = {}  # these wait for the next barrier
+        self._opening: _Arrivals = {}  # these wait for the barrier that is under way
+        self._barrier_under_way = False
+        self._serials = itertools.count()
+        self._leaderless_since: float | None = None
+        self._leaderless = False
+        self._stopped = self._must_judge = False
+        self.order = InOrder(env.scheduler)
+        self._sweeping = Countdown(env.scheduler.call_later)
+
+    @property
+    def count(self) -> int:
+        return self._count
+
+    @property
+    def lagging(self) -> int:
+        """The number of watches that do not have all events yet."""
+        live = _State.LIVE
+        return sum(watch.state is not live for watcher in self._watchers.values() for watch in watcher.watches.values())
+
+    def start(self) -> None:
+        self._sweeping.start(PROGRESS_S, self._sweep)
+
+    def stop(self) -> None:
+        """End every watch. None can be opened afterwards."""
+        self._stopped = True
+        self._sweeping.stop()
+        self.order.stop()
+        self._end_all(shutting_down())
+        for arrivals in (self._opening, self._arriving):
+            for frame, reply, _ in arrivals.values():
+                reply(self._failure(frame.id, shutting_down()))
+            arrivals.clear()
+
+    # --- requests of clients ------------------------------------------------------------------------------------------
+
+    @in_order
+    def open(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
+        try:
+            limits.check_watch(frame.start, frame.end, frame.from_revision, frame.window_bytes)
+            self._check_room(frame, connection)
+            if (connection, frame.id) in self._arriving or (connection, frame.id) in self._opening:
+                raise _id_taken(frame.id)
+        except Refused as error:
+            reply(refusal(frame.id, error))
+            return
+        caller = self._machine().access.caller(connection.actor)
+        if self._stopped:
+            reply(self._failure(frame.id, shutting_down()))
+        elif self._leaderless:
+            reply(self._failure(frame.id, _leaderless()))
+        elif not self._usage.allows(WATCHES_MAX, ADMINS):
+            message = f"{WATCHES_MAX} watches are open on this node; use another"
+            reply(self._failure(frame.id, Unavailable(message, code="overloaded")))
+        elif not self._usage.allows(WATCHES_MAX, caller):
+            reply(self._failure(frame.id, share_used("the watches of this node")))
+        elif 0 < frame.from_revision <= self._revision + 1 and (frame.fingerprint or (0,))[0] <= self._revision:
+            self._open_now(frame, reply, connection)
+        else:
+            self._arriving[connection, frame.id] = frame, reply, caller
+            self._usage.add(caller)
+            self._barrier()
+
+    def credit(self, frame: codec.WatchCredit, connection: ClientConnection) -> None:
+        watch = self._find(frame.id, connection)
+        if watch is not None and frame.size_bytes > 0:
+            watch.credit = min(watch.credit + frame.size_bytes, model.WATCH_WINDOW_BYTES_MAX)
+            if watch.state is _State.PARKED:
+                self._resume(watch)
+
+    def cancel(self, frame: codec.WatchCancel, connection: ClientConnection) -> None:
+        if len(self.order.waiting) < 2 * WATCHES_MAX:  # with more, most of them name no watch
+            self._cancel(frame, connection)
+
+    @in_order
+    def _cancel(self, frame: codec.WatchCancel, connection: ClientConnection) -> None:
+        watch = self._find(frame.id, connection)
+        if watch is not None:
+            self._remove(watch)
+            return
+        for arrivals in (self._arriving, self._opening):
+            if (connection, frame.id) in arrivals:
+                arriving, reply, caller = arrivals.pop((connection, frame.id))
+                self._usage.add(caller, -1)
+                reply(codec.Failure(arriving.id, "closed", "cancelled before it was open"))
+
+    @in_order
+    def gone(self, connection: ClientConnection) -> None:
+        """Forget the watches of a connection that was closed."""
+        watcher = self._watchers.get(connection)
+        if watcher is not None:
+            for watch in tuple(watcher.watches.values()):
+                self._remove(watch)
+        for arrivals in (self._arriving, self._opening):
+            for key in [key for key in arrivals if key[0] is connection]:
+                self._usage.add(arrivals.pop(key)[2], -1)
+
+    # --- opening ------------------------------------------------------------------------------------------------------
+
+    def _check_room(self, frame: codec.Watch, connection: ClientConnection) -> None:
+        """Raise `Refused` if the connection cannot have this watch."""
+        watcher = self._watchers.get(connection)
+        if watcher is None:
+            return
+        if frame.id in watcher.watches:
+            raise _id_taken(frame.id)
+        if len(watcher.watches) >= WATCHES_PER_CONNECTION_MAX:
+            raise Refused(
+                f"{WATCHES_PER_CONNECTION_MAX} watches are open on this connection; watch a prefix, or open another",
+                code="too_many_watches",
+            )
+
+    def _check_rights(self, start: bytes, end: bytes | None, connection: ClientConnection) -> None:
+        """Raise `Refused` if the client may not watch this range: `access_denied`, `unauthenticated`."""
+        rights = self._machine().access.rights(connection.actor)
+        if rights is None:
+            raise ended()
+        rights.check_read(start, end)
+
+    def _barrier(self) -> None:
+        if self._barrier_under_way:
+            return
+        self._barrier_under_way = True
+        self._opening, self._arriving = self._arriving, {}
+
+        def passed(error: KvError | None) -> None:
+            self._barrier_under_way = False
+            opening, self._opening = self._opening, {}
+            for (connection, watch_id), (frame, reply, caller) in opening.items():
+                self._usage.add(caller, -1)
+                if error is not None:
+                    reply(self._failure(watch_id, error))
+                else:
+                    self._open_now(frame, reply, connection)
+            if self._arriving:
+                self._barrier()
+
+        self._raft.read_index(partial(self.order.run, passed))
+
+    def _open_now(self, frame: codec.Watch, reply: Reply, connection: ClientConnection) -> None:
+        pace(_WATCH_US)
+        try:
+            is_lost = frame.fingerprint is not None and self._machine().has_lost(frame.fingerprint)
+        except OSError as error:
+            reply(self._failure(frame.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
+            return
+        newest = self._machine().revision
+        first = frame.from_revision or newest + 1
+        try:
+            self._check_rights(frame.start, frame.end, connection)
+            self._check_room(frame, connection)
+            if is_lost:
+                raise Refused(
+                    "the cluster has lost changes that this watch may have seen, because its disks were rolled back to "
+                    "an earlier copy: read the records again, and watch from there",
+                    code="revision_compacted",
+                )
+            if first > newest + 1 and not frame.future:
+                raise Refused(
+                    f"revision {first} is in the future; the newest is {newest}, and a watch from {newest + 1} on "
+                    "misses nothing (ask with `future` to wait for a later one)",
+                    code="revision_in_future",
+                )
+            if first <= self._machine().compacted_revision:
+                raise _compacted(first, self._machine().compacted_revision)
+        except Refused as error:
+            reply(refusal(frame.id, error))
+            return
+        watcher = self._watchers.get(connection)
+        if watcher is None:
+            watcher = self._watchers[connection] = _Watcher(connection, self._machine)
+        watch = _Watch(frame, watcher, first, next(self._serials))
+        watcher.watches[watch.id] = watch
+        watcher.told_revision = -1  # the next sweep tells its position, even if nothing happens on its keys
+        self._count += 1
+        self._usage.add(watcher.caller)
+        self._index.add(watch)
+        reply(codec.Watching(frame.id, first, self._machine().fingerprint))
+        if first > self._revision:
+            watch.state = _State.LIVE
+        else:
+            self._behind[watch] = None
+            self._schedule()
+
+    def _find(self, watch_id: int, connection: ClientConnection) -> _Watch | None:
+        watcher = self._watchers.get(connection)
+        return None if watcher is None else watcher.watches.get(watch_id)
+
+    # --- ending -------------------------------------------------------------------------------------------------------
+
+    def _remove(self, watch: _Watch) -> None:
+        pace(_WATCH_US)
+        watcher = watch.watcher
+        del watcher.watches[watch.id]
+        if not watcher.watches:
+            del self._watchers[watcher.connection]
+        self._count -= 1
+        self._usage.add(watcher.caller, -1)
+        if watch.state is not _State.PARKED:
+            self._index.remove(watch)
+        self._behind.pop(watch, None)
+        watcher.line.pop(watch, None)
+
+    def _end(self, watch: _Watch, error: KvError) -> None:
+        self._remove(watch)
+        watch.watcher.connection.push(self._failure(watch.id, error))
+
+    def _end_all(self, error: KvError) -> None:
+        for watch in self._all():
+            self._end(watch, error)
+
+    def _all(self) -> Iterable[_Watch]:
+        """Return all watches, for a loop that may pause, and may end them."""
+        return paced([watch for watcher in self._watchers.values() for watch in watcher.watches.values()], 2)
+
+    def access_changed(self) -> None:
+        """End the watches whose clients have lost the right to them."""
+        self._must_judge = True  # at once, because an `applied` may be waiting already
+        self._judge()
+
+    @in_order
+    def _judge(self) -> None:
+        while self._must_judge:
+            self._must_judge = False
+            for watch in self._all():
+                try:
+                    self._check_rights(watch.start, watch.end, watch.watcher.connection)
+                except Refused as error:
+                    self._end(watch, error)
+
+    # --- delivering ---------------------------------------------------------------------------------------------------
+
+    def applied(self) -> None:
+        """Send the changes that were just applied to the live watches."""
+        if self._count or not self.order.is_idle:
+            self._send_applied()
+        else:
+            self._revision = max(self._revision, self._machine().revision)
+
+    @in_order
+    def _send_applied(self) -> None:
+        self._judge()
+        machine = self._machine()
+        revision = machine.revision
+        first = self._revision + 1
+        if revision < first:
+            return
+        keys = self._watched_keys(first)
+        if keys is None or keys:
+            changes = machine.fresh_changes(first, SLICE_CHANGES, keys)
+            if not changes:  # a snapshot was installed, very much was applied at once, or revisions were skipped
+                self._all_fall_behind(first, revision)
+            else:
+                self._deliver(changes, _State.LIVE, 0, place_of(revision + 1))
+        self._revision = revision
+
+    def _watched_keys(self, first: int) -> set[bytes] | None:
+        """Return the keys that have changed from revision `first` on and match a watch, or None if there are too many
+        keys or watches. This costs far less than to go through the changes. So a few watches do not make the writes of
+        other keys dearer. Never pauses."""
+        watched: set[bytes] = set()
+        if not self._count:
+            return watched
+        keys = self._machine().fresh_keys(first, _FEW_KEYS) if self._count <= _FEW_WATCHES else None
+        if not keys:
+            return None
+        keys.sort()
+        for watcher in self._watchers.values():
+            for watch in watcher.watches.values():
+                end = watch.start + b"\0" if watch.end is None else watch.end or _ABOVE_ALL_KEYS
+                watched.update(keys[bisect_left(keys, watch.start) : bisect_left(keys, end)])
+        return watched
+
+    def _all_fall_behind(self, first: int, newest: int) -> None:
+        """Let the live watches read the revisions from `first` to `newest` from history."""
+        for watch in self._all():
+            if watch.state is _State.LIVE and revision_of(watch.place) <= newest:
+                self._fall_behind(watch, first)
+
+    def _fall_behind(self, watch: _Watch, first: int) -> None:
+        """Let a watch read from history, from revision `first` on, or from its own place if that is later."""
+        watch.place = max(watch.place, place_of(first))
+        watch.flush(watch.place)
+        watch.state = _State.BEHIND
+        self._behind[watch] = None
+        self._schedule()
+
+    def _deliver(
+        self, changes: Iterable[Changed | LargeRevision], state: _State, first: Place, end: Place = 0
+    ) -> Place:
+        """Send changes to the watches in `state` that match them and have everything before `first`.
+
+        There must be at least one change. Returns the place after the last one, or `end` if no watch matches the
+        changes up to there.
+        """
+        machine = self._machine()
+        encode = machine.event
+        matching = self._index.matching
+        touched: dict[_Watch, None] = {}
+        place, time = first, self._time
+        began, waiting, matched = time.now(), time.waiting, list[int]()
+        for changed in changes:
+            if isinstance(changed, LargeRevision):
+                self._pass_over(changed)
+                place = place_of(changed.revision + 1)
+                continue
+            here, place = changed.place, changed.after
+            encoded: dict[bool, bytes] = {}
+            for watch in matching(changed.key):
+                pace(2)
+                matched.append(account := watch.watcher.account)
+                if account in waiting and watch.state is state and watch.place >= first:
+                    self._park(watch, max(watch.place, here))
+                if watch.state is not state or not first <= watch.place <= here:
+                    continue
+                if not (watch.wants_deletes if changed.deleted else watch.wants_puts):
+                    continue
+                if not watch.has_room or (state is _State.BEHIND and changed.revision <= machine.compacted_revision):
+                    self._park(watch, here)
+                    continue
+                event = encoded.get(watch.prev)
+                if event is None:
+                    event = encoded[watch.prev] = encode(changed, watch.prev)
+                watch.add(changed, event)
+                pace(len(event) // _SENT_BYTES_PER_US)
+                touched[watch] = None
+        assert place > first, f"history has nothing from {first} on"
+        place = max(place, end)
+        for watch in paced(touched, 5):
+            if watch.state is state:
+                watch.flush(place)
+        if matched and state is _State.LIVE:
+            now = time.now()
+            for account, count in Counter(matched).items():
+                time.charge(account, min(now - began, STEP_S_MAX) * count / len(matched), now)
+        return place
+
+    def _pass_over(self, large: LargeRevision) -> None:
+        """Let the live watches that match a large revision read it from history. The others skip it."""
+        for watch in self._index.matching_any(large.keys):
+            pace(2)
+            if watch.state is _State.LIVE and revision_of(watch.place) <= large.revision:
+                self._fall_behind(watch, large.revision)
+
+    # --- room ---------------------------------------------------------------------------------------------------------
+
+    def _park(self, watch: _Watch, place: Place) -> None:
+        """Let a watch wait, because its next event, at `place`, has no room. Send the events before."""
+        watch.state = _State.PARKED
+        watch.place = place
+        self._index.remove(watch)
+        self._behind.pop(watch, None)
+        watch.flush(place)
+        if watch.credit > 0:
+            watch.watcher.line[watch] = None
+            self._wait_for_room(watch.watcher)
+
+    def _wait_for_room(self, watcher: _Watcher) -> None:
+        # Either the key waits for time, or the connection is full or will be after this turn. Both call back.
+        if not watcher.waits_for_room:
+            watcher.waits_for_room = True
+            watcher.admits = ADMITTED_FIRST
+            if not self._time.waits(watcher.account, partial(self._admit_more, watcher)):
+                watcher.connection.postpone(lambda: self._admit(watcher))
+
+    @in_order
+    def _resume(self, watch: _Watch) -> None:
+        """Let a watch go on that has got credit."""
+        watcher = watch.watcher
+        if watch.state is _State.PARKED and watch.credit > 0 and watcher.watches.get(watch.id) is watch:
+            watcher.line[watch] = None
+            if not watcher.waits_for_room:
+                self._admit_or_wait(watcher)
+
+    def _admit_or_wait(self, watcher: _Watcher) -> None:
+        """Let the line go on if there is room. Otherwise wait for room."""
+        if watcher.has_room and watcher.account not in self._time.waiting:
+            self._admit(watcher)
+        else:
+            self._wait_for_room(watcher)
+
+    @in_order
+    def _admit(self, watcher: _Watcher) -> None:
+        """Let the first watches in line read on, and the others after them."""
+        began = self._time.now()
+        for watch in paced(tuple(islice(watcher.line, watcher.admits)), 1):
+            del watcher.line[watch]
+            self._index.add(watch)
+            watch.state = _State.BEHIND
+            self._behind[watch] = None
+        self._time.charge_step(watcher.account, began)
+        self._schedule()
+        watcher.waits_for_room = bool(watcher.line)
+        watcher.admits = 2 * watcher.admits if watcher.line else ADMITTED_FIRST
+        if watcher.line:
+            self._env.scheduler.call_soon(self._admit_more, watcher)
+
+    @in_order
+    def _admit_more(self, watcher: _Watcher) -> None:
+        watcher.waits_for_room = False
+        if watcher.line:
+            self._admit_or_wait(watcher)
+
+    # --- catching up --------------------------------------------------------------------------------------------------
+
+    def _schedule(self) -> None:
+        if self._behind and not self._catch_up_due:
+            self._catch_up_due = True
+            self._env.scheduler.call_soon(self._catch_up)
+
+    @in_order
+    def _catch_up(self) -> None:
+        """Read one slice of history, for the watch that has waited longest and all others within the slice."""
+        self._catch_up_due = False
+        time = self._time
+        if time.waiting:
+            for watch in paced([one for one in self._behind if one.watcher.account in time.waiting], 2):
+                self._park(watch, watch.place)
+        if not self._behind:
+            return
+        machine, began = self._machine(), time.now()
+        watch = next(iter(self._behind))
+        first = watch.place
+        if revision_of(first) <= machine.compacted_revision:
+            self._end_compacted()
+        elif revision_of(first) <= self._revision:
+            try:
+                place = self._deliver(self._slice(watch, machine.read_changes(first)), _State.BEHIND, first)
+            except OSError as error:  # the disk failed
+                self._end_all(Unavailable(f"this node cannot read: {error}", code="storage_failed"))
+                return
+            self._advance(first, place)
+        else:
+            self._advance(first, first)
+        time.charge_step(watch.watcher.account, began)
+        self._schedule()
+
+    def _slice(self, watch: _Watch, changes: Iterator[Changed]) -> Iterator[Changed]:
+        """Yield changes for one slice, while the watch has room. Leaves out those that live watches do not have yet."""
+        now = self._env.clock.monotonic
+        until = now() + SLICE_S
+        for changed in islice(changes, SLICE_CHANGES):
+            if changed.revision > self._revision:
+                return
+            yield changed
+            if watch.state is not _State.BEHIND or now() >= until:
+                return
+            if changed.revision <= self._machine().compacted_revision:  # during a pause
+                return
+
+    def _advance(self, first: Place, place: Place) -> None:
+        """Note that the watches within a slice have read it, from `first` to `place`.
+
+        A watch that now has everything becomes live. The others go to the end of the line.
+        """
+        for watch in paced(tuple(self._behind), 2):
+            if watch.place < first:
+                continue
+            if watch.place <= place:
+                watch.place = place
+                if watch.has_part:
+                    watch.flush(place)
+                del self._behind[watch]
+                self._behind[watch] = None
+            if revision_of(watch.place) > self._revision:
+                watch.state = _State.LIVE
+                del self._behind[watch]
+
+    # --- once a second ------------------------------------------------------------------------------------------------
+
+    @in_order
+    def _sweep(self) -> None:
+        if self._stopped:
+            return
+        self._sweeping.start(PROGRESS_S, self._sweep)
+        self._look_for_leader()
+        self._end_compacted()
+        for watcher in self._watchers.values():
+            pace(5 + len(watcher.watches) // 8)
+            if watcher.told_revision < self._revision and not watcher.connection.congested:
+                behind = tuple(watch.id for watch in watcher.watches.values() if watch.state is not _State.LIVE)
+                watcher.told_revision = -1 if behind else self._revision
+                watcher.connection.push(codec.WatchProgress(0, self._revision, behind, self._machine().fingerprint))
+
+    def _look_for_leader(self) -> None:
+        if self._raft.leader:
+            self._leaderless_since = None
+            self._leaderless = False
+            return
+        now = self._env.clock.monotonic()
+        if self._leaderless_since is None:
+            self._leaderless_since = now
+        elif now - self._leaderless_since >= LEADERLESS_S and not self._leaderless:
+            self._leaderless = True
+            self._end_all(_leaderless())
+
+    def _end_compacted(self) -> None:
+        oldest = self._machine().compacted_revision
+        for watch in self._all():
+            next_revision = revision_of(watch.place)
+            if watch.state is not _State.LIVE and next_revision <= oldest:
+                self._end(watch, _compacted(next_revision, oldest))
+
+
+def _id_taken(watch_id: int) -> Refused:
+    return Refused(f"another watch on this connection has the id {watch_id}", code="invalid_request")
+
+
+def _compacted(first: int, compacted: int) -> Refused:
+    return Refused(
+        f"revision {first} is compacted; the oldest that can be watched from is {compacted + 1}: read the records "
+        "again, and watch from there",
+        code="revision_compacted",
+    )
+
+
+def _leaderless() -> Unavailable:
+    return Unavailable(f"this node has known no leader for {LEADERLESS_S:g} s; use another", code="no_leader")

@@ -1,0 +1,207 @@
+"""The http listener of a node: health and metrics.
+
+- `/livez`: 200 while this process answers. If there is no answer, restart it.
+- `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk and
+  no expired certificate, and not lag behind its leader (`raft/lag.py`). Otherwise 503 with the reason.
+- `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota.
+- `/metrics`: for Prometheus.
+
+No request changes anything, and no body is read.
+
+If the node has certificates, the port speaks https. On a loopback address it also speaks http, for probes and scrapers
+on the same machine.
+
+A connection is closed if it asks nothing, asks too slowly, or does not read its answer. When there are
+`CONNECTIONS_MAX`, the one that has been idle for longest makes room for a new one. So a scraper that leaks connections
+cannot keep out the health checks of an orchestrator, which would then kill a healthy node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import cast
+
+from aiohttp import web
+from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
+
+from kvstore.protocol.errors import KvError
+from kvstore.server.identity import is_loopback
+from kvstore.server.telemetry.metrics import Observed, registry_of
+from kvstore.server.writes.quota import QUOTA
+from kvstore.system.env import Environment, Listener, Log, Timer, listen
+from kvstore.system.pauses import LoopPauses
+from kvstore.system.rate_limited_log import RateLimitedLog
+
+# Scrapers come back within a minute, or open a new connection.
+KEEP_ALIVE_S = 75.0
+# Enough for a few scrapers, probes and people. Each takes about 50 KiB. With few descriptors, there are fewer.
+CONNECTIONS_MAX = 100
+# The time from the beginning of a connection to the end of the first headers, which usually come in one packet. Later
+# requests have the rest of `KEEP_ALIVE_S`.
+HEADERS_S = 10.0
+# How long the client may leave an answer unread. The largest answer, that of `/metrics`, fits into the system's
+# buffers. So an answer waits only if the client has asked for many and reads none.
+STUCK_S = 30.0
+_CLOSE_S = 1.0
+_NEEDS_TLS = (
+    b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 23\r\nConnection: close\r\n\r\n"
+    b"this port speaks https\n"
+)
+
+
+class HttpListener:
+    """Each node with an http address has one."""
+
+    def __init__(self, env: Environment, node: Observed, log: Log) -> None:
+        self._env = env
+        self._log = RateLimitedLog(log, env.clock)
+        self._node = node
+        self._pauses = LoopPauses(env.clock, env.scheduler)
+        self._registry = registry_of(node, self._pauses)
+        self._socket: Listener | None = None
+        self._server: web.Server | None = None
+        self._connections: dict[_Connection, None] = {}  # the one that has been idle for longest comes first
+
+    async def start(self, address: str) -> None:
+        """Raises OSError if the address cannot be used."""
+        server = self._server = web.Server(self._handle)
+        self._socket = await listen(
+            self._env,
+            address,
+            lambda: _Connection(self, server),
+            self._refused,
+            None if is_loopback(address) else _NEEDS_TLS,
+            lambda: self._most,
+        )
+        self._pauses.start()
+
+    @property
+    def address(self) -> str:
+        assert self._socket is not None, "the listener is not open"
+        return self._socket.address
+
+    async def stop(self) -> None:
+        self._pauses.stop()
+        if self._socket is not None:
+            self._socket.close()
+        if self._server is not None:
+            self._server.pre_shutdown()  # otherwise `shutdown` waits for idle connections
+            await self._server.shutdown(_CLOSE_S)
+        for connection in tuple(self._connections):  # these do not read their answers
+            connection.abort()
+
+    # --- for the connections ------------------------------------------------------------------------------------------
+
+    def opened(self, connection: _Connection) -> None:
+        if len(self._connections) >= self._most:
+            next(iter(self._connections)).abort()
+        self._connections[connection] = None
+
+    def closed(self, connection: _Connection) -> None:
+        self._connections.pop(connection, None)
+
+    def later(self, delay_s: float, callback: Callable[[], object]) -> Timer:
+        return self._env.scheduler.call_later(delay_s, callback)
+
+    @property
+    def _most(self) -> int:
+        return min(CONNECTIONS_MAX, self._env.shares.scrapers)
+
+    def _refused(self, peer: str, error: KvError) -> None:
+        self._log.warning("connection_refused", error.code, peer=peer, message=error.message)
+
+    # --- requests -----------------------------------------------------------------------------------------------------
+
+    def why_not_ready(self) -> str:
+        """Return why requests should go to another node. Empty if this one can serve them."""
+        if why := self._node.why_not_serving():
+            return why
+        left_s = self._node.certificate_left_s()
+        if left_s is not None and left_s <= 0:
+            return "its certificate, or a CA above it, has expired; `kvstore certs show` says which"
+        status = self._node.status()
+        if status.storage_error:
+            return f"it has stopped taking part: {status.storage_error}"
+        if status.behind:
+            return status.behind
+        if not status.leader:
+            return "it knows no leader; see that a majority of the nodes runs"
+        return ""
+
+    def alarm(self) -> str:
+        """Return the alarm that keeps this node from serving, or "". An alarm about a peer does not."""
+        return f"alarm: {QUOTA}" if QUOTA in self._node.status().alarms else ""
+
+    async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        connection = cast(_Connection, request.protocol)
+        if connection in self._connections:
+            del self._connections[connection]
+            self._connections[connection] = None
+            connection.asked()
+        if request.method not in ("GET", "HEAD"):
+            return _text(405, "use GET or HEAD\n")
+        if request.path == "/livez":
+            return _text(200, "ok\n")
+        if request.path == "/readyz":
+            why = self.why_not_ready()
+            return _text(503 if why else 200, f"not ready: {why}\n" if why else "ok\n")
+        if request.path == "/health":
+            why = self.why_not_ready() or self.alarm()
+            return web.json_response({"health": "false" if why else "true", "reason": why}, status=503 if why else 200)
+        if request.path == "/metrics":
+            body = generate_latest(self._registry)
+            return web.Response(body=body, headers={"Content-Type": CONTENT_TYPE_LATEST})
+        return _text(404, "this address serves /livez, /readyz, /health and /metrics\n")
+
+
+class _Connection(web.RequestHandler):
+    """aiohttp's protocol of one connection, with time limits."""
+
+    __slots__ = ("_deadline", "_listener", "_stream")
+
+    def __init__(self, listener: HttpListener, server: web.Server) -> None:
+        super().__init__(server, loop=asyncio.get_running_loop(), keepalive_timeout=KEEP_ALIVE_S)
+        self._listener = listener
+        self._deadline: Timer | None = None
+        self._stream: asyncio.Transport | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        super().connection_made(transport)
+        self._stream = cast(asyncio.Transport, transport)
+        self._listener.opened(self)
+        self._within(HEADERS_S)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._stream = None
+        self._within(None)
+        self._listener.closed(self)
+        super().connection_lost(exc)
+
+    def pause_writing(self) -> None:
+        super().pause_writing()
+        self._within(STUCK_S)
+
+    def resume_writing(self) -> None:
+        super().resume_writing()
+        self._within(None)
+
+    def asked(self) -> None:
+        """Note that the headers of a request are complete."""
+        if not self.writing_paused:
+            self._within(None)
+
+    def abort(self) -> None:
+        """Close the connection at once, even if an answer is not sent yet. `connection_lost` follows."""
+        self._listener.closed(self)
+        if self._stream is not None:
+            self._stream.abort()
+
+    def _within(self, seconds: float | None) -> None:
+        if self._deadline is not None:
+            self._deadline.cancel()
+        self._deadline = None if seconds is None else self._listener.later(seconds, self.abort)
+
+
+def _text(status: int, text: str) -> web.Response:
+    return web.Response(status=status, text=text)

@@ -1,0 +1,208 @@
+"""The metrics of a node for Prometheus. They are read at each scrape, from counts that the node keeps anyway."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any, Protocol
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
+from prometheus_client.registry import CollectorRegistry
+
+from kvstore.protocol import model
+from kvstore.raft.replicas import SNAPSHOT_FAILED, TOO_SLOW
+from kvstore.server.listeners.native import NativeStats
+from kvstore.server.writes.quota import QUOTA
+from kvstore.state.backup_notes import BACKUP_FAILED, BACKUP_LATE
+from kvstore.system.meters import BOUNDS_S, Meter
+from kvstore.system.pauses import LoopPauses
+
+
+class Observed(Protocol):
+    """The node, as metrics see it."""
+
+    def status(self) -> model.NodeStatus: ...
+
+    def has_started(self) -> bool: ...
+
+    def why_not_serving(self) -> str: ...
+
+    @property
+    def leader_changes(self) -> int: ...
+
+    def queues(self) -> dict[str, int]: ...
+
+    def times(self) -> dict[str, Meter]: ...
+
+    def time_by_key(self) -> dict[str, tuple[float, float]]: ...
+
+    def proposed(self) -> tuple[int, int]: ...
+
+    def watchers(self) -> tuple[int, int]: ...
+
+    def state(self) -> dict[str, int | str]: ...
+
+    def statistics(self) -> dict[str, float]: ...
+
+    def certificate_left_s(self) -> float | None: ...
+
+    def listener_stats(self) -> NativeStats | None: ...
+
+
+_ALARMS = (QUOTA, TOO_SLOW, SNAPSHOT_FAILED, BACKUP_FAILED, BACKUP_LATE)
+STATISTICS = {
+    "disk_free_bytes": "Free space on the file system of the data directory.",
+    "disk_total_bytes": "Size of the file system of the data directory.",
+    "memory_bytes": "Resident memory of the process. Only on Linux.",
+    "quota_bytes": "The quota of this node, or 0 if it has none.",
+    "rocksdb_files": "Table files of the state.",
+    "rocksdb_files_bytes": "Size of the table files, with old ones that a backup still reads.",
+    "rocksdb_level0_files": "Flushed files that wait for a compaction. From 20 on, writes are slowed down.",
+    "rocksdb_memtables_bytes": "Memory for changes that are not flushed yet.",
+    "rocksdb_cache_bytes": "Memory of the block cache.",
+    "rocksdb_pending_compaction_bytes": "Bytes that compactions still have to rewrite, by RocksDB's estimate.",
+    "rocksdb_writes_slowed": "1 while RocksDB slows down or stops writes, because compactions lag.",
+    "snapshots_sent_total": "Snapshots that this node sent, and that a peer installed.",
+    "snapshots_failed_total": "Snapshots that this node could not take or send.",
+    "snapshots_installed_total": "Snapshots that this node installed.",
+    "snapshots_sending": "Peers that get a snapshot from this node now.",
+    "snapshot_received_bytes": "Arrived bytes of the snapshot that this node gets now.",
+    "snapshot_receiving_bytes": "Size of the snapshot that this node gets now.",
+    "backup_age_seconds": "Age of the state in the newest backup. Missing if the cluster has none.",
+    "backup_follower_age_seconds": "The same for `kvstore backup --follow` alone. Missing if that never ran.",
+    "backup_revision": "Revision of the newest backup.",
+}
+_TIMES = {
+    "commit": "From the proposal of a log entry on this leader to its answers.",
+    "fsync": "Time of a sync of the log.",
+    "apply": "Time to apply committed entries, in one turn of the loop.",
+}
+
+
+class NodeCollector:
+    """Collects the metrics of one node. Each node has a registry of its own."""
+
+    def __init__(self, node: Observed, pauses: LoopPauses) -> None:
+        self._node = node
+        self._pauses = pauses
+
+    def collect(self) -> Iterator[Any]:
+        node = self._node
+        knows_leader = node.has_started() and bool(node.status().leader)
+        yield _gauge("kvstore_has_leader", "1 if this node knows a leader.", knows_leader)
+        if not node.has_started():  # it waits for the birth of its cluster
+            return
+        status = node.status()
+        yield _labelled("kvstore_node", "The name, cluster and version of this node.", ("name", "cluster", "version"),
+                        [((status.name, status.cluster_id, status.version), 1)])  # fmt: skip
+        roles = ("leader", "follower", "candidate", "learner", "removed", "failed")
+        yield _labelled("kvstore_role", "1 for the role of this node.", ("role",),
+                        [((role,), role == status.role) for role in roles])  # fmt: skip
+        yield _gauge("kvstore_storage_failed", "1 if the disk failed: no writes are taken.", bool(status.storage_error))
+        yield _counter("kvstore_leader_changes", "How often this node began or stopped leading.", node.leader_changes)
+        for name, value in (
+            ("term", status.term),
+            ("commit_index", status.commit_index),
+            ("applied_index", status.applied_index),
+            ("last_index", status.last_index),
+            ("durable_index", status.durable_index),
+            ("revision", status.revision),
+            ("cluster_version", status.cluster_version),
+        ):
+            yield _gauge(f"kvstore_{name}", f"The {name.replace('_', ' ')} of this node.", value)
+        lags = [((peer.name,), max(0, status.last_index - peer.match_index)) for peer in status.peers]
+        yield _labelled("kvstore_peer_lag_entries", "Entries that a peer does not have yet. Leader only.", ("peer",),
+                        lags if status.role == "leader" else [])  # fmt: skip
+        yield _labelled("kvstore_peer_connected", "1 if this node is connected to the peer.", ("peer",),
+                        [((peer.name,), peer.connected) for peer in status.peers])  # fmt: skip
+        entries, requests = node.proposed()
+        yield _counter("kvstore_proposed_entries", "Log entries that this node proposed.", entries)
+        yield _counter("kvstore_proposed_requests", "Requests in the proposed log entries.", requests)
+        for name, meter in node.times().items():
+            yield _histogram(f"kvstore_{name}_seconds", _TIMES[name], meter)
+        yield _histogram("kvstore_loop_pause_seconds", "Pauses of the loop, from 10 ms on.", self._pauses.lengths)
+        paused = [((cause,), total_s) for cause, total_s in self._pauses.by_cause_s.items()]
+        yield _labelled("kvstore_loop_paused_seconds", "Time in these pauses, by cause.", ("cause",), paused,
+                        CounterMetricFamily)  # fmt: skip
+        yield _labelled("kvstore_waiting", "Requests or entries that wait, by queue.", ("queue",),
+                        [((queue,), depth) for queue, depth in node.queues().items()])  # fmt: skip
+        by_key = node.time_by_key().items()
+        yield _labelled("kvstore_key_busy_seconds", "Time that this node has worked for an access key.", ("key",),
+                        [((key,), used_s) for key, (used_s, _) in by_key], CounterMetricFamily)  # fmt: skip
+        yield _labelled("kvstore_key_held_seconds", "Time that a key has waited because it used too much.", ("key",),
+                        [((key,), waited_s) for key, (_, waited_s) in by_key], CounterMetricFamily)  # fmt: skip
+        watches, lagging = node.watchers()
+        yield _gauge("kvstore_watches", "Watches on this node.", watches)
+        yield _gauge("kvstore_watches_lagging", "Watches that do not have all events yet.", lagging)
+        state = node.state()
+        sizes = [((what,), int(state[f"{what}_bytes"])) for what in ("records", "history")]
+        yield _labelled("kvstore_size_bytes", "Size of the records, and of the kept history.", ("of",), sizes)
+        raised = {alarm.partition(":")[0] for alarm in status.alarms}
+        yield _labelled("kvstore_alarm", "1 while the alarm is on.", ("alarm",),
+                        [((alarm,), alarm in raised) for alarm in _ALARMS])  # fmt: skip
+        for name in ("sessions", "leases", "compacted_revision"):
+            yield _gauge(f"kvstore_{name}", f"{name.replace('_', ' ').capitalize()} in the state.", int(state[name]))
+        for name, number in node.statistics().items():
+            yield (_counter if name.endswith("_total") else _gauge)(f"kvstore_{name}", STATISTICS[name], number)
+        left_s = node.certificate_left_s()
+        if left_s is not None:
+            yield _gauge(
+                "kvstore_certificate_expiry_seconds",
+                "The time until this node's certificate, or a CA above it, expires.",
+                left_s,
+            )
+        stats = node.listener_stats()
+        if stats is not None:
+            yield from _listener(stats)
+
+
+def _listener(stats: NativeStats) -> Iterator[Any]:
+    yield _gauge("kvstore_connections", "Open connections of clients.", stats.connections)
+    yield _gauge("kvstore_connections_plain", "Open connections of clients that do not use TLS.", stats.plain)
+    yield _counter("kvstore_connections_accepted", "Connections that were accepted.", stats.accepted)
+    yield _counter("kvstore_connections_refused_full", "Connections closed because there were too many.",
+                   stats.refused_full)  # fmt: skip
+    yield _counter("kvstore_connections_throttled", "How often a connection began to send more than its rate.",
+                   stats.throttled)  # fmt: skip
+    yield _counter("kvstore_connections_closed_slow", "Connections closed because they read too little.",
+                   stats.closed_slow)  # fmt: skip
+    answered = [((kind, outcome), count) for kind, outcome, count in stats.answered]
+    yield _labelled("kvstore_requests", "Requests answered, by kind and outcome.", ("kind", "outcome"), answered,
+                    CounterMetricFamily)  # fmt: skip
+    yield _labelled("kvstore_refused_input", "Connections closed for what they sent, by reason.", ("reason",),
+                    [((reason,), count) for reason, count in stats.junk], CounterMetricFamily)  # fmt: skip
+
+
+def registry_of(node: Observed, pauses: LoopPauses) -> CollectorRegistry:
+    registry = CollectorRegistry(auto_describe=False)
+    registry.register(NodeCollector(node, pauses))
+    return registry
+
+
+def _gauge(name: str, text: str, value: float) -> GaugeMetricFamily:
+    return GaugeMetricFamily(name, text, value=float(value))
+
+
+def _counter(name: str, text: str, value: float) -> CounterMetricFamily:
+    return CounterMetricFamily(name, text, value=float(value))
+
+
+def _labelled(
+    name: str,
+    text: str,
+    labels: tuple[str, ...],
+    values: Iterable[tuple[tuple[str, ...], float]],
+    kind: type[GaugeMetricFamily | CounterMetricFamily] = GaugeMetricFamily,
+) -> GaugeMetricFamily | CounterMetricFamily:
+    family = kind(name, text, labels=labels)
+    for label_values, value in values:
+        family.add_metric(label_values, float(value))
+    return family
+
+
+def _histogram(name: str, text: str, meter: Meter) -> HistogramMetricFamily:
+    buckets: list[tuple[str, float]] = []
+    cumulated = 0
+    for bound, count in zip((*map(str, BOUNDS_S), "+Inf"), meter.counts, strict=True):
+        cumulated += count
+        buckets.append((bound, cumulated))
+    return HistogramMetricFamily(name, text, buckets=buckets, sum_value=meter.total_s)

@@ -1,0 +1,361 @@
+"""Packs concurrent writes into log entries, and hands each client its answer.
+
+All writes that arrive while an entry is under way travel together in the next one. They share one encoding, one sync of
+the log, and one round trip. A single write on an idle node waits only for the end of the loop's turn.
+
+Rules
+- An entry is closed when it has `ENTRY_BYTES_MAX` or `ENTRY_OPERATIONS_MAX`. A larger request travels alone. At most
+  `IN_FLIGHT_MAX` entries are under way at a time.
+- Each access key has a line of its own, and another one for its keep-alives. The line that has not been first in an
+  entry for the longest time is first in the next one. Only the first request of an entry is never sent back for lack of
+  budget (`state/budget.py`). So the costly requests of one key cannot keep those of others out.
+- A line waits while its key has used too much time (`TimeShares`). After a costly entry, it has one entry under way.
+- The state machine returns one encoded result for each request, in order. So the place in the entry says whose it is.
+- Every request gets exactly one answer: its result, or a `Failure`. A `Failure` says that the request surely took no
+  effect, unless its code is `outcome_unknown`.
+- The queue is bounded. When it is long, the listeners are asked to stop reading (`on_pressure`). They may still hold
+  requests. When the queue is full, these are refused (`overloaded`).
+
+There is no task and no future for each request: only a list of requests, a list of waiting clients, and one callback
+for each entry. The batcher does not check requests (the node has done it), and it sends no request twice.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from msgspec import Raw
+
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.errors import KvError, Unavailable
+from kvstore.raft.node import RaftNode
+from kvstore.server.redis_clock import RedisClock
+from kvstore.server.replies import Reply, not_leading, share_used, shutting_down
+from kvstore.server.slow_requests import SLOW_S, SlowRequests
+from kvstore.server.writes.log_clock import LogClock
+from kvstore.shares import ADMINS, TimeShares, keep_alives_of
+from kvstore.state.access.keys import NOBODY
+from kvstore.system.countdown import Countdown
+from kvstore.system.env import Environment
+from kvstore.system.meters import Meter
+
+# Large enough that framing and syncing cost almost nothing for each request. Small enough to send and sync an entry in
+# a few milliseconds, so that no follower waits long for it.
+ENTRY_BYTES_MAX = 1024 * 1024
+# An operation takes about 20 us to apply, so an entry takes about 10 ms. Its first request is answered only after its
+# last one is applied, and some steps cannot pause: to decode it, to read its keys, to write it, and to answer.
+ENTRY_OPERATIONS_MAX = 512
+# One entry is synced, one is sent, one is applied, and one is next. With more, each would only be smaller.
+IN_FLIGHT_MAX = 4
+# The largest size of a request in an entry, without its own bytes: session, sequence number, and heads of arrays.
+_ITEM_OVERHEAD_BYTES = 32
+
+# Reading stops when about a second of work waits. One client, or one access key, cannot have so much in flight.
+WAITING_REQUESTS_HIGH, WAITING_REQUESTS_LOW = 32_768, 16_384
+WAITING_BYTES_HIGH, WAITING_BYTES_LOW = 16 * ENTRY_BYTES_MAX, 8 * ENTRY_BYTES_MAX
+# After they were told to stop, the connections may still pass on what they have read: up to 256 KiB each.
+WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
+WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
+# From this part of the high marks on, the longest line of a key gets no further entry, even that of an admin key. While
+# the key waits for time, the node must read from the others. The rest has room for two of the largest requests.
+_CROWDED = 3 / 4
+
+# A leader may be unable to take proposals for a moment: during a hand-over, or until its first entry is committed.
+# Requests wait for this time. It is longer than a hand-over may take, and shorter than the default timeout of a client.
+_HOLD_S = 3.0
+_HOLD_POLL_S = 0.01
+
+
+def operations_in(request: model.Mutation) -> int:
+    """Return how many operations a request names: a measure of the time to apply it, at least 1. O(1) but for Redis.
+
+    Nested transactions and ranges count as one. Their work is counted, and cut into slices, when they are applied.
+    """
+    if type(request) is model.Txn:
+        return 1 + len(request.compare) // 2 + max(len(request.success), len(request.failure))
+    if type(request) is model.RunCommands:
+        return max(1, sum(len(block.commands) for block in request.blocks))
+    return 1
+
+
+def line_of(request: model.Mutation, account: int) -> int:
+    """Return the line for a write of a key (`Access.account`)."""
+    kind = type(request)
+    return keep_alives_of(account) if kind is model.KeepLease or kind is model.KeepSession else account
+
+
+class _Entry:
+    """Requests that travel together, and the clients that wait for them."""
+
+    __slots__ = ("began", "items", "operations", "size_bytes", "waiters")
+
+    def __init__(self, began: float) -> None:
+        self.began = began
+        self.items: list[codec.RawBatchItem | codec.RawActorItem] = []
+        self.waiters: list[tuple[int, Reply]] = []
+        self.size_bytes = self.operations = 0
+
+
+class Batcher:
+    """Each node has one. `submit` takes a checked write. The answer comes later on the loop, through `reply`."""
+
+    def __init__(
+        self,
+        env: Environment,
+        raft: RaftNode,
+        log_clock: LogClock,
+        redis_clock: RedisClock,
+        failure: Callable[[int, KvError], codec.Failure],
+        on_pressure: Callable[[bool], None],
+        slow: SlowRequests,
+        time: TimeShares,
+    ) -> None:
+        """`failure(id, error)` makes the answer for an error. It adds the leader's address if that helps."""
+        self._env = env
+        self._raft = raft
+        self._log_clock = log_clock
+        self._redis_clock = redis_clock
+        self._failure = failure
+        self._on_pressure = on_pressure
+        self._slow = slow
+        self._lines: dict[int, deque[_Entry]] = {}  # by caller. None is empty, and its last entry is open
+        self._first_in: dict[int, int] = {}  # by caller: the number of the last entry in which it was first
+        self._time = time
+        self._under_way = time.under_way  # entries by caller
+        self._in_flight = 0
+        self._waiting_requests = 0
+        self._waiting_bytes = 0
+        self._proposed_open = self._answered = 0  # requests
+        self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # each with the `_answered` that it waits for
+        self._pressed = False
+        self._turn_due = False
+        self._held_since: float | None = None
+        self._holding = Countdown(env.scheduler.call_later)
+        self._stopping: Unavailable | None = None
+        self._on_idle: Callable[[], None] | None = None
+        self.commit_times = Meter()
+        """How long entries took from the proposal to the answers, whatever these were."""
+        self.proposed_entries = self.proposed_requests = 0
+        self.entry_version = versions.OLDEST
+        """The version that new entries carry (`versions.py`)."""
+
+    @property
+    def waiting(self) -> int:
+        """The number of requests that are not proposed yet."""
+        return self._waiting_requests
+
+    @property
+    def in_flight(self) -> int:
+        """The number of entries that are proposed but not answered."""
+        return self._in_flight
+
+    def submit(
+        self, write: codec.Write, reply: Reply, actor: int = NOBODY, caller: int = ADMINS, operations: int = 1
+    ) -> None:
+        """Take a write that was checked before. `actor` is who sent it (`state/access/keys.py`), and `caller` is whose line
+        it joins (`Access.account`). `operations` is from `operations_in`. O(1)."""
+        if self._stopping is not None:
+            reply(self._failure(write.id, self._stopping))
+            return
+        size = len(write.request) + _ITEM_OVERHEAD_BYTES
+        if self._waiting_requests >= WAITING_REQUESTS_MAX or self._waiting_bytes + size > WAITING_BYTES_MAX:
+            waiting = f"{self._waiting_requests} writes of {self._waiting_bytes} bytes wait already"
+            reply(self._failure(write.id, Unavailable(f"{waiting}; try again in a moment", code="overloaded")))
+            return
+        line = self._lines.get(caller)
+        if line is None:
+            line = self._lines[caller] = deque([_Entry(self._env.clock.monotonic())])
+        entry = line[-1]
+        if entry.items and (
+            entry.size_bytes + size > ENTRY_BYTES_MAX or entry.operations + operations > ENTRY_OPERATIONS_MAX
+        ):
+            if caller != ADMINS and self._is_crowding(line):
+                reply(self._failure(write.id, share_used("unanswered writes")))
+                return
+            line.append(entry := _Entry(self._env.clock.monotonic()))
+        session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
+        if actor:
+            entry.items.append(codec.RawActorItem(session, seq, acked_below, request, actor))
+        else:
+            entry.items.append(codec.RawBatchItem(session, seq, acked_below, request))
+        entry.waiters.append((write.id, reply))
+        entry.size_bytes += size
+        entry.operations += operations
+        self._waiting_requests += 1
+        self._waiting_bytes += size
+        if not self._turn_due and self._in_flight < IN_FLIGHT_MAX:
+            self._turn_due = True
+            self._env.scheduler.call_soon(self._turn)
+        if not self._pressed:
+            self._press()
+
+    def after_earlier_writes(self, work: Callable[[], None]) -> None:
+        """Call `work` when as many writes have been answered as are unanswered now. That may be at once. If only the
+        writes of keys that wait for time are left, call it without them."""
+        self._barriers.append((self._answered + self._proposed_open + self._waiting_requests, work))
+        self._note_answered(0)
+        self._schedule()
+
+    def _note_answered(self, requests: int) -> None:
+        self._answered += requests
+        while self._barriers and self._barriers[0][0] <= self._answered:
+            self._barriers.popleft()[1]()
+
+    def leadership_changed(self, leading: bool) -> None:
+        """Refuse all waiting requests if this node no longer leads. Consensus answers those that were proposed."""
+        if leading:
+            self._schedule()
+        else:
+            self._refuse_waiting(not_leading(self._raft))
+
+    def stop(self, on_idle: Callable[[], None]) -> None:
+        """Refuse waiting and later requests. Calls `on_idle()` when no entry is under way."""
+        self._stopping = shutting_down()
+        self._refuse_waiting(self._stopping)
+        if self._in_flight:
+            self._on_idle = on_idle
+        else:
+            on_idle()
+
+    # --- the turn -----------------------------------------------------------------------------------------------------
+
+    def _schedule(self) -> None:
+        if not self._turn_due and self._waiting_requests:
+            self._turn_due = True
+            self._env.scheduler.call_soon(self._turn)
+
+    def _turn(self) -> None:
+        """Propose the waiting requests, as far as more entries may be under way."""
+        self._turn_due = False
+        if not self._waiting_requests:
+            return
+        if not self._raft.accepting or not self._log_clock.is_known:
+            self._hold()
+            return
+        self._held_since = None
+        while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (callers := self._in_turn()):
+            self._propose(*self._take(callers))
+        while self._barriers and not self._in_flight and self._lines.keys() <= self._time.waiting.keys():
+            self._barriers.popleft()[1]()
+        self._press()
+
+    def _in_turn(self) -> list[int]:
+        """Return the callers whose requests may go into the next entry, in order."""
+        callers = list(self._lines)
+        if callers and (self._in_flight or self._time.waiting):
+            callers = list(filter(self._may_go, callers))
+        if len(callers) > 1:
+            callers.sort(key=lambda caller: self._first_in.get(caller, -1))
+        return callers
+
+    def _may_go(self, caller: int) -> bool:
+        time = self._time
+        return not (time.waits(caller, self._schedule) or (caller in self._under_way and time.is_costly(caller)))
+
+    def _take(self, callers: list[int]) -> tuple[_Entry, list[int]]:
+        """Join the first entries of these lines, as far as they fit. Returns the entry, and the callers in it."""
+        if len(self._first_in) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys were removed
+            self._first_in.clear()
+        self._first_in[callers[0]] = self.proposed_entries
+        entry, taken = _Entry(math.inf), list[int]()
+        for caller in callers:
+            line = self._lines[caller]
+            part = line[0]
+            size_bytes, operations = entry.size_bytes + part.size_bytes, entry.operations + part.operations
+            if taken and (size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX):
+                continue
+            entry.began = min(entry.began, part.began)
+            entry.items += part.items
+            entry.waiters += part.waiters
+            entry.size_bytes, entry.operations = size_bytes, operations
+            taken.append(caller)
+            line.popleft()
+            if not line:
+                del self._lines[caller]
+        self._forget_waiting(entry)
+        return entry, taken
+
+    def _propose(self, entry: _Entry, callers: list[int]) -> None:
+        clocks = self._redis_clock.stamp() if self.entry_version >= versions.WITH_REDIS_LOAD else None
+        payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version, clocks)
+        self._in_flight += 1
+        for caller in callers:
+            self._under_way[caller] += 1
+        waiters = entry.waiters
+        proposed_at = self._env.clock.monotonic()
+        self.proposed_entries += 1
+        self.proposed_requests += len(waiters)
+        self._proposed_open += len(waiters)
+
+        def applied(results: Any, error: KvError | None) -> None:
+            self._in_flight -= 1
+            for caller in callers:
+                self._under_way[caller] -= 1
+                if not self._under_way[caller]:
+                    del self._under_way[caller]
+            now = self._env.clock.monotonic()
+            self.commit_times.observe(now - proposed_at)
+            if now - entry.began >= SLOW_S:
+                self._slow.wrote(now - entry.began, entry.items)
+            self._schedule()
+            if error is not None:
+                for request_id, reply in waiters:
+                    reply(self._failure(request_id, error))
+            else:
+                for (request_id, reply), result in zip(waiters, results, strict=True):
+                    reply(codec.Answer(request_id, Raw(result)))
+            self._proposed_open -= len(waiters)
+            self._note_answered(len(waiters))
+            if self._on_idle is not None and not self._in_flight:
+                on_idle, self._on_idle = self._on_idle, None
+                on_idle()
+
+        self._raft.propose(payload, applied)
+
+    def _hold(self) -> None:
+        """Let requests wait for a moment if this node leads but cannot propose. If it does not lead, refuse them."""
+        now = self._env.clock.monotonic()
+        if self._held_since is None:
+            self._held_since = now
+        if not self._raft.is_leader:
+            self._refuse_waiting(not_leading(self._raft))
+        elif now - self._held_since >= _HOLD_S:
+            self._refuse_waiting(Unavailable(f"the leader took no write for {_HOLD_S:g} s; try again"))
+        elif not self._holding.runs:
+            self._holding.start(_HOLD_POLL_S, self._schedule)
+
+    # --- the queue ----------------------------------------------------------------------------------------------------
+
+    def _is_crowding(self, line: deque[_Entry]) -> bool:
+        """Return whether this is the longest line, and the node would soon stop reading from all clients."""
+        filled = max(self._waiting_requests / WAITING_REQUESTS_HIGH, self._waiting_bytes / WAITING_BYTES_HIGH)
+        return filled >= _CROWDED and len(line) == max(map(len, self._lines.values()))
+
+    def _forget_waiting(self, entry: _Entry) -> None:
+        self._waiting_requests -= len(entry.waiters)
+        self._waiting_bytes -= entry.size_bytes
+        assert min(self._waiting_requests, self._waiting_bytes) >= 0, "the batcher lost count"
+
+    def _refuse_waiting(self, error: KvError) -> None:
+        self._held_since = None
+        entries = [entry for line in self._lines.values() for entry in line]
+        self._lines = {}
+        for entry in entries:
+            self._forget_waiting(entry)
+        self._press()
+        for entry in entries:
+            for request_id, reply in entry.waiters:
+                reply(self._failure(request_id, error))
+        self._note_answered(sum(len(entry.waiters) for entry in entries))
+
+    def _press(self) -> None:
+        if self._pressed:
+            if self._waiting_requests <= WAITING_REQUESTS_LOW and self._waiting_bytes <= WAITING_BYTES_LOW:
+                self._pressed = False
+                self._on_pressure(False)
+        elif self._waiting_requests >= WAITING_REQUESTS_HIGH or self._waiting_bytes >= WAITING_BYTES_HIGH:
+            self._pressed = True
+            self._on_pressure(True)

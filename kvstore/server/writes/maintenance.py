@@ -1,0 +1,136 @@
+"""Work that the leader does by itself: it ends sessions, leases and secrets whose time has passed, compacts history,
+raises the cluster's version when all members understand a newer one, and creates an admin key if the operator of a node
+has asked for one.
+
+Each of these is a log entry, so all nodes do the same at the same place. This module only decides when to propose it.
+The leader looks once a second, and proposes a task only after the last one of its kind is done. While the cluster's
+version is below that of this program, it looks ten times a second, so that a new cluster soon has the newest version.
+Once a second, every node also asks the voters for their clocks (`raft/clocks.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from msgspec import Raw
+
+from kvstore.protocol import codec, model, versions
+from kvstore.raft.node import RaftNode
+from kvstore.server.access.admin_keys import AdminKeys
+from kvstore.server.reads.backup_followers import BackupFollowers
+from kvstore.server.writes.batcher import Batcher
+from kvstore.server.writes.log_clock import LogClock
+from kvstore.state.access.keys import NODE
+from kvstore.state.machine import Machine
+from kvstore.system.countdown import Countdown
+from kvstore.system.env import Environment, Log
+
+# A session or lease may live longer by this time. A look takes microseconds.
+_INTERVAL_S = 1.0
+_UPGRADE_INTERVAL_S = 0.1
+
+_RAISING = "raising the cluster's version"
+_EXPIRE_SESSIONS = Raw(codec.encode_request(model.ExpireSessions()))
+_EXPIRE_LEASES = Raw(codec.encode_request(model.ExpireLeases()))
+
+
+class Maintenance:
+    def __init__(
+        self,
+        env: Environment,
+        raft: RaftNode,
+        machine: Callable[[], Machine],
+        log_clock: LogClock,
+        batcher: Batcher,
+        log: Log,
+        admin_keys: AdminKeys,
+        followers: BackupFollowers,
+    ) -> None:
+        self._env = env
+        self._raft = raft
+        self._machine = machine
+        self._log_clock = log_clock
+        self._batcher = batcher
+        self._log = log
+        self._admin_keys = admin_keys
+        self._followers = followers
+        self._countdown = Countdown(env.scheduler.call_later)
+        self._under_way: set[str] = set()
+        self._looked_at = 0.0
+
+    def start(self) -> None:
+        self._countdown.start(_UPGRADE_INTERVAL_S, self._look)
+
+    def stop(self) -> None:
+        self._countdown.stop()
+
+    @property
+    def raises_version(self) -> bool:
+        """True while an entry of this leader that raises the cluster's version is under way."""
+        return _RAISING in self._under_way
+
+    def _look(self) -> None:
+        is_newer = self._machine().version < versions.VERSION
+        self._countdown.start(_UPGRADE_INTERVAL_S if is_newer else _INTERVAL_S, self._look)
+        if is_newer and self._raft.accepting:
+            common = min(self._raft.status().common_version, versions.VERSION)
+            if common > self._machine().version:
+                self._begin(_RAISING, Raw(codec.encode_request(model.RaiseVersion(common))), self._care_for_access)
+        now = self._env.clock.monotonic()
+        if now - self._looked_at < _INTERVAL_S * 0.9:
+            return
+        self._looked_at = now
+        self._raft.ask_clocks()
+        if self._raft.accepting:
+            self._expire_leases()
+            now_ms = self._log_clock.now_ms()
+            if self._machine().stamp_due(now_ms):
+                self._begin("writing down log time", _EXPIRE_LEASES)  # it ends only leases that are due
+            self._expire_sessions()
+            revision = self._machine().compaction_due(now_ms)
+            if revision is not None and not self._followers.hold_back(revision):
+                self._begin("compacting history", Raw(codec.encode_request(model.Compact(revision))))
+            self._care_for_access()
+
+    def _care_for_access(self) -> None:
+        """Create an admin key that is wanted, and end secrets whose time has passed."""
+        if not self._raft.accepting:
+            return
+        access = self._machine().access
+        wanted = self._admin_keys.wanted(access)
+        if wanted is not None:
+            self._begin("creating an admin key", Raw(codec.encode_request(wanted)))
+        due = access.due_secret(self._log_clock.now_ms())
+        if due is not None:
+            self._begin("ending a secret", Raw(codec.encode_request(due)))
+
+    def _expire_leases(self) -> None:
+        """End leases whose time has passed. If more are due than one entry can end, the next follows at once."""
+        if self._raft.accepting and self._machine().lease_expiry_due(self._log_clock.now_ms()):
+            self._begin("expiring leases", _EXPIRE_LEASES, self._expire_leases)
+
+    def _expire_sessions(self) -> None:
+        if self._raft.accepting and self._machine().expiry_due(self._log_clock.now_ms()):
+            self._begin("expiring sessions", _EXPIRE_SESSIONS, self._expire_sessions)
+
+    def _begin(self, task: str, request: Raw, again: Callable[[], None] | None = None) -> None:
+        if task in self._under_way:
+            return
+        self._under_way.add(task)
+
+        def done(answer: codec.ServerFrame) -> None:
+            self._under_way.discard(task)
+            self._note(task, answer)
+            if again is not None and isinstance(answer, codec.Answer) and self._countdown.runs:
+                self._env.scheduler.call_soon(again)
+
+        self._batcher.submit(codec.Write(0, 0, 0, 0, request), done, NODE)
+
+    def _note(self, task: str, answer: codec.ServerFrame) -> None:
+        """Log a failure, unless this node is stopping. The task is tried again a second later if it is still due."""
+        if isinstance(answer, codec.Failure) and self._countdown.runs:
+            self._log.warning("maintenance_failed", task=task, code=answer.code, message=answer.message)
+        elif isinstance(answer, codec.Answer):
+            result = codec.decode_result(answer.result)
+            if isinstance(result, model.ErrorResult):
+                self._log.error("maintenance_refused", task=task, code=result.code, message=result.message)

@@ -1,0 +1,95 @@
+"""Keeps requests that only read out of the log, even if they are sent as writes. Every node would have to run them.
+
+The leader serves such a request as a linearizable read. Its session never learns of its number, and keeps no answer.
+That does no harm: a session takes its numbers in any order, and a read may run twice.
+
+- If a key may write no Redis key, all its Redis commands are served in this way. A command that writes is refused.
+- For other keys, `TIME` counts as a write, because no two of their calls may get the same time.
+- A request without blocks goes into the log, because it has to use up a number of its session (`FollowedCall`).
+- Some Redis commands need a time that the log has (`answers.NEEDS_LOG`), for example to see a key as expired. Then the
+  leader writes an empty request, which only carries the time, and reads again. One such request is under way at a time,
+  for all reads that came before it. So readers cannot fill the log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from msgspec import Raw
+
+from kvstore.protocol import codec, limits, model
+from kvstore.redis import answers
+from kvstore.redis.database import REDIS_ROOT
+from kvstore.redis.registry import COMMANDS, UPLOAD, UPLOADED
+from kvstore.server.reads.reads import Reads, Waiting
+from kvstore.server.writes.batcher import Batcher
+from kvstore.state.access.keys import NODE
+from kvstore.state.machine import Machine
+
+_WRITES = frozenset({b"TIME", model.EFFECTS, UPLOAD, UPLOADED, *(name for name in COMMANDS if COMMANDS[name].writes)})
+_NOTHING = codec.Write(0, 0, 0, 0, Raw(codec.encode_request(model.RunCommands(REDIS_ROOT, ()))))
+
+
+class ReadOnlyWrites:
+    """Each node has one."""
+
+    def __init__(self, machine: Callable[[], Machine], reads: Reads, batcher: Batcher) -> None:
+        self._machine = machine
+        self._reads = reads
+        self._batcher = batcher
+        self._need_time: list[Waiting] = []  # these wait for the next empty request
+        self._is_writing_time = False
+
+    def only_reads(self, request: model.Mutation | model.Read, actor: int) -> bool:
+        """Return whether a checked write surely changes nothing."""
+        if type(request) is model.Txn:
+            return limits.is_read_only(request)
+        if type(request) is not model.RunCommands:
+            return type(request) is model.Range
+        for block in request.blocks:
+            for args in block.commands:
+                if args[0].upper() in _WRITES:
+                    rights = self._machine().access.rights(actor)
+                    is_reader = rights is not None and not rights.writes_redis
+                    return is_reader and self._machine().refusal_of_write(request, actor) is None
+        return bool(request.blocks)
+
+    def serve(self, write: codec.Write, actor: int, read: Waiting) -> None:
+        """Answer a write for which `only_reads` is true. `read` is the same request."""
+
+        def answered(answer: codec.ServerFrame) -> None:
+            if (kept := self._machine().kept_answer(write, actor)) is not None:
+                read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt came while the key could write
+            elif not self.only_reads(read.request, actor):
+                read.reply(_again(read))  # the key has got the right to write meanwhile
+            elif type(answer) is codec.Answer and _needs_log(answer):
+                self._need_time.append(read)
+                self._write_time()
+            else:
+                read.reply(answer)
+
+        self._reads.linearizable(read._replace(reply=answered) if type(read.request) is model.RunCommands else read)
+
+    def _write_time(self) -> None:
+        if self._need_time and not self._is_writing_time:
+            reads, self._need_time, self._is_writing_time = self._need_time, [], True
+            self._batcher.submit(_NOTHING, partial(self._time_written, reads), NODE)
+
+    def _time_written(self, reads: list[Waiting], answer: codec.ServerFrame) -> None:
+        for read in reads:
+            if type(answer) is codec.Answer and not codec.is_refusal(answer.result):
+                self._reads.local(read._replace(at_state_time=True), 0)
+            else:
+                read.reply(_again(read))
+        self._is_writing_time = False
+        self._write_time()
+
+
+def _again(read: Waiting) -> codec.Failure:
+    return codec.Failure(read.id, "overloaded", "the leader could not serve this as a read; send it again")
+
+
+def _needs_log(answer: codec.Answer) -> bool:
+    result = codec.decode_result(answer.result)
+    return type(result) is model.CommandsResult and answers.NEEDS_LOG in result.answers

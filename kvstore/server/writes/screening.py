@@ -1,0 +1,123 @@
+"""Decides which writes of clients without an admin key reach the log. The log is on the disks of all nodes.
+
+- The unanswered writes of each access key have a share of the batcher (`kvstore/shares.py`). Further ones are refused
+  (`overloaded`). So they do not make the node stop reading from other clients.
+- A write that the state would refuse for lack of rights is refused here. The state of this node may be old, so it first
+  waits until it has everything that was acknowledged before (`read_index`), and then looks again.
+- If an earlier attempt of that write was answered, the client gets this answer. If the earlier attempt is still on its
+  way, only the client knows of it, and tells its program that the outcome is unknown (`client/transport/session.py`).
+- A key that may write nothing still needs the log: for its sessions. It gets `_READER_BYTES_PER_S`.
+
+Nothing here allows a write. The state judges each one at its place in the log.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from msgspec import Raw
+
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import KvError
+from kvstore.raft.node import RaftNode
+from kvstore.server.replies import Reply, holding, share_used
+from kvstore.server.writes.batcher import Batcher, line_of, operations_in
+from kvstore.shares import Usage
+from kvstore.state.machine import Machine
+from kvstore.system.env import Environment
+
+# The share of one key is 10.5 MiB. This is more than a connection may have in flight, and less than the size at which
+# the batcher makes the node stop reading. A small request counts as much as it does there.
+UNANSWERED_BYTES_MAX = 24 * 1024 * 1024
+_REQUEST_BYTES_MIN = 512
+# Some hundred small requests a second. After a pause, the largest request passes at once.
+_READER_BYTES_PER_S = 32 * 1024
+_READER_BURST_S = 64.0
+_ENTRY_OVERHEAD_BYTES = 64
+# To judge 1,024 small writes takes about 10 ms.
+_SLICE_BYTES = 512 * 1024
+
+_Doubted = tuple[codec.Write, Reply, int]
+
+
+class Screening:
+    """Each node has one."""
+
+    def __init__(
+        self,
+        env: Environment,
+        raft: RaftNode,
+        machine: Callable[[], Machine],
+        batcher: Batcher,
+        failure: Callable[[int, KvError], codec.Failure],
+    ) -> None:
+        self._now = env.clock.monotonic
+        self._call_soon = env.scheduler.call_soon
+        self._raft = raft
+        self._machine = machine
+        self._batcher = batcher
+        self._failure = failure
+        self._usage = Usage()
+        self._doubted: deque[_Doubted] = deque()  # these wait for the next barrier
+        self._barrier_under_way = False
+        self._paid_until: dict[int, float] = {}  # by key that may write nothing: when its rate has covered its requests
+
+    def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
+        """Pass a checked write on to the batcher, or answer it."""
+        machine = self._machine()
+        caller, size_bytes = machine.access.caller(actor), max(len(write.request), _REQUEST_BYTES_MIN)
+        if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, size_bytes):
+            reply(self._failure(write.id, share_used("unanswered writes")))
+            return
+        reply = holding(self._usage, caller, size_bytes, reply)
+        if machine.refusal_of_write(mutation, actor) is None:
+            self._pass_on(write, mutation, reply, actor)
+        else:
+            self._doubted.append((write, reply, actor))
+            self._barrier()
+
+    def _pass_on(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
+        access = self._machine().access
+        rights = access.rights(actor)
+        if rights is not None and not rights.puts:
+            now = self._now()
+            cost_s = (len(write.request) + _ENTRY_OVERHEAD_BYTES) / _READER_BYTES_PER_S
+            until = max(now, self._paid_until.get(rights.number, now)) + cost_s
+            if until > now + _READER_BURST_S:
+                reply(self._failure(write.id, share_used("the log, as a key that may write nothing")))
+                return
+            self._paid_until[rights.number] = until
+        self._batcher.submit(write, reply, actor, line_of(mutation, access.account(actor)), operations_in(mutation))
+
+    def _barrier(self) -> None:
+        if self._barrier_under_way or not self._doubted:
+            return
+        self._barrier_under_way = True
+        doubted, self._doubted = self._doubted, deque()
+        self._raft.read_index(partial(self._passed, doubted))
+
+    def _passed(self, doubted: deque[_Doubted], error: KvError | None) -> None:
+        """Answer a slice of the writes that have waited for a barrier, and come back for the rest."""
+        size_bytes = 0
+        while doubted and (error is not None or size_bytes < _SLICE_BYTES):
+            write, reply, actor = doubted.popleft()
+            size_bytes += max(len(write.request), _REQUEST_BYTES_MIN)
+            if error is None:
+                self._judge(write, reply, actor)
+            else:
+                reply(self._failure(write.id, error))
+        if doubted:  # they get a barrier of their own, which also notices if the node has stopped by then
+            self._call_soon(lambda: self._raft.read_index(partial(self._passed, doubted)))
+        else:
+            self._barrier_under_way = False
+            self._barrier()
+
+    def _judge(self, write: codec.Write, reply: Reply, actor: int) -> None:
+        machine, mutation = self._machine(), codec.decode_mutation(write.request)
+        refused = machine.refusal_of_write(mutation, actor)
+        if refused is None:
+            self._pass_on(write, mutation, reply, actor)
+        else:
+            reply(codec.Answer(write.id, Raw(machine.kept_answer(write, actor) or refused)))

@@ -1,0 +1,365 @@
+"""`kvstore backup --follow` and its restores, poll by poll, with an embedded store."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import itertools
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
+
+import kvstore
+from kvstore import Client, Put, Refused
+from kvstore.backup import directory as backup_directory
+from kvstore.backup import follow as backup_follower
+from kvstore.backup.changes import Replay, show_time
+from kvstore.backup.directory import DirectoryReader, DirectoryWriter
+from kvstore.backup.follow import Follower
+from kvstore.backup.format import FORMAT_WITHOUT_REDIS_TIME, BackupWriter, Header, PagedHash
+from kvstore.cli.main import run
+from kvstore.protocol import model, versions
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.limits import EMBEDDED_NODE
+from kvstore.raft.snapshot.state_directory import StateDirectory
+from kvstore.redis.database import REDIS_ROOT, Kind
+from kvstore.server import offline
+from kvstore.server.reads import backup_followers
+from kvstore.state import machine
+from kvstore.state.storage.layout import M_FORMAT
+from kvstore.state.storage.storage import RocksStorage
+from kvstore.system import disk
+from kvstore.system.env import SystemChance, SystemClock, SystemFiles
+from tests.cluster.harness import until
+from tests.kvstore.backup.test_take import restored as restored_file
+from tests.patience import PATIENCE_S
+
+HOUR_MS = 3_600_000
+
+
+class Site:
+    """A store, and a directory of its backups."""
+
+    def __init__(self, kv: Client, path: Path) -> None:
+        self.kv, self.path, self.backups = kv, path, path / "backups"
+        self._numbers = itertools.count()
+
+    @contextmanager
+    def following(self, *recipients: str, keep_s: float = 3600, base_every_s: float = 3600) -> Iterator[Follower]:
+        with closing(DirectoryWriter(str(self.backups), recipients)) as writer:
+            yield Follower(self.kv, writer, Mock(), keep_s=keep_s, base_every_s=base_every_s)
+
+    async def catch_up(self, *recipients: str, new_base: bool = False, keep_s: float = 3600) -> None:
+        """Start a follower, and end it when it has a base and all changes."""
+        with self.following(*recipients, keep_s=keep_s, base_every_s=0 if new_base else 3600) as follower:
+
+            async def has_all() -> bool:
+                return await follower.poll() and follower._making is None
+
+            await until(has_all, PATIENCE_S, "the follower has caught up", 0)
+
+    def reader(self) -> DirectoryReader:
+        return DirectoryReader(str(self.backups), None)
+
+    def restore(self, **moment: Any) -> tuple[offline.Restored, Replay]:
+        replay = self.reader().replay(**moment)
+        self.restored = self.path / f"restored{next(self._numbers)}"
+        alone = (model.Member(EMBEDDED_NODE, "", "", "", True),)
+        arguments = (replay, str(self.restored), EMBEDDED_NODE, alone, "")
+        return offline.restore(SystemFiles(), SystemChance(), RocksStorage, *arguments), replay
+
+    async def digest(self, revision: int) -> bytes:
+        page, hashed = await self.kv.digest(b"", b"", revision=revision), PagedHash()
+        hashed.add_page(page.digest, page.count)
+        return hashed.digest()
+
+    def refusal(self, **moment: int) -> str:
+        with pytest.raises(Refused) as refused:
+            self.restore(**moment)
+        return refused.value.code
+
+
+@pytest.fixture
+def quick_followers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_follower, "_NOTE_TIMEOUT_S", PATIENCE_S)  # these followers end before they try again
+    for name in ("sync", "sync_data"):
+        monkeypatch.setattr(disk, name, lambda fd: None)  # only for speed
+    monkeypatch.setattr(backup_followers, "ALIVE_S", 0)  # no compaction waits for them
+
+
+@pytest.fixture
+async def site(tmp_path: Path, quick_followers: None) -> AsyncIterator[Site]:
+    async with kvstore.open_embedded(tmp_path / "store", timeout_s=PATIENCE_S) as kv:
+        await kv.put(b"first", b"1")
+        yield Site(kv, tmp_path)
+
+
+async def test_each_revision_is_exact_and_a_half_saved_transaction_does_not_count(site: Site) -> None:
+    kv = site.kv
+    await site.catch_up()
+    await asyncio.gather(*(kv.add(b"hot", 1) for _ in range(2)))  # in one entry of the log
+    await kv.txn(success=[Put(b"large/%d" % number, bytes(700_000)) for number in range(2)])  # in two pages
+    with site.following() as follower:
+        assert not await follower.poll()
+    restored, replay = site.restore()
+    assert (restored.revision, restored.digest) == (3, await site.digest(3))
+    assert site.refusal(revision=4) == site.refusal(at_ms=replay.time_ms + 1) == "backup_incomplete"
+    last = (await kv.delete_prefix(b"large/")).revision
+    await site.catch_up()
+    for revision in (2, 4, last):
+        assert site.restore(revision=revision)[0].digest == await site.digest(revision)
+    assert site.reader().check()
+
+
+async def test_a_time_is_that_of_the_commit_also_if_log_time_lags(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    ahead_ms = shifted_clock(site, monkeypatch)
+    await site.catch_up()
+    first_ms = site.reader().spans[0].first_ms
+    assert site.refusal(at_ms=first_ms - 1) == "backup_incomplete"
+    await site.kv.put(b"before or after the outage", b"")
+    ahead_ms[0] = HOUR_MS
+    await site.catch_up()
+    assert site.refusal(at_ms=first_ms + HOUR_MS // 2) == "backup_time_unclear"
+    await site.kv.put(b"after the outage", b"")
+    await site.catch_up()
+    at_ms = site.restore(revision=3)[1].time_ms
+    assert at_ms >= first_ms + HOUR_MS
+    assert [site.restore(at_ms=at)[0].revision for at in (at_ms - 1, at_ms)] == [2, 3]
+
+
+async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(machine, "RENEWALS_PER_PAGE", 2)
+    kv = site.kv
+    await kv.access_add("ops", admin=True)
+    await kv.access_add("removed", read=[b"a"])
+    await site.catch_up()
+    await kv.put(b"with a ttl", b"", ttl=10**8)  # the end of its lease is rounded up by hours
+    leases = [granted.lease for granted in await asyncio.gather(*(kv.grant_lease(600 + n) for n in range(6)))]
+    await kv.access_remove("removed")
+    revision = (await kv.txn(success=[Put(b"leased/%d" % n, b"", lease) for n, lease in enumerate(leases)])).revision
+    await kv.revoke_lease(leases.pop())
+    await site.catch_up()
+    restored, replay = site.restore(revision=revision)
+    assert (restored.leases, restored.access_keys) == (7, ("ops",))
+    assert any(warning.startswith("1 leases had ended") for warning in replay.warnings)
+    async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as again:
+        (shared,) = (await again.range(b"with a ttl")).records
+        assert (await again.lease_status(shared.lease)).remaining_ms > 10**11 - 300_000
+        for number, lease in enumerate(leases):
+            status = await again.lease_status(lease)
+            assert (status.ttl_ms, status.key_count) == (1000 * (600 + number), 1)
+            assert status.remaining_ms > 300_000
+
+
+async def test_no_loss_in_the_directory_goes_unnoticed(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_directory, "SEGMENT_BYTES", 1)
+    for _ in range(3):
+        await site.catch_up()
+        await site.kv.add(b"count", 1)
+    for file in sorted(set(site.backups.iterdir()) - {site.backups / "LOCK"}):
+        whole = file.read_bytes()
+        for damaged in (None, b"", whole[:-1], whole[:-1] + bytes([whole[-1] ^ 1])):
+            file.unlink() if damaged is None else file.write_bytes(damaged)
+            for read in (lambda: site.reader().check(), lambda: list(site.reader().replay().read())):
+                with pytest.raises(Refused, match="backup_damaged"):
+                    read()
+        file.write_bytes(whole)
+    max(site.backups.glob("*.log")).unlink()
+    assert site.restore(revision=2)[0].revision == 2
+    await site.catch_up()
+    assert site.restore()[0].revision == 4
+    assert "backup_failed" in (await site.kv.status()).alarms
+
+
+async def test_lost_history_is_a_gap_until_it_is_too_old(site: Site) -> None:
+    await site.catch_up()
+    for _ in range(2):
+        revision = (await site.kv.add(b"count", 1)).revision
+    await site.kv.compact(revision)
+    await site.catch_up()
+    assert "backup_failed" in (await site.kv.status()).alarms
+    assert site.refusal(revision=2) == "backup_incomplete"
+    with pytest.raises(Refused, match="does not have the changes from"):
+        site.reader().check()
+    await site.kv.add(b"count", 1)
+    await site.catch_up(new_base=True)
+    assert [span.bases for span in site.reader().spans] == [1, 2]
+    await site.catch_up(keep_s=-3600)
+    assert site.reader().check()
+    assert sorted(file.suffix for file in site.backups.iterdir()) == ["", "", ".base", ".log"]
+    assert site.restore()[0].digest == await site.digest(4)
+
+
+async def test_a_full_disk_raises_the_alarm_and_loses_nothing(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.catch_up()
+    await site.kv.put(b"second", b"2")
+    with monkeypatch.context() as full, site.following() as follower:
+        full.setattr(DirectoryWriter, "commit", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+        with pytest.raises(OSError, match="No space"):
+            await follower.run()
+    assert "backup_failed" in (await site.kv.status()).alarms
+    assert site.restore()[0].revision == 1
+    await site.catch_up()
+    assert site.restore()[0].digest == await site.digest(2)
+
+
+async def test_a_directory_has_one_follower_and_one_cluster(site: Site) -> None:
+    await site.catch_up()
+    with site.following(), pytest.raises(StartupError, match="data_dir_in_use"):
+        DirectoryWriter(str(site.backups), ())
+    with pytest.raises(StartupError, match="data_dir_not_empty"):
+        DirectoryWriter(str(site.path), ())
+    site.restore()
+    async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as site.kv:
+        with pytest.raises(StartupError, match="wrong_cluster"):
+            await site.catch_up()
+
+
+async def test_the_commands_with_an_encrypted_directory(site: Site, capsys: pytest.CaptureFixture[str]) -> None:
+    from tests.kvstore.cli.test_encrypted_backups import key
+
+    public, identity = key(site.path / "key"), ("--identity", str(site.path / "key"))
+    await site.catch_up(public)
+    await site.kv.put(b"second", b"2")
+    await site.catch_up(public)
+    with pytest.raises(StartupError, match="are encrypted"):
+        await site.catch_up()
+    backups, base = str(site.backups), str(max(site.backups.glob("*.base")))
+    restore = ("restore", backups, "--data-dir", str(site.path / "restored"))
+    cases: tuple[Any, ...] = (
+        (("backup", "--check", backups), 0, "Only hashes"),
+        (("backup", "--check", backups, *identity), 0, "revisions 1 to 2"),
+        (("backup", "--check", base, *identity), 0, "1 records and 0 leases at revision 1"),
+        (("backup", "--check", base), 2, "--identity"),
+        (("backup", base, "--keep", "1d"), 2, "--keep cannot be used"),
+        (restore, 2, "--identity"),
+        ((*restore, "--at", "2030-01-31T13:00:00"), 2, "no time zone"),
+        ((*restore, "--at", "2020-01-31T13:00:00Z"), 1, "It can restore revisions 1 to 2"),
+        ((*restore, "--at", show_time(site.reader().spans[0].last_ms), *identity), 0, "2 records"),
+    )
+    for arguments, code, text in cases:
+        assert run(list(arguments)) == code
+        assert text in "".join(capsys.readouterr())
+
+
+def shifted_clock(site: Site, monkeypatch: pytest.MonkeyPatch) -> list[int]:
+    """Return a list with one number: how many milliseconds the clock of the node is ahead."""
+    changes, ahead_ms = site.kv.changes, [0]
+
+    async def shifted(request: model.ReadChanges) -> tuple[str, model.ChangesPage]:
+        cluster_id, page = await changes(request)
+        return cluster_id, replace(page, clock_ms=page.clock_ms + ahead_ms[0], lag_ms=page.lag_ms + ahead_ms[0])
+
+    monkeypatch.setattr(site.kv, "changes", shifted)
+    return ahead_ms
+
+
+async def test_a_clock_that_was_ahead_gives_no_old_state_and_keeps_nothing(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ahead_ms = shifted_clock(site, monkeypatch)
+    for ahead_ms[0] in (0, 1000 * HOUR_MS, 0):
+        await site.catch_up()
+        await site.kv.add(b"count", 1)
+        await site.catch_up()
+    now_ms = site.reader().spans[-1].last_ms
+    assert site.restore(at_ms=now_ms)[0].revision == 4
+    assert site.refusal(at_ms=now_ms + HOUR_MS) == "backup_time_unclear"
+    await site.catch_up(keep_s=-3600)
+    assert site.reader().check()
+
+
+async def test_a_clock_that_was_behind_gives_no_later_state(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    ahead_ms = shifted_clock(site, monkeypatch)
+    await site.catch_up()
+    before_ms = site.reader().spans[0].last_ms
+    ahead_ms[0] = -HOUR_MS
+    await site.catch_up()
+    await site.kv.put(b"mistake", b"")
+    for ahead_ms[0] in (-HOUR_MS, 0):
+        await site.catch_up()
+    assert site.restore(at_ms=before_ms)[0].revision == 1
+
+
+async def test_a_key_from_the_end_of_an_absence_is_not_one_of_its_first_page(site: Site) -> None:
+    await site.catch_up()
+    for _ in range(3):  # a page each
+        revision = (await site.kv.put(b"large", bytes(700_000))).revision
+    await site.kv.access_add("intruder", admin=True)
+    await site.catch_up()
+    restored, _ = site.restore(revision=revision)
+    assert (restored.later_keys, restored.access_keys, restored.lacks_admin) == (("intruder",), ("anybody",), True)
+
+
+async def test_a_busy_follower_tells_the_cluster_when_it_has_all(site: Site) -> None:
+    await site.catch_up()
+    for _ in range(2):  # a page each
+        revision = (await site.kv.put(b"large", bytes(700_000))).revision
+    with site.following() as follower:
+        assert [await follower.poll() for _ in range(2)] == [False, True]
+    assert (await site.kv.report()).statistics["backup_revision"] == revision
+
+
+async def test_a_lower_keep_makes_room_for_the_base_after_a_gap(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    for _ in range(2):
+        await site.catch_up(new_base=True)
+    for _ in range(2):
+        revision = (await site.kv.add(b"count", 1)).revision
+    await site.kv.compact(revision)
+    monkeypatch.setattr(backup_follower, "back_up_to", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    for keep_s in (3600, -3600):
+        with pytest.raises(OSError, match="No space"):
+            await site.catch_up(keep_s=keep_s)
+    assert len(list(site.backups.glob("*.base"))) == 1
+
+
+async def test_bases_that_fail_again_and_again_raise_the_alarm(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    await site.catch_up()
+    monkeypatch.setattr(backup_follower, "back_up_to", Mock(side_effect=kvstore.Unavailable("too slow")))
+    monkeypatch.setattr(backup_follower, "_BASE_RETRY_S", 0)
+    monkeypatch.setattr(backup_follower, "_NOTE_S", 0)
+    with site.following(base_every_s=0) as follower:
+        for _ in range(6):
+            await follower.poll()
+    assert "backup_failed" in (await site.kv.status()).alarms
+
+
+async def test_a_redis_key_from_before_the_upgrade_does_not_end_early_after_a_restore(tmp_path: Path) -> None:
+    async def ttl_s(kv: Client) -> int:
+        request = model.RunCommands(REDIS_ROOT, (model.Block(0, 3, ((b"TTL", b"key"),)),))
+        return int((await kv.run_commands(request, writes=True)).answers[0][1:])
+
+    log_time_ms = SystemClock.wall_ms() - 24 * HOUR_MS  # of a store of version 9 after long outages
+    with (tmp_path / "old").open("wb") as file:
+        writer = BackupWriter(file)
+        writer.header(Header(FORMAT_WITHOUT_REDIS_TIME, "cluster", 7, log_time_ms, "1.0"))
+        value = msgpack.encode((Kind.STRING, b"value", log_time_ms + HOUR_MS))
+        writer.record(model.Record(REDIS_ROOT + b"0/key", value, 7, 7, 1))
+        writer.leases(())
+        writer.end()
+    async with kvstore.open_embedded(restored_file(tmp_path / "old", tmp_path / "store"), timeout_s=PATIENCE_S) as kv:
+
+        async def is_upgraded() -> bool:
+            return (await kv.status()).cluster_version == versions.VERSION
+
+        await until(is_upgraded, PATIENCE_S, "the cluster's version is raised")
+        await kv.backup(tmp_path / "idle")  # Redis time has not begun yet
+        assert 3000 < await ttl_s(kv) <= 3600
+        await kv.backup(tmp_path / "new")
+        site = Site(kv, tmp_path)
+        await site.catch_up()
+    site.restore(at_ms=site.restore()[1].time_ms)
+    for directory in (
+        site.restored,
+        *(restored_file(tmp_path / name, tmp_path / f"{name}.d") for name in ("idle", "new")),
+    ):
+        with closing(RocksStorage(StateDirectory(SystemFiles(), f"{directory}/state").current())) as storage:
+            assert storage.get(M_FORMAT) == b"%d" % versions.WITH_REDIS_LOAD  # no entry has older rules
+        async with kvstore.open_embedded(directory, timeout_s=PATIENCE_S) as kv:
+            assert 3000 < await ttl_s(kv) <= 3600

@@ -1,0 +1,169 @@
+"""A restore undoes changes of records, but gives no right back that was taken away later."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from itertools import product
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+import kvstore
+from kvstore.backup import directory as backup_directory
+from kvstore.backup import follow as backup_follower
+from kvstore.backup.access import RestoredAccess, SavedAccess
+from kvstore.cli.main import run
+from kvstore.protocol.model import AccessKey, AccessSecret
+from kvstore.state.access.rights import Rights
+from tests.kvstore.backup.test_follow import Site, quick_followers, site
+from tests.patience import PATIENCE_S
+
+__all__ = ["quick_followers", "site"]
+
+
+async def break_in(site: Site, *, is_followed: bool) -> int:
+    """Return the revision before the damage. Unless `is_followed`, the follower sees only the end."""
+    kv = site.kv
+    await kv.access_add("ops", admin=True)
+    for name in ("stolen", "narrowed", "rotated", "widened", "replaced"):
+        await kv.access_add(name, read=[b"a/", b"b/"])
+    await site.catch_up()
+    await kv.access_add("new", read=[b"a/"])
+    revision = (await kv.put(b"a/1", b"whole")).revision
+    for change in (
+        lambda: kv.access_add("thief", admin=True),
+        lambda: kv.access_change("widened", admin=True),
+        lambda: kv.put(b"a/1", b"damaged"),
+        lambda: kv.access_remove("stolen"),
+        lambda: kv.access_remove("replaced"),
+        lambda: kv.access_add("replaced", read=[b""]),
+        lambda: kv.access_change("narrowed", read=[b"a/x", b"c/"]),
+        lambda: kv.access_rotate("rotated", overlap_s=3600),
+        lambda: kv.certificates_revoke("laptop", 1000),
+    ):
+        await change()
+        if is_followed:
+            await site.catch_up()
+    await site.catch_up()
+    return revision
+
+
+async def restored_keys(site: Site) -> tuple[dict[str, AccessKey], dict[str, int]]:
+    async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as kv:
+        return {key.name: key for key in await kv.access_list()}, await kv.certificates_revoked()
+
+
+@pytest.mark.parametrize("is_followed", [True, False])
+async def test_a_restore_to_before_a_break_in_keeps_the_thief_out(site: Site, is_followed: bool) -> None:
+    revision = await break_in(site, is_followed=is_followed)
+    now = {key.name: key for key in await site.kv.access_list()}
+    restored, _ = site.restore(revision=revision)
+    keys, revoked = await restored_keys(site)
+    assert revoked == {"laptop": 1000}
+    assert list(keys) == ["narrowed", "new", "ops", "rotated", "widened"]
+    assert (keys["narrowed"].read, keys["widened"].admin, keys["widened"].read) == ((b"a/x",), False, (b"a/", b"b/"))
+    assert [secret.sha256 for secret in keys["rotated"].secrets] == [one.sha256 for one in now["rotated"].secrets]
+    assert restored.later_keys == ("narrowed", "replaced", "thief", "widened")
+    assert list(restored.changed_keys) == ["laptop", "narrowed", "replaced", "rotated", "stolen"]
+    assert (site.restore()[0].access_keys, site.restore()[0].later_keys) == (tuple(now), ())
+
+
+async def test_the_command_lists_later_keys_and_takes_one_on_request(
+    site: Site, capsys: pytest.CaptureFixture[str]
+) -> None:
+    revision = await break_in(site, is_followed=False)
+    restore = ["restore", str(site.backups), "--revision", str(revision), "--data-dir", str(site.path / "new")]
+    assert run([*restore, "--take-key", "stolen"]) == 1
+    assert "no access key 'stolen'" in capsys.readouterr().err
+    ignored = ("--ignore-later", "stolen", "--ignore-later", "laptop")
+    assert run([*restore, "--take-key", "replaced", *ignored, "--output", "json"]) == 0
+    out, err = capsys.readouterr()
+    assert "left out: narrowed, thief, widened" in err
+    assert list(json.loads(out)["changed_keys"]) == ["narrowed", "rotated"]
+    site.restored = site.path / "new"
+    keys, revoked = await restored_keys(site)
+    assert (keys["replaced"].read, keys["stolen"].read, revoked) == ((b"",), (b"a/", b"b/"), {})
+
+
+async def test_a_removal_counts_before_the_base_after_a_gap_is_complete(site: Site) -> None:
+    for name in ("ops", "stolen"):
+        await site.kv.access_add(name, admin=True)
+    revision = (await site.kv.put(b"a", b"")).revision
+    await site.catch_up()
+    await site.kv.compact((await site.kv.put(b"a", b"damaged")).revision)
+    await site.kv.access_remove("stolen")
+    with site.following() as follower, patch.object(backup_follower, "back_up_to", lambda *_, **__: asyncio.Future()):
+        assert [await follower.poll() for _ in range(2)] == [False, True]
+        await follower.stop_base()
+    assert site.restore(revision=revision)[0].access_keys == ("ops",)
+
+
+async def test_removals_count_after_a_gap_and_after_a_damaged_file(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(backup_directory, "SEGMENT_BYTES", 1)
+    kv = site.kv
+    for name in ("ops", "first", "second"):
+        await kv.access_add(name, admin=True)
+    await kv.put(b"a", b"")
+    await site.catch_up()
+    at_ms = site.reader().spans[0].last_ms
+    await kv.put(b"b", b"")
+    await site.catch_up()
+    await kv.access_remove("first")
+    await site.catch_up()
+    max(site.backups.glob("*.log")).write_bytes(b"damaged")
+    await kv.access_remove("second")
+    await site.catch_up()
+    restored, replay = site.restore(at_ms=at_ms)
+    assert (len(site.reader().spans), restored.access_keys) == (2, ("ops",))
+    assert "cannot be read" in "".join(replay.warnings)
+
+
+def after(*states: AccessKey, log_time_ms: int = 0) -> AccessKey:
+    """Return the key of a restore whose moment has the first state."""
+    access = RestoredAccess()
+    for number, key in enumerate(states):
+        access.see(SavedAccess((key,), {}), 1000 * number, lambda name, is_first=not number: is_first)  # type: ignore[misc]
+    return access.keys(log_time_ms)[0]
+
+
+def test_an_old_secret_lasts_only_for_the_rest_of_its_overlap_and_never_comes_back() -> None:
+    def key(*secrets: AccessSecret) -> AccessKey:
+        return AccessKey("app", 2, (), (), False, secrets)
+
+    old, new = AccessSecret(3, b"old"), AccessSecret(4, b"new")
+    overlapping = key(AccessSecret(3, b"old", 1500), new)
+    assert after(key(old), overlapping, log_time_ms=7).secrets == (AccessSecret(3, b"old", 507), new)
+    assert after(overlapping, log_time_ms=1200).secrets == overlapping.secrets
+    assert after(key(old), overlapping, key(new), key(old)).secrets == after(key(new), key(old)).secrets == (new,)
+    newest = AccessSecret(4, b"after the rollback")
+    assert after(key(AccessSecret(9, b"lost")), key(old), key(old, newest)).secrets == (newest,)
+
+
+PREFIXES = st.lists(st.sampled_from([b"", b"a", b"ab", b"b"]), max_size=2, unique=True).map(tuple)
+KEYS = st.one_of(
+    st.builds(AccessKey, st.just("k"), st.just(2), PREFIXES, PREFIXES, st.just(True)),
+    st.builds(
+        lambda read, write, append, retention_ms: AccessKey("k", 2, read, write, False, (), append, retention_ms),
+        *(PREFIXES, PREFIXES, PREFIXES.map(lambda prefixes: tuple(filter(None, prefixes))), st.sampled_from([0, 5, 9])),
+    ),
+)
+
+
+@given(st.lists(KEYS, min_size=1, max_size=3))
+def test_a_key_may_do_exactly_what_it_could_do_all_the_time(states: list[AccessKey]) -> None:
+    def allowed(key: AccessKey) -> set[tuple[object, ...]]:
+        rights, found = Rights(key), {("admin",)} if key.admin else set[tuple[object, ...]]()
+        for record in (b"a", b"ab", b"b", b"c"):
+            found |= {("read", record)} if rights.reads.hold(record, None) else set()
+            found |= {("write", record)} if rights.may_write(record) else set()
+            found |= {("create", record)} if record.startswith(rights.puts) else set()
+        return found
+
+    restored = after(*states)
+    assert allowed(restored) == set.intersection(*map(allowed, states))
+    for key, record in product(states, (b"a", b"ab", b"b")):
+        if record.startswith(key.append) and record.startswith(restored.append) and restored.retention_ms:
+            assert 0 < key.retention_ms <= restored.retention_ms

@@ -1,0 +1,189 @@
+"""The disks of a store are rolled back to an earlier copy, and it uses the lost revisions again. Who notices?"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore import Add, Client, RevisionCompacted
+from kvstore.backup import follow as backup_follower
+from kvstore.backup.directory import DirectoryWriter
+from kvstore.cli.main import run
+from kvstore.protocol import versions
+from tests.cluster.harness import until
+from tests.kvstore.backup.test_follow import Site, quick_followers
+from tests.patience import PATIENCE_S
+
+pytestmark = pytest.mark.usefixtures(quick_followers.__name__)
+
+
+class Machine(Site):
+    """A site whose store can be stopped, copied and rolled back."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(None, path)  # type: ignore[arg-type]
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[Client]:
+        async def is_upgraded() -> bool:
+            return (await self.kv.status()).cluster_version == versions.VERSION
+
+        async with kvstore.open_embedded(self.path / "store", timeout_s=PATIENCE_S) as self.kv:
+            await until(is_upgraded, PATIENCE_S, "the cluster's version is raised")
+            yield self.kv
+
+    def copy(self) -> None:
+        shutil.copytree(self.path / "store", self.path / "copy")
+
+    def roll_back(self) -> None:
+        shutil.rmtree(self.path / "store")
+        shutil.copytree(self.path / "copy", self.path / "store")
+
+    async def transfer(self, *accounts: str) -> None:
+        for account in accounts:
+            await self.kv.txn(success=[Add("bank", -10), Add(account, 10)])
+
+
+@pytest.fixture
+async def machine(tmp_path: Path) -> Machine:
+    """Its copy has revision 1."""
+    machine = Machine(tmp_path)
+    async with machine.running():
+        await machine.transfer("ada")
+    machine.copy()
+    return machine
+
+
+@pytest.mark.parametrize("transfers", ["", "yx", "yxz"], ids=["behind", "same revision and last write", "ahead"])
+async def test_the_follower_begins_a_new_chain_and_keeps_the_old_one(machine: Machine, transfers: str) -> None:
+    async with machine.running():
+        await machine.catch_up()
+        await machine.transfer(*"wx")
+        await machine.catch_up()
+        lost = await machine.digest(3)
+    machine.roll_back()
+    async with machine.running() as kv:
+        await machine.transfer(*transfers)
+        with machine.following() as follower:
+            assert not await follower.poll()  # it is killed before it has told the cluster
+        await machine.catch_up()
+        assert "backup_failed" in (await kv.status()).alarms
+        assert "rolled back" in (await kv.report()).backup_problem
+        assert machine.restore()[0].digest == await machine.digest(1 + len(transfers))
+    assert (
+        machine.restore(chain=1)[0].digest == machine.restore(at_ms=machine.reader().spans[0].last_ms)[0].digest == lost
+    )
+    if len(transfers) < 3:
+        assert machine.refusal(revision=1 + len(transfers)) == "backup_revision_unclear"
+        assert machine.restore(revision=3, chain=1)[0].digest == lost
+    assert run(["backup", "--check", str(machine.backups)]) == 1
+
+
+async def test_a_restart_and_a_compaction_are_no_rollback(machine: Machine) -> None:
+    for account in "xy":
+        async with machine.running() as kv:
+            await machine.transfer(account)
+            await machine.catch_up()
+            await kv.compact(kv.revision)
+            await machine.catch_up()
+            assert not (await kv.status()).alarms
+    assert machine.reader().check()
+
+
+async def test_a_base_of_the_lost_history_is_not_used(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The follower's last poll was before the copy's end, and its base after it."""
+    back_up_to, may_begin = backup_follower.back_up_to, asyncio.Event()
+
+    async def late(*arguments: object, **options: object) -> object:
+        await may_begin.wait()
+        return await back_up_to(*arguments, **options)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(backup_follower, "back_up_to", late)
+    async with machine.running():
+        following = machine.following()
+        follower = following.__enter__()
+        await follower.poll()
+        await machine.transfer("lost")
+        may_begin.set()
+        assert follower._making is not None
+        await follower._making.task
+    machine.roll_back()
+    async with machine.running() as follower._client:
+        await machine.transfer(*"xy")
+        await follower.poll()
+        following.__exit__(None, None, None)
+        await machine.catch_up()
+        assert machine.restore()[0].digest == await machine.digest(3)
+
+
+async def test_a_directory_without_a_fingerprint_gets_a_new_chain(machine: Machine) -> None:
+    async with machine.running():
+        await machine.transfer("lost")
+        await machine.catch_up()
+    with closing(DirectoryWriter(str(machine.backups), ())) as writer:
+        writer.manifest.format, writer.chain.fingerprint = 1, None  # as 1.0.0 wrote it
+        writer.commit()
+    machine.roll_back()
+    async with machine.running():
+        await machine.transfer(*"xy")
+        await machine.catch_up()
+        assert machine.restore()[0].digest == machine.restore(revision=3)[0].digest == await machine.digest(3)
+        assert not (await machine.kv.status()).alarms
+    assert [span.last_revision for span in machine.reader().spans] == [2, 3]
+    assert run(["backup", "--check", str(machine.backups)]) == 0
+
+
+@pytest.mark.parametrize("later_keys", ["", "ab"])
+async def test_a_rollback_that_only_brings_a_key_back_is_noticed(tmp_path: Path, later_keys: str) -> None:
+    machine = Machine(tmp_path)
+    async with machine.running() as kv:
+        for name in ("ops", "stolen"):
+            await kv.access_add(name, admin=True)
+        await machine.transfer("ada")
+    machine.copy()
+    async with machine.running() as kv:
+        await machine.catch_up()
+        await kv.access_remove("stolen")
+        await machine.catch_up()
+    machine.roll_back()
+    async with machine.running() as kv:
+        for name in later_keys:
+            await kv.access_add(name)
+        await machine.catch_up()
+        assert "backup_failed" in (await kv.status()).alarms
+    assert machine.restore(revision=1, chain=1)[0].access_keys == ("ops",)
+    assert "brought removed access keys back" in "".join(machine.restore()[1].warnings)
+
+
+async def test_a_watch_continues_only_in_its_own_history(machine: Machine) -> None:
+    async with machine.running() as kv, kv.watch("bank") as watch:
+        await machine.transfer("lost")
+        await anext(watch)
+        revision, fingerprint = json.loads(json.dumps([watch.next_revision, watch.fingerprint]))
+    async with machine.running() as kv, kv.watch("bank", from_revision=revision, fingerprint=fingerprint) as watch:
+        await machine.transfer("also lost")
+        assert (await anext(watch)).revision == 3
+    machine.roll_back()
+    async with machine.running() as kv:
+        for account in "xyz":  # behind the watch, level with it, and ahead
+            with pytest.raises(RevisionCompacted, match="rolled back"):
+                await anext(kv.watch("bank", from_revision=revision, fingerprint=fingerprint, future=True))
+            await machine.transfer(account)
+
+
+async def test_ids_of_lost_sessions_and_leases_are_not_given_again(machine: Machine) -> None:
+    """Two ids are equal once in 65,536 times. So this asks only that the three are not all equal."""
+    sessions, leases = set(), set()
+    for _ in range(3):
+        machine.roll_back()
+        async with machine.running() as kv:
+            leases.add((await kv.grant_lease(60)).lease)
+            sessions.add(kv._loop_state().sessions.id)
+    assert min(len(sessions), len(leases)) > 1

@@ -1,0 +1,63 @@
+"""`backup` of a running store: with asyncio and blocking, embedded and connected."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore import BackupResult, Client
+from kvstore.protocol.limits import EMBEDDED_NODE
+from kvstore.protocol.model import Member
+from kvstore.server import offline
+from kvstore.state.storage.storage import RocksStorage
+from kvstore.system.env import SystemChance, SystemFiles
+
+
+def restored(file: Path, directory: Path) -> Path:
+    alone = (Member(EMBEDDED_NODE, "", "", "", True),)
+    with file.open("rb") as opened:
+        offline.restore(SystemFiles(), SystemChance(), RocksStorage, opened, str(directory), EMBEDDED_NODE, alone, "")
+    return directory
+
+
+def test_a_blocking_store_is_backed_up_while_it_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    told: list[tuple[int, int]] = []
+    with kvstore.open_embedded("data") as kv:
+        kv.txn(success=[kvstore.Put(b"%d" % number, b"x") for number in range(10)])
+        made = kv.backup("file", progress=lambda done, total: told.append((done, total)))
+        assert isinstance(made, BackupResult)
+        assert (made.revision, made.records, made.leases) == (1, 10, 0)
+        assert made.size_bytes == (tmp_path / "file").stat().st_size
+        kv.put(b"later", b"")
+    done, total = told[-1]
+    assert done == total > 0
+    with kvstore.open_embedded(restored(tmp_path / "file", tmp_path / "restored")) as kv:
+        assert kv.range(prefix=b"", count_only=True).count == 10
+
+
+async def test_a_backup_replaces_a_file_only_if_asked_and_when_complete(tmp_path: Path) -> None:
+    file = tmp_path / "file"
+    file.write_bytes(b"an older one")
+    async with kvstore.open_embedded(tmp_path / "data") as kv:
+        await kv.put(b"a", b"")
+        with pytest.raises(FileExistsError, match="overwrite=True"):
+            await kv.backup(file)
+        cut_off = asyncio.ensure_future(kv.backup(file, overwrite=True))
+        await asyncio.sleep(0)
+        cut_off.cancel()
+        await asyncio.wait([cut_off])
+        assert file.read_bytes() == b"an older one"
+        await kv.backup(file, overwrite=True)
+        await _holds(kv, file, tmp_path)
+        with pytest.raises(OSError, match="No such file"):
+            await kv.backup(tmp_path / "nowhere" / "file")
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["data", "file", "restored"]
+
+
+async def _holds(kv: Client, file: Path, directory: Path) -> None:
+    async with kvstore.open_embedded(restored(file, directory / "restored")) as other:
+        assert [record async for record in kv.scan(prefix=b"")] == [record async for record in other.scan(prefix=b"")]

@@ -1,0 +1,408 @@
+"""How the client finds the leader, and avoids nodes that are gone, silent, foreign or sending junk."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator
+
+import msgspec
+import pytest
+
+import kvstore
+from kvstore import Client, Refused, Unavailable
+from kvstore.client.transport import call as call_module
+from kvstore.client.transport import frames as protocol
+from kvstore.client.transport.connection import TcpConnector
+from kvstore.client.transport.pool import LinkState, Route
+from kvstore.client.transport.url import parse_cluster
+from kvstore.protocol import codec
+from tests.fakes.server import FakeCluster, FakeNode, answer, fail
+from tests.patience import PATIENCE_S, until
+
+pytestmark = pytest.mark.idle_clock
+
+
+@pytest.fixture
+async def cluster() -> AsyncIterator[FakeCluster]:
+    async with FakeCluster(3) as cluster:
+        yield cluster
+
+
+async def quick(endpoints: str, *, silence_s: float = 0.1, timeout_s: float = 5.0, cluster_id: str = "") -> Client:
+    """Return a client that gives up a silent connection soon."""
+    ids = itertools.count(1_000_000).__next__
+    connector = TcpConnector(asyncio.get_running_loop(), ids, silence_s=silence_s)
+    return Client(parse_cluster(endpoints).addresses, timeout_s=timeout_s, cluster_id=cluster_id, connector=connector)
+
+
+async def never_gives_up(endpoints: str, monkeypatch: pytest.MonkeyPatch) -> Client:
+    """Return a client that notices silence soon, but never closes a connection because of it."""
+    monkeypatch.setattr(protocol, "SILENT_POLLS_MAX", 1_000_000)
+    return await quick(endpoints, silence_s=0.2 * protocol.SILENT_POLLS_MAX)
+
+
+async def test_one_reachable_node_is_enough(cluster: FakeCluster) -> None:
+    first, second, third = cluster.nodes
+    async with kvstore.connect(second.address) as kv:
+        await kv.put(b"a", b"1")
+        assert len(first.writes) == 1
+        # It has learned the other addresses, so the node from its configuration is not needed any more.
+        await until(lambda: third.address in kv._loop_state().pool._links)
+        await second.stop()
+        cluster.elect(third)
+        await kv.put(b"b", b"2")
+        assert len(third.writes) == 1
+
+
+async def test_a_node_that_is_down_does_not_delay_the_use_of_others(cluster: FakeCluster) -> None:
+    await cluster.nodes[2].stop()
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+
+
+async def test_writes_go_only_to_the_leader(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints) as kv:
+        for number in range(10):
+            await kv.put(b"%d" % number, b"")
+        assert [len(node.writes) for node in cluster.nodes] == [10, 0, 0]
+
+
+async def test_a_new_leader_is_found_after_the_old_one_died(cluster: FakeCluster) -> None:
+    first, second, _ = cluster.nodes
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        await first.stop()
+        call = asyncio.ensure_future(kv.put(b"b", b"2"))
+        await until(lambda: not kv._loop_state().dispatcher.leader_ready)
+        cluster.elect(second)
+        await call
+        assert len(second.writes) == 1
+
+
+async def test_followers_that_name_a_dead_leader_are_not_believed(cluster: FakeCluster) -> None:
+    first, second, _ = cluster.nodes
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        await first.stop()  # the others still name it as the leader, in the same term
+        call = asyncio.ensure_future(kv.put(b"b", b"2"))
+        await asyncio.wait((call,), timeout=0.2)
+        assert not call.done()
+        cluster.elect(second)
+        await call
+    frames = [frame for node in cluster.nodes for frame in node.frames]
+    assert not any(isinstance(frame, codec.Relayed) for frame in frames), "an older node would close the connection"
+
+
+async def test_without_a_leader_writes_wait_and_are_not_sent_repeatedly(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        cluster.elect(None)
+        before = sum(len(node.writes) for node in cluster.nodes)
+        calls = [asyncio.ensure_future(kv.put(b"%d" % number, b"")) for number in range(50)]
+        await asyncio.wait(calls, timeout=0.5)
+        sent = sum(len(node.writes) for node in cluster.nodes) - before
+        assert sent <= 50, "one attempt each, and then the client knows that there is no leader"
+        cluster.elect(cluster.nodes[2])
+        await asyncio.gather(*calls)
+        assert len(cluster.nodes[2].writes) == 50
+
+
+async def look_for_leader(kv: Client, *reasons: str) -> None:
+    """Let a call wait for a leader, until the client has heard all these reasons why there is none."""
+    call = asyncio.ensure_future(kv.transfer_leader("n1", timeout=PATIENCE_S))
+    pool = kv._loop_state().pool
+    await until(lambda: all(reason in pool.why_parked(Route.LEADER).text for reason in reasons))
+    call.cancel()
+
+
+@pytest.mark.parametrize("wrote_before", [False, True])
+async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: FakeCluster, wrote_before: bool) -> None:
+    """Nothing can be sent, so there is no answer to report. The error uses the status of the nodes."""
+    async with kvstore.connect(cluster.endpoints) as kv:
+        if wrote_before:
+            await kv.put(b"a", b"1")
+        cluster.elect(None)
+        await cluster.nodes[0].stop()
+        if wrote_before:
+            # Requests that were sent before the loss was noticed are in doubt.
+            await until(lambda: not kv._loop_state().dispatcher.leader_ready)
+        reasons = [f"{node.address}: {node.name} knows no leader" for node in cluster.nodes[1:]]
+        reasons.append("nothing listens at")
+        await look_for_leader(kv, *reasons)
+        for _ in range(2):
+            with pytest.raises(Unavailable) as caught:
+                await kv.put(b"a", b"2", timeout=0.1)
+            assert caught.value.code == "no_leader"
+            assert [reason for reason in reasons if reason not in caught.value.message] == []
+
+
+async def test_the_error_names_a_failed_disk_first(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of several nodes without a leader, the node with the failed disk comes first and gives the code, because
+    somebody can repair it."""
+    cluster.elect(None)
+    failed = cluster.nodes[1]
+    status = msgspec.structs.replace(failed.status(), role="failed", storage_error="the disk is full")
+    monkeypatch.setattr(failed, "status", lambda: status)
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await look_for_leader(kv, "the disk is full", "knows no leader")
+        with pytest.raises(Unavailable) as caught:
+            await kv.put(b"a", b"2", timeout=0.1)
+        assert caught.value.code == "storage_failed"
+        text = caught.value.message
+        assert 0 < text.index(f"{failed.address}: the disk is full") < text.index("knows no leader")
+        with pytest.raises(Unavailable) as caught:
+            await kv.transfer_leader("n2", timeout=0.1)
+        assert caught.value.code == "storage_failed"
+        await kv.get(b"a", level="local")
+
+
+async def test_a_hint_is_followed_at_once(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    second = cluster.nodes[1]
+    # With these settings, a pause before the next attempt would never end.
+    monkeypatch.setattr(call_module, "BACKOFF_MIN_S", 1e9)
+    monkeypatch.setattr(call_module, "BACKOFF_MAX_S", 1e9)
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        cluster.elect(second)  # the first node still runs, and names the leader
+        await kv.put(b"b", b"2")
+        assert len(second.writes) == 1
+
+
+async def test_nodes_that_refer_a_client_to_each_other_cost_few_attempts(cluster: FakeCluster) -> None:
+    first, second, third = cluster.nodes
+    first.always = fail("not_leader", second.address)
+    second.always = fail("not_leader", first.address)
+    async with kvstore.connect(cluster.endpoints) as kv:
+        call = asyncio.ensure_future(kv.put(b"a", b"1", timeout=PATIENCE_S))
+        # The second node may get no attempt: it depends on whether the first one's status comes before its connection.
+        await until(lambda: len(first.writes) + len(second.writes) >= 2)
+        await asyncio.wait([call], timeout=1.0)
+        assert sum(len(node.writes) for node in cluster.nodes) < 40
+        cluster.elect(third)
+        await call
+
+
+async def test_without_any_node_a_call_is_unavailable() -> None:
+    async with FakeCluster(2) as cluster:
+        endpoints = cluster.endpoints
+    async with kvstore.connect(endpoints, timeout_s=0.3) as kv:
+        deadline_s = asyncio.get_running_loop().time() + 0.3
+        with pytest.raises(Unavailable) as caught:
+            await kv.put(b"a", b"1")
+        assert asyncio.get_running_loop().time() >= deadline_s
+        assert caught.value.code == "timeout"
+        assert "nothing listens at" in caught.value.message
+        with pytest.raises(Unavailable):
+            await kv.get(b"a", level="local")
+
+
+async def test_a_store_that_comes_up_late_is_found() -> None:
+    cluster = FakeCluster(1)
+    async with cluster:
+        endpoints = cluster.endpoints
+    async with kvstore.connect(endpoints) as kv:
+        call = asyncio.ensure_future(kv.put(b"a", b"1"))
+        await asyncio.wait((call,), timeout=0.2)
+        async with cluster:
+            await call
+
+
+async def test_another_cluster_is_refused_at_once(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints, cluster_id="another", timeout_s=3600.0) as kv:
+        with pytest.raises(Refused) as caught:
+            await kv.put(b"a", b"1")
+        assert caught.value.code == "wrong_cluster"
+        assert cluster.cluster_id in caught.value.message
+        with pytest.raises(Refused) as caught:
+            await kv.get(b"a")
+        assert caught.value.code == "wrong_cluster"
+    assert all(not node.writes and not node.reads for node in cluster.nodes)
+
+
+async def test_a_foreign_node_among_the_endpoints_is_left_out(cluster: FakeCluster) -> None:
+    async with FakeCluster(1, cluster_id="another") as foreign:
+        kv = kvstore.connect(f"{foreign.endpoints},{cluster.endpoints}", cluster_id=cluster.cluster_id)
+        async with kv:
+            await kv.put(b"a", b"1")
+            assert await kv.get(b"a", level="local") is not None
+        assert not foreign.nodes[0].writes
+        assert not foreign.nodes[0].reads
+
+
+async def test_a_stopped_leader_is_given_up(cluster: FakeCluster) -> None:
+    first, second, _ = cluster.nodes
+    kv = await quick(cluster.endpoints)
+    async with kv:
+        await kv.put(b"a", b"1")
+        first.silent = True  # like a stopped process: its connections stay open
+        call = asyncio.ensure_future(kv.put(b"b", b"2"))
+        await until(lambda: len(first.writes) == 2)
+        cluster.elect(second)
+        await call
+        assert len(second.writes) == 1
+
+
+async def test_a_silent_leader_is_left_for_a_new_one_before_it_is_given_up(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second, _ = cluster.nodes
+    kv = await never_gives_up(cluster.endpoints, monkeypatch)
+    async with kv:
+        await kv.put(b"a", b"1")
+        first.silent = True
+        call = asyncio.ensure_future(kv.put(b"b", b"2", timeout=PATIENCE_S))
+        await until(lambda: len(first.writes) == 2)
+        cluster.elect(second)
+        await call
+        assert len(second.writes) == 1
+
+
+async def test_a_client_without_other_connections_also_leaves_a_silent_leader(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Connections are opened when they are needed. Restarts or faults may have ended those to
+    the followers long ago."""
+    first, second, third = cluster.nodes
+    kv = await never_gives_up(cluster.endpoints, monkeypatch)
+    async with kv:
+        await kv.put(b"a", b"1")
+        for node in (second, third):
+            await until(lambda node=node: kv._loop_state().pool._links[node.address].state is LinkState.READY)
+            await node.stop()
+            await until(lambda node=node: kv._loop_state().pool._links[node.address].state is LinkState.IDLE)
+            await node.start()
+        first.silent = True
+        call = asyncio.ensure_future(kv.put(b"b", b"2", timeout=PATIENCE_S))
+        await until(lambda: len(first.writes) == 2)
+        cluster.elect(second)
+        await call
+        assert len(second.writes) == 1
+
+
+async def test_a_slow_answer_does_not_count_as_silence(cluster: FakeCluster) -> None:
+    """A node that answers status requests is alive, however long another request takes."""
+    first = cluster.nodes[0]
+    kv = await quick(cluster.endpoints)
+    async with kv:
+        held: list[object] = []
+
+        def hold(node: FakeNode, connection: object, frame: object) -> None:
+            held.append(lambda: answer(node, connection, frame))  # type: ignore[arg-type]
+
+        first.script.append(hold)
+        call = asyncio.ensure_future(kv.put(b"a", b"1"))
+        await until(lambda: held)
+        await asyncio.wait((call,), timeout=0.5)  # ten times the silence that the client accepts
+        held[0]()  # type: ignore[operator]
+        await call
+        assert len(first.writes) == 1
+
+
+async def test_a_server_that_accepts_and_says_nothing_is_not_used(cluster: FakeCluster) -> None:
+    cluster.nodes[1].silent = True
+    async with await quick(cluster.endpoints, silence_s=3600.0) as kv:
+        await kv.put(b"a", b"1")
+
+
+async def test_junk_ends_only_the_connection(cluster: FakeCluster) -> None:
+    first = cluster.nodes[0]
+
+    def junk(node: FakeNode, connection: object, frame: object) -> None:
+        connection.transport.write(b"\x00\x00\x00\x03abc")  # type: ignore[attr-defined]
+
+    def huge(node: FakeNode, connection: object, frame: object) -> None:
+        connection.transport.write(b"\xff\xff\xff\xff")  # type: ignore[attr-defined]
+
+    async with kvstore.connect(cluster.endpoints) as kv:
+        first.script.extend((junk, huge))
+        await kv.put(b"a", b"1")
+        assert len(first.writes) == 3
+        assert cluster.fake.revision == 1
+
+
+async def test_local_reads_turn_to_another_replica(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints) as kv:
+        written = await kv.put(b"a", b"1")
+        for node in cluster.nodes[1:]:
+            node.always = fail("unavailable")  # like a replica that lags
+        for _ in range(5):
+            assert await kv.get(b"a", level="local") is not None
+        local = [frame for node in cluster.nodes for frame in node.reads]
+        assert {frame.min_revision for frame in local} == {written.revision}
+
+
+async def test_linearizable_reads_are_served_without_a_reachable_leader(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints) as kv:
+        await kv.put(b"a", b"1")
+        await cluster.nodes[0].stop()  # gone for this client; in a real cluster the others might still hear it
+        assert await kv.get(b"a") is not None
+
+
+async def test_later_reads_of_a_transaction_need_no_quorum(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints) as kv:
+        written = await kv.put(b"a", b"1")
+        async with kv.transaction() as txn:
+            await txn.get(b"a")
+            await txn.get(b"b")
+            await txn.range(prefix=b"c")
+        assert [node.reads for node in cluster.nodes[1:]] == [[], []]
+        assert [(read.level, read.min_revision) for read in cluster.nodes[0].reads] == [
+            (codec.ReadLevel.LINEARIZABLE, 0),
+            (codec.ReadLevel.LOCAL, written.revision),
+            (codec.ReadLevel.LOCAL, written.revision),
+        ]
+
+
+async def test_members_are_learned_and_forgotten(cluster: FakeCluster) -> None:
+    extra = FakeNode(cluster, "n4")
+    await extra.start()
+    cluster.nodes.append(extra)
+    async with kvstore.connect(cluster.nodes[0].address) as kv:
+        await kv.put(b"a", b"1")
+        await until(lambda: extra.address in kv._loop_state().pool._links)
+        cluster.nodes.remove(extra)
+        await extra.stop()
+        cluster.nodes[0].script.append(fail("no_leader"))  # makes the client look for the members again
+        await kv.put(b"b", b"2")
+        await until(lambda: extra.address not in kv._loop_state().pool._links)
+
+
+async def test_an_old_configuration_removes_no_known_member(cluster: FakeCluster) -> None:
+    """A node that lost its disk only knows the first members of the cluster. All others may have moved since then."""
+    async with kvstore.connect(cluster.nodes[0].address) as kv:
+        await kv.put(b"a", b"1")
+        pool, status = kv._loop_state().pool, await kv.status()
+        await until(lambda: len(pool._links) == len(cluster.nodes) and pool._leader_term > 0)
+        (link,) = [link for link in pool._links.values() if link.given]
+        learned = set(pool._links)
+        alone = tuple(member for member in status.members if member.client_address == link.address)
+        pool.learn(link, msgspec.structs.replace(status, term=0, role="follower", members=alone))
+        assert set(pool._links) == learned
+        pool.learn(link, msgspec.structs.replace(status, members=alone))
+        assert {address for address in pool._links if pool._links[address].channel is None} <= {link.address}
+
+
+async def test_status_of_a_chosen_node(cluster: FakeCluster) -> None:
+    async with kvstore.connect(cluster.endpoints) as kv:
+        for node in cluster.nodes:
+            assert (await kv.status(node.address)).name == node.name
+        with pytest.raises(ValueError):
+            await kv.status("nowhere")
+        await cluster.nodes[2].stop()
+        with pytest.raises(Unavailable):
+            await kv.status(cluster.nodes[2].address, timeout=0.2)
+
+
+@pytest.mark.parametrize("text", ["", " , ", "host", "host:", ":1", "host:x", "host:0", "host:65536", "h:1,h"])
+def test_bad_endpoints(text: str) -> None:
+    with pytest.raises(ValueError):
+        kvstore.connect(text)
+
+
+def test_endpoints_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVSTORE_ENDPOINTS", "127.0.0.1:1, [::1]:2,127.0.0.1:1")
+    assert kvstore.connect()._endpoints == ("127.0.0.1:1", "[::1]:2")
+    monkeypatch.delenv("KVSTORE_ENDPOINTS")
+    with pytest.raises(ValueError, match="KVSTORE_ENDPOINTS"):
+        kvstore.connect()

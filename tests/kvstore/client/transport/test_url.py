@@ -1,0 +1,158 @@
+"""The text that says where a cluster is: plain addresses, or a URL."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from rich.pretty import pretty_repr
+
+import kvstore
+from kvstore import Refused, StartupError
+from kvstore.client.transport.url import VARIABLES, Credentials, parse_cluster
+
+
+@pytest.mark.parametrize(
+    "text", ["10.0.0.1:7421,[::1]:2", " kvstore://10.0.0.1:7421,[::1]:2 ", "kvstore://10.0.0.1:7421,[::1]:2/"]
+)
+def test_a_url_and_plain_addresses_say_the_same(text: str) -> None:
+    assert parse_cluster(text).addresses == ("10.0.0.1:7421", "[::1]:2")
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("kvstore://", "write the URL as"),
+        ("kvstore://host", "host:port"),
+        ("http://10.0.0.1:7421", "a URL: kvstore://"),
+        ("kvstore://10.0.0.1:7421?colour=red", "unknown parameter 'colour'"),
+    ],
+)
+def test_a_malformed_url_is_refused(text: str, why: str) -> None:
+    with pytest.raises(ValueError, match=why):
+        kvstore.connect(text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "shop:hush@10.0.0.1:7421",
+        "kvstore:/shop:hush@10.0.0.1:7421",
+        "kvstore://shop:hush,hush@10.0.0.1:7421?",
+        "kvstore://10.0.0.1:7421?colour=hush",
+        "kvstore://shop:a?hush=b@10.0.0.1:7421",
+        "kvstore://shop:1234?hush@10.0.0.1:7421",
+    ],
+)
+def test_an_error_does_not_repeat_a_secret(text: str) -> None:
+    with pytest.raises(ValueError) as caught:
+        parse_cluster(text)
+    assert "hush" not in str(caught.value)
+
+
+def key_of(url: str) -> Credentials:
+    """Return the access key in a URL, without the file that it comes from."""
+    found = parse_cluster(url).credentials
+    assert found is not None
+    return Credentials(found.name, found.newest_secret, found.stays_here)
+
+
+def test_the_url_in_the_environment_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    for variable, port in zip(VARIABLES, (1, 2), strict=True):
+        monkeypatch.setenv(variable, f"127.0.0.1:{port}")
+    assert parse_cluster(None).addresses == ("127.0.0.1:1",)
+    monkeypatch.setenv(VARIABLES[0], "")
+    assert parse_cluster(None).addresses == ("127.0.0.1:2",)
+
+
+SECRET = "hush-" * 8
+
+
+def test_a_url_may_hold_an_access_key(tmp_path: Path) -> None:
+    cluster = parse_cluster(f"kvstore://shop:{SECRET}@10.0.0.1:7421,10.0.0.2:7421")
+    assert cluster.addresses == ("10.0.0.1:7421", "10.0.0.2:7421")
+    assert cluster.credentials == Credentials("shop", SECRET, stays_here=True)
+    assert cluster == parse_cluster(cluster.url(cluster.credentials))
+    assert "hush" not in repr(cluster) + pretty_repr(cluster)
+    file = tmp_path / "secret"
+    file.write_text(f"{SECRET}\n")
+    file.chmod(0o600)
+    assert key_of(f"kvstore://shop@10.0.0.1:7421?secret_file={file}") == cluster.credentials
+    file.write_text(f"shop:{SECRET}\n")
+    for url in (f"kvstore://10.0.0.1:7421?secret_file={file}", f"kvstore://shop@10.0.0.1:7421?secret_file={file}"):
+        assert key_of(url) == cluster.credentials
+    with pytest.raises(ValueError, match="another access key"):
+        parse_cluster(f"kvstore://mail@10.0.0.1:7421?secret_file={file}")
+    file.write_text(f"KVSTORE_URL=kvstore://shop:{SECRET}@10.0.0.1:7421,10.0.0.2:7421\n")
+    with pytest.raises(ValueError, match="one line with NAME:SECRET"):
+        parse_cluster(f"kvstore://shop@10.0.0.1:7421?secret_file={file}")
+    file.write_text(f"shop:{SECRET}\n")
+    file.chmod(0o604)
+    with pytest.raises(StartupError, match="chmod 600"):
+        parse_cluster(f"kvstore://shop@10.0.0.1:7421?secret_file={file}")
+    file.chmod(0o600)
+    file.write_text("a" * 4097)
+    with pytest.raises(ValueError, match="more than 4,096 bytes"):
+        parse_cluster(f"kvstore://shop@10.0.0.1:7421?secret_file={file}")
+
+
+async def test_a_secret_does_not_leave_this_machine_unencrypted() -> None:
+    url = f"kvstore://shop:{SECRET}@10.0.0.1:7421"
+    async with kvstore.connect(url) as kv:
+        with pytest.raises(Refused, match="would travel there unencrypted") as caught:
+            await kv.get(b"a")
+        assert caught.value.code == "tls_required"
+        assert "hush" not in str(caught.value)
+    for safe in (f"{url}?ca=ca.pem", f"{url}?insecure=yes"):
+        credentials = parse_cluster(safe).credentials
+        assert credentials is not None
+        assert not credentials.stays_here
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        f"shop:{SECRET}",
+        f"kvstore://10.0.0.1:7421?{SECRET}",
+        f"kvstore://shop:{SECRET}",
+        f"kvstore://shop:{SECRET}@",
+        f"kvstore://shop:{SECRET}@host",
+        f"kvstore://shop:{SECRET}!@10.0.0.1:7421",
+        f"kvstore://:{SECRET}@10.0.0.1:7421",
+        f"kvstore://shop:{SECRET}@10.0.0.1:7421?secret_file=f",
+        f"kvstore://{SECRET * 3}@10.0.0.1:7421",
+        "kvstore://shop:hush@10.0.0.1:7421",
+        "kvstore://shop@10.0.0.1:7421",
+        "kvstore://shop@10.0.0.1:7421?secret_file=/nowhere",
+    ],
+)
+def test_a_malformed_access_key_is_refused_without_its_secret(text: str) -> None:
+    with pytest.raises(ValueError) as caught:
+        kvstore.connect(text)
+    assert "hush" not in str(caught.value)
+
+
+def test_a_secret_on_the_command_line_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    url = f"kvstore://shop:{SECRET}@10.0.0.1:7421"
+    monkeypatch.setattr("sys.argv", ["program", f"--endpoints={url}"])
+    with pytest.raises(ValueError, match="every user of this machine can read it"):
+        kvstore.connect(url)
+
+
+def test_a_secret_file_may_be_in_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No shell replaces a `~` inside a URL."""
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text(SECRET)
+    assert key_of("kvstore://shop@10.0.0.1:7421?ca=~/ca.pem&secret_file=~/secret") == Credentials("shop", SECRET)
+
+
+def test_a_new_connection_shows_a_secret_that_was_written_a_moment_ago(tmp_path: Path) -> None:
+    """`access rotate --finish` ends the connections at once. The old secret would be refused, and with it all calls."""
+    file = tmp_path / "key"
+    file.touch(0o600)
+    file.write_text(f"shop:{'a' * 32}\n")
+    found = parse_cluster(f"kvstore://127.0.0.1:1?secret_file={file}").credentials
+    assert found is not None
+    file.write_text(f"shop:{'b' * 33}\n")
+    assert found.newest_secret == "b" * 33

@@ -1,0 +1,325 @@
+"""Only members take part in consensus, a node that was away believes new voters by their proof, and terms never end.
+
+An attacker here is a transport with an identity of its choice. A former member also has its real key and chain.
+"""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from kvstore.embedded import LibraryLog
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.model import Checkpoint, Member
+from kvstore.raft.log.wal import Wal
+from kvstore.raft.members import MEMBERS_MAX, Configuration
+from kvstore.raft.membership import proofs
+from kvstore.raft.node import RaftNode
+from kvstore.raft.wire import messages
+from kvstore.raft.wire.connection import HANDSHAKE_BYTES_MAX, Hello
+from kvstore.raft.wire.messages import AppendEntries, Message, PreVoteReply, ReadProbe, RequestVote, TermNotice
+from kvstore.raft.wire.transport import Identity, Purpose, Transport
+from tests.fakes.network import run
+from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
+from tests.kvstore.raft.fixtures import NOOP, configuration, data
+from tests.kvstore.raft.membership.test_membership import add, has_caught_up, identified, promote, remove
+
+FAR = (1 << 61, 1 << 61)
+OWN_KEY = proofs.NodeKey(bytes(32))
+
+
+class Attacker:
+    """Connects to one node from the host `evil`, signs with `key`, and keeps all that it is sent."""
+
+    def __init__(self, cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
+        self.cluster, self.victim = cluster, victim
+        self.got: list[bytes] = []
+        identity = replace(identity, peer_address="evil:1", key=key.public)
+        self.transport = Transport(cluster.environment("evil"), identity, "evil:1", self, LibraryLog())
+        self.transport.introduce = lambda to: key.introduce(identity, to)
+        run(self.transport.start())
+        self.transport.set_peers({victim: f"{victim}:1"})
+
+    def attack(self, *more: Message) -> None:
+        """Send an append that fits the victim's log, a request for its vote, a probe, and `more`."""
+        wal = self.cluster.wal(self.victim)
+        term, index, last_term = wal.term + 7, wal.last_index, wal.last_term
+        append = AppendEntries(term, index + 1, index, last_term, ((term, data("forged")),))
+        for message in (append, RequestVote(term, *FAR, transfer=True), ReadProbe(term, 1), *more):
+            self.cluster.time.advance(0.2)
+            self.transport.send(self.victim, messages.encode(message))
+        self.cluster.time.advance(0.2)
+        self.transport.stop()
+
+    def accept(self, identity: Identity) -> None:
+        return None
+
+    judge = accept
+
+    def peer_up(self, name: str) -> None:
+        return
+
+    peer_down = peer_drained = peer_up
+
+    def received(self, name: str, body: bytes) -> None:
+        self.got.append(body)
+
+
+def stolen(node: RaftNode) -> tuple[Identity, proofs.NodeKey]:
+    assert node._key is not None
+    return node._roster.own, node._key
+
+
+def assert_keeps_out(cluster: Cluster, victim: str, identity: Identity, key: proofs.NodeKey) -> None:
+    node = cluster.nodes[victim]
+    before = node.term, node.status().last_index, node._roster.addresses()
+    refused = node._transport.refused.total()
+    attacker = Attacker(cluster, victim, identity, key)
+    attacker.attack(TermNotice((1 << 62) - 1))
+    assert (node.term, node.status().last_index, node._roster.addresses()) == before
+    assert node._transport.refused.total() > refused
+    assert not attacker.got
+
+
+def join(cluster: Cluster, leader: RaftNode, name: str, *, votes: bool = True) -> RaftNode:
+    (node,) = cluster.start(name, members=Configuration(leader.members))
+    add(cluster, leader, name)
+    cluster.time.advance(0.3)
+    if votes:
+        promote(cluster, leader, name)
+    cluster.until(lambda: has_caught_up(node, leader))
+    return node
+
+
+# --- strangers and former members -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("victim", ["a", "b"])
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_a_node_that_was_never_admitted_gets_no_connection(victim: str, is_alone: bool) -> None:
+    """It knows the ids, keys and chains of all members, but none of their private keys."""
+    cluster, leader = identified()
+    real = join(cluster, leader, "d")._roster.own
+    if is_alone:
+        cluster.isolate(victim)
+        cluster.time.advance(3.0)
+    self_made = OWN_KEY.admit("cluster", OWN_KEY.public, 99)
+    in_the_name_of_a = replace(self_made, signer=leader._roster.own.key)
+    for identity in (
+        Identity("cluster", "x", "id"),
+        Identity("cluster", "x", "id", member_at=FAR),
+        Identity("cluster", "x", "id", member_at=FAR, admissions=(self_made,)),
+        Identity("cluster", "x", "id", member_at=FAR, admissions=(in_the_name_of_a,)),
+        Identity("cluster", "c", "another", member_at=FAR, admissions=real.admissions),
+        cluster.nodes["c"]._roster.own,
+    ):
+        assert_keeps_out(cluster, victim, identity, OWN_KEY)
+
+
+def test_a_handshake_for_one_node_is_worthless_at_another() -> None:
+    cluster, leader = identified()
+    assert cluster.nodes["b"].judge(leader._introduce("b")) is None
+    assert cluster.nodes["b"].judge(leader._introduce("c")) is not None
+    assert cluster.nodes["b"].judge(replace(leader._introduce("b"), peer_address="evil:1")) is not None
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+def test_a_removed_member_gets_no_connection(has_restarted: bool) -> None:
+    """It has led, so it has signed real admissions. A restart must not make the victim forget the removal."""
+    cluster, leader = identified()
+    identity, key = stolen(join(cluster, leader, "d"))
+    join(cluster, cluster.lead("d"), "e")
+    remove(cluster, cluster.lead("a"), "d")
+    cluster.until(lambda: cluster.nodes["d"].status().role == "removed")
+    cluster.time.advance(0.3)
+    cluster.isolate("b")
+    if has_restarted:
+        cluster.crash("b")
+        cluster.start("b")
+    cluster.time.advance(3.0)
+    again = (*identity.admissions, key.admit("cluster", key.public, 99))
+    friend = (*identity.admissions, key.admit("cluster", OWN_KEY.public, 99))
+    assert_keeps_out(cluster, "b", identity, key)
+    assert_keeps_out(cluster, "b", replace(identity, member_at=FAR, admissions=again), key)
+    assert_keeps_out(cluster, "b", Identity("cluster", "x", "id", member_at=FAR, admissions=friend), OWN_KEY)
+
+
+def test_the_open_connections_of_a_member_end_with_its_removal() -> None:
+    cluster, leader = identified()
+    identity, key = stolen(cluster.nodes["c"])
+    cluster.crash("c")
+    attacker = Attacker(cluster, "b", identity, key)
+    cluster.until(lambda: attacker.transport.connected("b"))
+    term = leader.term
+    remove(cluster, leader, "c")
+    attacker.attack(TermNotice(term + 1))
+    cluster.commit("after")
+    assert leader.term == term
+    assert b"forged" not in cluster.machine("b").payloads
+
+
+def test_a_learner_cannot_lead() -> None:
+    cluster, leader = identified()
+    identity, key = stolen(join(cluster, leader, "d", votes=False))
+    cluster.crash("d")
+    cluster.isolate("b")
+    cluster.time.advance(3.0)
+    victim = cluster.nodes["b"]
+    before = victim.status()
+    Attacker(cluster, "b", identity, key).attack(PreVoteReply(victim.term, victim.term + 1, False, removed=True))
+    after = victim.status()
+    assert (after.term, after.last_index, after.role) == (before.term, before.last_index, before.role)
+    assert after.dropped["not_allowed"] == 4
+    assert victim.snapshot_offered("d", Checkpoint(1000, victim.term, b"")) is not None
+    assert victim.snapshot_offered("a", Checkpoint(1000, victim.term, b"")) is None
+
+
+def test_while_a_member_has_no_key_a_node_with_a_leader_listens_to_no_stranger() -> None:
+    """c runs an older program, so no keys are recorded."""
+    cluster = Cluster()
+    cluster.start("a", "b")
+    ScriptedPeer(cluster, "c", "a", "b")
+    cluster.commit("before")
+    term = cluster.elect().term
+    for victim in "ab":
+        Attacker(cluster, victim, Identity("cluster", "x", "id", member_at=FAR), OWN_KEY).attack(TermNotice(term + 1))
+        assert not cluster.nodes[victim]._members.credentials
+    cluster.commit("after")
+    assert (cluster.elect().term, cluster.machine("b").payloads) == (term, [b"before", b"after"])
+
+
+# --- nodes that were away ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("needs_snapshot", [False, True])
+def test_a_node_catches_up_after_all_others_were_replaced_twice(needs_snapshot: bool) -> None:
+    cluster, leader = identified()
+    cluster.crash("c")
+    for new, old in zip("defg", "abde", strict=True):
+        join(cluster, leader, new)
+        leader = cluster.lead(new)
+        remove(cluster, leader, old)
+        cluster.crash(old)
+    if needs_snapshot:
+        cluster.commit(*range(20))
+        cluster.wal("g").drop_before(leader.machine.flush(), 0)
+    (away,) = cluster.start("c")
+    cluster.until(lambda: has_caught_up(away, leader), within_s=30.0)
+    assert cluster.has_logged("c", "installing a snapshot") == needs_snapshot
+    assert [member.name for member in away.members] == ["c", "f", "g"]
+
+
+def test_a_node_joins_a_recovered_cluster_whose_log_begins_without_the_survivor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """On its way through the log, the new node meets the keys of the ancestor. Nothing of today leads back to them."""
+    monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
+    monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_TURN_BYTES_MAX", 8192)
+    cluster, leader = identified()
+    cluster.commit(*["x" * 1000] * 30)  # more than a node gets in one turn
+    own = join(cluster, leader, "d").members[-1]
+    for name in "abcd":
+        cluster.crash(name)
+    cluster.cluster_id = "recovered"  # the same steps as in `kvstore recover`
+    wal = Wal.open(cluster.disk("d"), "/data/wal", node_id="")
+    wal.set_term(wal.term + 1, None)
+    wal.append(Configuration((own,)).entry(), wal.last_index + 1, wal.term)
+    wal.close()
+    cluster.start("d")
+    cluster.commit("recovered")
+    join(cluster, cluster.elect(), "e")
+
+
+def test_a_node_that_has_missed_a_promotion_follows_the_new_voter() -> None:
+    """Their connection is older than the promotion, so its handshake had no proof."""
+    cluster, leader = identified()
+    new = join(cluster, leader, "d", votes=False)
+    cluster.network.cut("a", "c")
+    cluster.network.cut("b", "c")
+    promote(cluster, leader, "d")
+    leader.transfer("d", lambda _error: None)
+    cluster.until(lambda: new.is_leader and has_caught_up(cluster.nodes["c"], new))
+
+
+def test_a_first_member_that_was_removed_before_it_ever_ran_is_told_so() -> None:
+    cluster = Cluster()
+    cluster.start("a", "b")
+    cluster.time.advance(3.0)
+    remove(cluster, cluster.elect(), "c")
+    cluster.commit("after")
+    (late,) = cluster.start("c")
+    cluster.until(lambda: late.status().role == "removed")
+
+
+def test_the_longest_chain_fits_into_a_handshake() -> None:
+    chain = (OWN_KEY.admit("cluster", OWN_KEY.public, 1 << 40),) * proofs.CHAIN_MAX
+    address = "h" * 253 + ":65535"
+    identity = Identity("c" * 32, "n" * 64, "i" * 16, address, address, FAR, founders=("i" * 16,) * MEMBERS_MAX)
+    identity = OWN_KEY.introduce(replace(identity, key=OWN_KEY.public, admissions=chain), "n")
+    assert len(msgspec.msgpack.encode(Hello(identity, "n" * 64, Purpose.RELAY))) < HANDSHAKE_BYTES_MAX - 8
+
+
+def test_an_earlier_program_can_read_a_configuration_with_keys() -> None:
+    class Earlier(msgspec.Struct, array_like=True):
+        format: int
+        members: tuple[Member, ...]
+
+    _, leader = identified()
+    assert len(leader._members.credentials) == 3
+    assert msgspec.msgpack.decode(leader._members.encode(), type=Earlier) == Earlier(1, leader.members)
+    assert Configuration.decode(msgspec.msgpack.encode(Earlier(1, leader.members))) == Configuration(leader.members)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_node_does_not_start_without_its_key(is_damaged: bool) -> None:
+    cluster, _ = identified()
+    cluster.crash("b")
+    if is_damaged:
+        cluster.disk("b").replace("/data/KEY", b"short")
+    else:
+        cluster.disk("b").remove("/data/KEY")
+    with pytest.raises(StartupError, match="/data/KEY is damaged, or is not the key"):
+        cluster.start("b")
+
+
+# --- terms and indexes ------------------------------------------------------------------------------------------------
+
+
+def test_no_message_of_a_voter_uses_up_the_terms() -> None:
+    """The nodes elect again after each term that they take, also after a restart. A late node catches up."""
+    cluster, leader = identified()
+    join(cluster, leader, "d")
+    join(cluster, leader, "e")
+    identity, key = stolen(cluster.nodes["e"])
+    cluster.crash("d")
+    cluster.crash("e")
+    for term in ((1 << 62) - 1, messages.term_max(cluster.time.wall_ms()), messages.NUMBER_MAX - 1):
+        attacker = Attacker(cluster, "b", identity, key)
+        cluster.until(lambda: attacker.transport.connected("b"))  # noqa: B023
+        attacker.transport.send("b", messages.encode(TermNotice(term)))
+        cluster.time.advance(0.5)
+        attacker.transport.stop()
+        cluster.commit(term)
+    assert cluster.nodes["b"].status().dropped["term_too_high"] == 1
+    cluster.start("d")
+    cluster.make_lag("a")
+    for name in "bcd":
+        cluster.crash(name)
+    cluster.start("a", "b", "c", "d")
+    cluster.commit("after a restart")
+    assert 1 << 62 < cluster.elect().term <= messages.term_max(cluster.time.wall_ms())
+
+
+def test_directories_with_the_last_term_of_an_earlier_program_elect_a_leader() -> None:
+    cluster = Cluster()
+    for name in "ab":
+        cluster.prepare_log(name, [(NOOP, 1, 0), (NOOP, 2, (1 << 62) - 1)])
+    cluster.start("a", "b", "c", members=configuration("abc"))
+    cluster.commit("works")
+
+
+def test_no_snapshot_uses_up_the_terms_or_the_indexes() -> None:
+    cluster, _ = identified()
+    for index, term in ((1 << 47, 1), (1000, messages.NUMBER_MAX - 1)):
+        assert cluster.nodes["b"].snapshot_offered("a", Checkpoint(index, term, b"")) is not None

@@ -1,0 +1,214 @@
+"""Access keys from end to end: a real node on a TCP port of this machine, and the real client."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from kvstore import Client, OutcomeUnknown, Refused
+from kvstore.client.transport.url import Credentials
+from kvstore.protocol import codec, model
+from kvstore.protocol.secret import hash_of
+from kvstore.server.access import admin_keys
+from kvstore.server.assembly import build_node
+from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.system.env import LoopScheduler, SystemClock, SystemFiles, system_environment
+from tests.fakes.server import CLUSTER_ID, FakeCluster, FakeNode
+from tests.kvstore.server.fakes import RecordingLog
+from tests.patience import PATIENCE_S, until
+
+SECRET = "s" * 32
+ALL = model.SetAccess("ops", True, admin=True, secret=hash_of(SECRET))
+
+
+class Served:
+    """A cluster of one node."""
+
+    def __init__(self, node: ServerNode, log: RecordingLog) -> None:
+        self.node = node
+        self.log = log
+
+    @property
+    def address(self) -> str:
+        assert self.node.listener is not None
+        return self.node.listener.address
+
+    def client(self, name: str = "", secret: str = SECRET) -> Client:
+        credentials = Credentials(name, secret) if name else None
+        return Client((self.address,), timeout_s=PATIENCE_S, credentials=credentials)
+
+
+@asynccontextmanager
+async def served(path: Path, **changed: Any) -> AsyncIterator[Served]:
+    env = system_environment(asyncio.get_running_loop())
+    log = RecordingLog()
+    members = (model.Member("n1", "127.0.0.1:7411", "", "", True),)
+    usual = {"cluster_id": "c", "members": members, "client_listen": "127.0.0.1:0"}
+    options = ServerOptions(
+        name="n1", data_dir=str(path / "n1"), peer_listen="127.0.0.1:0", heartbeat_ms=20,
+        election_min_ms=70, election_max_ms=80, **{**usual, **changed},
+    )  # fmt: skip
+    node = build_node(options, env, log)
+    await node.start()
+    try:
+        yield Served(node, log)
+    finally:
+        await node.stop()
+        assert isinstance(env.scheduler, LoopScheduler)
+        env.scheduler.close()
+
+
+async def code_of(call: Any) -> str:
+    try:
+        await call
+    except Refused as refused:
+        return refused.code
+    return ""
+
+
+async def test_from_the_first_key_on_every_client_needs_one(tmp_path: Path) -> None:
+    async with served(tmp_path) as cluster, cluster.client() as anybody, cluster.client() as other:
+        await other.put(b"a", b"1")
+        assert await code_of(anybody.access_add("shop")) == "admin_key_needed"
+        secret = await anybody.access_add("ops", admin=True)  # its answer comes before the connection ends
+        for client in (anybody, other):
+            assert await code_of(client.get(b"a")) == "unauthenticated"
+        async with cluster.client("ops", secret) as ops:
+            assert (await ops.get(b"a")) is not None
+            shop = await ops.access_add("shop", read=[b"order/"], write=[b"order/"])
+            async with cluster.client("shop", shop) as client:
+                await client.put(b"order/1", b"")
+                assert await code_of(client.put(b"user/1", b"")) == "access_denied"
+                assert await code_of(client.get(b"user/1")) == "access_denied"
+                assert [key.name for key in await ops.access_list()] == ["ops", "shop"]
+                assert await code_of(client.access_list()) == "access_denied"
+
+
+async def test_a_wrong_secret_is_refused_counted_and_not_logged(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        for name, secret in (("ops", "hush" * 8), ("nobody", "hush" * 8)):
+            async with cluster.client(name, secret) as client:
+                with pytest.raises(Refused) as caught:
+                    await client.get(b"a")
+                assert str(caught.value).count("unauthenticated") == 1
+        assert cluster.node.listener is not None
+        assert dict(cluster.node.listener.stats().junk)["unauthenticated"] >= 2
+        assert "hush" not in repr(cluster.log.events)
+
+
+async def test_watches_and_connections_end_with_their_right(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        secret = await ops.access_add("shop", read=[b"order/", b"user/"], write=[b"order/"])
+        async with cluster.client("shop", secret) as shop:
+            orders, users = shop.watch(prefix=b"order/"), shop.watch(prefix=b"user/")
+            await shop.put(b"order/1", b"")
+            await ops.put(b"user/1", b"")
+            assert [(await anext(watch)).key for watch in (orders, users)] == [b"order/1", b"user/1"]
+            await ops.access_change("shop", read=[b"order/"])
+            await ops.put(b"user/2", b"")
+            with pytest.raises(Refused) as caught:
+                await anext(users)
+            assert caught.value.code == "access_denied"
+            await shop.put(b"order/2", b"")
+            assert (await anext(orders)).key == b"order/2"
+            await ops.access_remove("shop")
+            await ops.put(b"order/3", b"")
+            with pytest.raises(Refused) as caught:
+                await anext(orders)
+            assert caught.value.code == "unauthenticated"
+            assert await code_of(shop.get(b"order/1")) == "unauthenticated"
+
+
+async def test_a_secret_is_replaced_while_its_programs_go_on(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        old = await ops.access_add("shop", read=[b""], write=[b""])
+        new = await ops.access_rotate("shop", overlap_s=3600)
+        async with cluster.client("shop", old) as before, cluster.client("shop", new) as after:
+            for client in (before, after):
+                await client.put(b"a", b"")
+            [_, key] = await ops.access_list()
+            await ops.access_end_secret("shop", key.secrets[0].number)
+            assert await code_of(before.get(b"a")) == "unauthenticated"
+            await after.put(b"a", b"")
+
+
+async def test_without_an_admin_key_a_client_cannot_act_on_the_cluster(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        secret = await ops.access_add("shop", read=[b"a"], write=[b""])
+        async with cluster.client("shop", secret) as shop:
+            status = await shop.status()
+            assert (status.leader, status.node_id, status.members[0].peer_address) == ("n1", "", "")
+            assert (await ops.status()).members[0].peer_address
+            for call in (shop.status(digest=True), shop.member_remove("n2"), shop.transfer_leader(), shop.compact(1)):
+                assert await code_of(call) == "access_denied"
+            assert await code_of(shop.export()) == "access_denied"
+
+
+async def test_a_backup_needs_only_the_right_to_read_everything(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        await ops.put(b"a", b"1", lease=(await ops.grant_lease(60)).lease)
+        secret = await ops.access_add("backup", read=[b""])
+        async with cluster.client("backup", secret) as client:
+            made = await client.backup(tmp_path / "file")
+            assert (made.records, made.leases) == (1, 1)
+
+
+async def test_a_new_cluster_can_begin_closed_and_ignores_the_file_later(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        async with cluster.client() as anybody:
+            assert await code_of(anybody.put(b"a", b"")) == "unauthenticated"
+        async with cluster.client("ops") as ops:
+            await ops.access_add("boss", admin=True, secret=SECRET)
+            await ops.access_remove("ops")
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("boss") as boss:
+        assert [key.name for key in await boss.access_list()] == ["boss"]
+
+
+async def test_a_file_in_the_data_directory_brings_a_new_admin_key(tmp_path: Path) -> None:
+    path = str(tmp_path / "n1")
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        await until(lambda: cluster.node.machine.access.by_name)
+        now_ms = SystemClock.wall_ms()
+        admin_keys.order(SystemFiles(), path, "late", hash_of(SECRET), now_ms - admin_keys.ORDER_VALID_MS - 1)
+        await until(lambda: not SystemFiles().exists(f"{path}/admin-key.json"))
+        admin_keys.order(SystemFiles(), path, "rescue", hash_of(SECRET), now_ms)
+        await until(lambda: not SystemFiles().exists(f"{path}/admin-key.json"))
+        async with cluster.client("rescue") as client:
+            assert [key.name for key in await client.access_list()] == ["ops", "rescue"]
+
+
+async def test_a_write_stays_in_doubt_if_every_node_refuses_its_client_afterwards() -> None:
+    def apply_and_refuse(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
+        node.execute(frame)
+        node.cluster.cluster_id = "another"
+        connection.close()
+
+    async with FakeCluster(1) as cluster, kvstore.connect(cluster.endpoints, cluster_id=CLUSTER_ID) as kv:
+        cluster.nodes[0].script.append(apply_and_refuse)
+        with pytest.raises(OutcomeUnknown, match="may have taken effect"):
+            await kv.put(b"a", b"")
+
+
+async def test_a_client_takes_up_the_new_secret_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in ("system.certificates", "client.pool"):
+        monkeypatch.setattr(f"kvstore.{module}.POLL_S", 0.02)
+    file = tmp_path / "key"
+    file.touch(0o600)
+    file.write_text(f"ops:{SECRET}")
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        listener = cluster.node.listener
+        assert listener is not None
+        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={file}", timeout_s=PATIENCE_S) as kv:
+            secret = await kv.access_rotate("ops", overlap_s=3600)
+            before = listener.accepted
+            file.write_text(secret)
+            await until(lambda: not listener.stats().connections or listener.accepted > before)
+            file.write_text("half writ")  # the last good one stays
+            await kv.access_end_secret("ops", (await kv.access_list())[0].secrets[0].number)
+            await kv.put(b"a", b"1")

@@ -1,0 +1,75 @@
+"""The file with which an operator gets a new admin key."""
+
+from __future__ import annotations
+
+import errno
+import json
+from typing import Any
+
+import pytest
+
+from kvstore.protocol.model import ANYBODY, SetAccess
+from kvstore.protocol.secret import hash_of
+from kvstore.server.access.admin_keys import ORDER_VALID_MS, AdminKeys, order
+from kvstore.state.access.keys import NODE, Access
+from tests.fakes.files import FaultyFiles
+from tests.kvstore.server.fakes import RecordingLog, World
+
+HASH = hash_of("s" * 32)
+FIRST = SetAccess("ops", True, admin=True, secret=HASH)
+OPEN = Access({}, NODE)
+CLOSED = OPEN.after(FIRST, 0)
+FILE = "data/admin-key.json"
+
+
+class Setup:
+    def __init__(self, first: SetAccess | None = None) -> None:
+        self.files, self.world, self.log = FaultyFiles(), World(), RecordingLog()
+        self.files.make_dirs("data")
+        self.keys = AdminKeys(self.files, self.world, self.log, "data", first)
+
+
+def test_the_first_key_is_wanted_until_there_is_one() -> None:
+    assert Setup(FIRST).keys.wanted(OPEN) == FIRST
+    assert Setup(FIRST).keys.wanted(CLOSED) is None
+    assert Setup().keys.wanted(OPEN) is None
+
+
+@pytest.mark.parametrize("age_ms", [0, ORDER_VALID_MS, ORDER_VALID_MS + 1, -ORDER_VALID_MS, -ORDER_VALID_MS - 1])
+def test_a_file_counts_for_ten_minutes(age_ms: int) -> None:
+    setup = Setup()
+    order(setup.files, "data", "rescue", HASH, setup.world.wall_ms() - age_ms)
+    is_valid = abs(age_ms) <= ORDER_VALID_MS
+    assert setup.keys.wanted(CLOSED) == (SetAccess("rescue", True, admin=True, secret=HASH) if is_valid else None)
+    assert setup.files.exists(FILE) is is_valid
+
+
+def test_the_file_is_removed_when_its_key_exists() -> None:
+    setup = Setup()
+    order(setup.files, "data", "ops", HASH, setup.world.wall_ms())
+    assert setup.keys.wanted(CLOSED) is None
+    assert not setup.files.exists(FILE)
+
+
+@pytest.mark.parametrize("wrong", [{"name": ANYBODY}, {"name": "a/b"}, {"sha256": "00"}, {"sha256": "?"}, {"name": 1}])
+def test_a_file_that_cannot_be_used_is_reported_once(wrong: dict[str, Any]) -> None:
+    """Above all, it gives nothing to clients without a key."""
+    setup = Setup()
+    content = {"name": "rescue", "sha256": HASH.hex(), "made_ms": setup.world.wall_ms(), **wrong}
+    setup.files.replace(FILE, json.dumps(content).encode())
+    assert [setup.keys.wanted(CLOSED) for _ in range(3)] == [None] * 3
+    [(_, event, fields)] = setup.log.events
+    assert (event, fields["path"]) == ("admin_key_not_created", FILE)
+    assert fields["message"]
+
+
+def test_a_shortage_does_not_cost_the_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(_path: str) -> bytes:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    setup = Setup()
+    order(setup.files, "data", "rescue", HASH, setup.world.wall_ms())
+    with monkeypatch.context() as shortage:
+        shortage.setattr(setup.files, "read", fail)
+        assert setup.keys.wanted(CLOSED) is None
+    assert setup.keys.wanted(CLOSED) == SetAccess("rescue", True, admin=True, secret=HASH)

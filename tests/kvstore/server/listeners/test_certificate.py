@@ -1,0 +1,212 @@
+"""A node with certificates, and its clients, on loopback: who is served, and what the others are told."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import ssl
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from kvstore.protocol import model
+from kvstore.protocol.errors import Refused, StartupError
+from kvstore.server.listeners.certificate import WARN_S, NodeCertificate
+from kvstore.server.node import ServerNode
+from kvstore.system.tls import certificates
+from kvstore.system.tls.certificates import CertificateFiles
+from tests.fakes.pki import Pki
+from tests.kvstore.server.fakes import FakeRaft, RecordingLog, World, virtual_environment
+from tests.kvstore.server.test_node import node_of
+from tests.patience import PATIENCE_S, until
+
+Serve = Callable[..., AbstractAsyncContextManager[ServerNode]]
+
+
+@pytest.fixture
+def serve(tmp_path: Path) -> Serve:
+    @asynccontextmanager
+    async def served(files: CertificateFiles | None, **options: object) -> AsyncIterator[ServerNode]:
+        raft = FakeRaft(prompt=True)
+        node = node_of(tmp_path, raft, certificates=files, **options)
+        await node.start()
+        assert node.listener is not None
+        raft.members = (model.Member("n1", "127.0.0.1:1", node.listener.address, "a", True),)
+        try:
+            yield node
+        finally:
+            await node.stop()
+
+    return served
+
+
+def client(node: ServerNode, files: CertificateFiles | None = None, server_name: str = "") -> kvstore.Client:
+    assert node.listener is not None
+    if files is None:
+        return kvstore.connect(node.listener.address, timeout_s=PATIENCE_S)
+    url = f"kvstore://{node.listener.address}?ca={files.ca}"
+    if files.certificate:
+        url += f"&certificate={files.certificate}"
+    if server_name:
+        url += f"&server_name={server_name}"
+    return kvstore.connect(url, timeout_s=PATIENCE_S)
+
+
+def refused(node: ServerNode) -> set[str]:
+    """Return the codes with which the node has refused connections."""
+    stats = node.listener_stats()
+    assert stats is not None
+    return set(dict(stats.junk))
+
+
+async def is_served(kv: kvstore.Client) -> bool:
+    with suppress(Refused):
+        await kv.get(b"a")
+        return True
+    return False
+
+
+async def test_a_client_with_a_certificate_is_served(pki: Pki, serve: Serve) -> None:
+    async with serve(pki.files("n1")) as node:
+        for server_name in ("", "kvstore", "n1"):
+            async with client(node, pki.files("shop"), server_name) as kv:
+                await kv.get(b"a")
+                assert (await kv.status()).tls == "required"
+
+
+async def test_all_others_are_told_at_once_what_is_wrong(pki: Pki, serve: Serve) -> None:
+    async with serve(pki.files("n1")) as node:
+        for files, server_name, code in (
+            (None, "", "tls_required"),
+            (pki.files(), "", "certificate_missing"),
+            (pki.files(ca="stranger"), "", "certificate_untrusted"),
+            (pki.files("shop"), "n2", "certificate_mismatch"),
+            (pki.files("n1-stranger"), "", "certificate_untrusted"),
+            (pki.files("n1-expired"), "", "certificate_expired"),
+            (pki.files("n1-early"), "", "certificate_refused"),
+        ):
+            async with client(node, files, server_name) as kv:
+                with pytest.raises(Refused) as caught:
+                    await kv.get(b"a")
+                assert caught.value.code == code
+        await until(
+            lambda: (
+                refused(node)
+                == {
+                    "tls_required",
+                    "certificate_missing",
+                    "certificate_untrusted",
+                    "certificate_refused",
+                    "certificate_expired",
+                    "certificate_not_valid_yet",
+                }
+            )
+        )
+
+
+async def test_a_client_with_tls_is_told_that_the_node_has_none(pki: Pki, serve: Serve) -> None:
+    async with serve(None) as node, client(node, pki.files("shop")) as kv:
+        with pytest.raises(Refused, match="kvstore serve --certs") as caught:
+            await kv.get(b"a")
+        assert caught.value.code == "tls_not_offered"
+        await until(lambda: refused(node) == {"tls_not_offered"})
+
+
+async def test_while_certificates_are_introduced_everybody_is_served(pki: Pki, serve: Serve) -> None:
+    async with serve(pki.files("n1"), insecure=True) as node:
+        for files in (None, pki.files(), pki.files("shop")):
+            async with client(node, files) as kv:
+                await kv.get(b"a")
+                assert (await kv.status()).tls == "optional"
+                stats = node.listener_stats()
+                assert stats is not None
+                assert stats.plain == (files is None)
+
+
+async def test_health_and_metrics_come_by_https_and_on_loopback_also_by_http(pki: Pki, serve: Serve) -> None:
+    async with serve(pki.files("n1"), http_listen="127.0.0.1:0") as node:
+        assert node.http is not None
+        host, _, port = node.http.address.rpartition(":")
+        for context in (None, ssl.create_default_context(cafile=pki.files().ca)):
+            reader, writer = await asyncio.open_connection(host, int(port), ssl=context)
+            writer.write(b"GET /metrics HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n")
+            answer = (await reader.read()).decode()
+            writer.close()
+            assert "\nkvstore_certificate_expiry_seconds 3.15" in answer  # a year
+
+
+async def test_a_renewed_certificate_is_shown_without_a_restart(
+    pki: Pki, serve: Serve, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(certificates, "POLL_S", 0.0)
+    own = tmp_path / "own"
+    own.mkdir()
+    shutil.copy2(pki.path / "ca.pem", own / "ca.pem")
+
+    def renew(name: str) -> None:
+        for ending in ("key", "pem"):
+            shutil.copy2(pki.path / f"{name}.{ending}", own / f"n1.{ending}")
+
+    renew("n1-expired")
+    files = CertificateFiles(*(f"{own}/{name}" for name in ("ca.pem", "n1.pem", "n1.key")))
+    async with serve(files) as node, client(node, pki.files("shop")) as kv:
+        with pytest.raises(Refused) as caught:
+            await kv.get(b"a")
+        assert caught.value.code == "certificate_expired"
+        renew("n1")
+        async with asyncio.timeout(PATIENCE_S):
+            while not await is_served(kv):  # for a moment, the client still believes the refusal
+                await asyncio.sleep(0.01)
+        renew("n1-expired")
+        await kv.get(b"a")  # the connection is open
+
+
+async def test_a_node_does_not_start_with_wrong_files(pki: Pki, tmp_path: Path) -> None:
+    for files, code in ((pki.files("n2"), "certificate_mismatch"), (pki.files("n1-stranger"), "certificate_untrusted")):
+        with pytest.raises(StartupError) as caught:
+            await node_of(tmp_path, FakeRaft(), certificates=files).start()
+        assert caught.value.code == code
+
+
+async def test_with_a_certificate_a_node_may_be_reached_by_others(pki: Pki, serve: Serve) -> None:
+    async with serve(pki.files("n1"), client_listen="0.0.0.0:0"):
+        pass
+
+
+def test_a_node_warns_once_a_day_before_its_certificate_expires(pki: Pki) -> None:
+    world, log = World(), RecordingLog()
+    certificate = NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False)
+    valid_until_s = certificate.tls.contexts.get().valid_until_s
+    world.jumped_ms = int((valid_until_s - WARN_S - 3 * 86400) * 1000) - world.wall_ms()
+    certificate.start("127.0.0.1:7421")
+    world.advance(2 * 86400)
+    assert log.names() == []
+    world.advance(3 * 86400)
+    assert log.names() == ["certificate_expires"] * 2
+    world.advance(WARN_S)
+    assert log.names()[-2:] == ["certificate_expired"] * 2
+    certificate.stop()
+
+
+def test_a_node_with_a_wrong_clock_says_so(pki: Pki) -> None:
+    world, log = World(), RecordingLog()  # its clock is years behind
+    NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False).start("")
+    assert log.names() == ["certificate_not_valid_yet"]
+
+
+def test_a_node_says_if_clients_will_not_find_its_address_in_the_certificate(pki: Pki) -> None:
+    for address, lines in (
+        ("127.0.0.1:1", []),
+        ("[::1]:1", []),
+        ("n1:1", []),
+        ("10.0.0.1:1", ["certificate_lacks_address"]),
+        ("shop.example:1", ["certificate_lacks_address"]),
+    ):
+        world, log = World(), RecordingLog()
+        certificate = NodeCertificate("n1", pki.files("n1"), virtual_environment(world), log, accepts_plain=False)
+        world.jumped_ms = int(certificate.tls.contexts.get().valid_from_s * 1000) - world.wall_ms()
+        certificate.start(address)
+        assert log.names() == lines

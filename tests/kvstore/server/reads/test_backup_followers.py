@@ -1,0 +1,57 @@
+"""How long a compaction waits for the followers of backups."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from kvstore.protocol.model import COMPACTION_WAIT_S, ReadChanges
+from kvstore.server.reads.backup_followers import ALIVE_S, BackupFollowers
+from kvstore.state.backup_notes import BackupNotes
+
+
+class Leader:
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.machine: Any = SimpleNamespace(revision=100, compacted_revision=0, backups=BackupNotes())
+        clock: Any = SimpleNamespace(monotonic=lambda: self.now, wall_ms=lambda: 10**9)
+        self.followers = BackupFollowers(clock, lambda: self.machine)
+
+    def waited_s(self, revision: int, *polls: ReadChanges) -> float:
+        began = self.now
+        while True:
+            for poll in polls:
+                self.followers.asked(poll)
+            if not self.followers.hold_back(revision):
+                return self.now - began
+            self.now += 1
+
+
+def test_a_compaction_waits_for_the_slowest_follower_but_not_for_ever() -> None:
+    leader, polls = Leader(), (ReadChanges(50, follower=1), ReadChanges(follower=1), ReadChanges(101, follower=2))
+    assert leader.waited_s(49, *polls) == leader.waited_s(101, *polls) == 0
+    for revision in (50, 100):  # each has its own wait
+        assert leader.waited_s(revision, *polls) == COMPACTION_WAIT_S
+        leader.machine.compacted_revision = revision
+
+
+def test_a_compaction_that_was_given_up_does_not_shorten_a_later_wait() -> None:
+    leader, poll = Leader(), ReadChanges(50)
+    leader.followers.asked(poll)
+    assert leader.followers.hold_back(60)
+    leader.now += 3600
+    assert leader.waited_s(60, poll) == COMPACTION_WAIT_S
+
+
+def test_a_dead_follower_is_forgotten() -> None:
+    leader = Leader()
+    leader.followers.asked(ReadChanges(50))
+    assert leader.waited_s(100) == ALIVE_S
+
+
+def test_a_new_leader_waits_only_if_there_was_a_follower() -> None:
+    leader = Leader()
+    for followed_ms, wait_s in ((0, 0), (1, 0), (10**9, ALIVE_S)):
+        leader.machine.backups = BackupNotes(followed_ms=followed_ms)
+        leader.followers.began_to_lead()
+        assert leader.waited_s(100) == wait_s

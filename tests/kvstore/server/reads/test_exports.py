@@ -1,0 +1,221 @@
+"""Exports contain all records of one moment, page by page, whatever happens meanwhile. Also tests
+backups made from them."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import io
+from collections.abc import AsyncIterator, Callable, Iterator
+from pathlib import Path
+from random import Random
+from typing import Any, cast
+
+import pytest
+
+import kvstore
+from kvstore import Client, Put, Refused, Unavailable
+from kvstore.backup.format import Records, read_backup
+from kvstore.backup.take import _ATTEMPTS_MAX, back_up
+from kvstore.protocol import codec, model
+from kvstore.protocol.errors import error_for
+from kvstore.protocol.model import ErrorResult, ExportPage, Member, Record
+from kvstore.server.reads.exports import EXPORTS_MAX, IDLE_S, Exports
+from kvstore.state.machine import DATA, Machine
+from kvstore.state.storage.storage import OpenStorage, RocksStorage, StorageFailed
+from tests.fakes.storage import MemoryDisk
+from tests.kvstore.server.fakes import World, virtual_environment
+from tests.kvstore.state.model import entry
+
+COUNT = 10
+
+
+class Bench:
+    """The exports of one node, with a real state machine."""
+
+    def __init__(self, open_storage: OpenStorage, path: str) -> None:
+        self.machine = Machine(open_storage, path)
+        self.world = World()
+        self.exports = Exports(virtual_environment(self.world), lambda: self.machine)
+        self.put(b"old", range(COUNT))
+
+    def put(self, value: bytes, numbers: range) -> None:
+        for number in numbers:
+            self.machine.apply(self.machine.applied_index + 1, 1, DATA, entry(1, [Put(b"%02d" % number, value)]))
+
+    def read(self, export: int = 0, page: int = 0, limit: int = 4) -> ExportPage:
+        result = codec.decode_result(self.exports.read(model.Export(export, page, limit)))
+        if isinstance(result, ErrorResult):
+            raise error_for(result.code, result.message)
+        assert isinstance(result, ExportPage)
+        return result
+
+
+@pytest.fixture(params=["rocksdb", "memory"])
+def bench(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Bench]:
+    bench = Bench(RocksStorage if request.param == "rocksdb" else MemoryDisk().open, str(tmp_path / "state"))
+    yield bench
+    bench.exports.stop()
+    bench.machine.close()
+
+
+def test_an_export_shows_the_moment_when_it_began(bench: Bench) -> None:
+    first = bench.read()
+    bench.put(b"new", range(COUNT + 5))
+    second = bench.read(first.export, 1)
+    third = bench.read(first.export, 2)
+    records = [*first.records, *second.records, *third.records]
+    assert [(record.key, record.value) for record in records] == [(b"%02d" % number, b"old") for number in range(COUNT)]
+    assert [page.more for page in (first, second, third)] == [True, True, False]
+    assert {page.revision for page in (first, second, third)} == {COUNT}
+    assert first.size_bytes == sum(len(record.key) + 33 + len(record.value) for record in records)
+
+
+def test_only_the_last_page_can_be_read_again(bench: Bench) -> None:
+    first = bench.read()
+    assert bench.read(first.export, 0) == first
+    second = bench.read(first.export, 1)
+    last = bench.read(first.export, 2)
+    assert last == bench.read(first.export, 2) != second
+    for export, page in ((first.export, 0), (first.export, 3), (first.export + 1, 0)):
+        with pytest.raises(Refused) as caught:
+            bench.read(export, page)
+        assert caught.value.code == "export_ended"
+
+
+def test_an_export_that_nobody_reads_ends(bench: Bench) -> None:
+    left, used = bench.read(), bench.read()
+    for page in (1, 2):
+        bench.world.advance(IDLE_S * 0.8)
+        used = bench.read(used.export, page)
+    with pytest.raises(Refused):
+        bench.read(left.export, 1)
+
+
+def test_the_number_of_open_exports_is_bounded(bench: Bench) -> None:
+    for _ in range(3 * EXPORTS_MAX):
+        assert not bench.read(limit=COUNT).more
+    assert len(bench.exports._under_way) <= 2 * EXPORTS_MAX
+    for _ in range(EXPORTS_MAX):
+        bench.read()
+    with pytest.raises(Unavailable) as caught:
+        bench.read()
+    assert caught.value.code == "overloaded"
+
+
+def test_an_installed_snapshot_ends_exports(bench: Bench, tmp_path: Path) -> None:
+    """The storage below them has been closed, so nothing may refer to it any more."""
+    first = bench.read()
+    checkpoint = str(tmp_path / "checkpoint")
+    bench.machine.checkpoint(checkpoint)
+    bench.machine.restore(checkpoint)
+    with pytest.raises(Refused) as caught:
+        bench.read(first.export, 1)
+    assert caught.value.code == "export_ended"
+    assert bench.read().records == first.records
+
+
+def test_a_failing_disk_ends_an_export_with_an_error(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
+    def scan(*_: object) -> Iterator[tuple[bytes, bytes]]:
+        yield from pairs[:6]
+        raise StorageFailed(errno.EIO, "the disk is broken")
+
+    pairs = list(bench.machine._records.scan(b"", b""))
+    monkeypatch.setattr("kvstore.state.mvcc.Records.scan", scan)
+    first = bench.read()
+    with pytest.raises(StorageFailed):
+        bench.read(first.export, 1)
+    with pytest.raises(Refused) as caught:
+        bench.read(first.export, 1)
+    assert caught.value.code == "export_ended"
+
+
+# --- backups ----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_backup_succeeds_while_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Like a store that is written faster than it can be read."""
+    monkeypatch.setattr("kvstore.server.reads.exports.PAGE_RECORDS", 100)
+    async with kvstore.open_embedded(tmp_path / "store") as kv:
+        for start in range(0, 3000, 1000):
+            await kv.txn(success=[Put(b"%04d" % number, b"before") for number in range(start, start + 1000)])
+
+        async def write_and_forget() -> None:
+            revision = (await kv.put(b"%04d" % Random(1).randrange(3000), b"after")).revision
+            await kv.compact(revision)
+
+        async def beside(work: Callable[..., None], *arguments: Any) -> None:
+            await write_and_forget()
+            work(*arguments)
+
+        file = io.BytesIO()
+        made = await back_up(kv, file, "test", in_thread=beside)
+    assert (made.revision, made.records) == (3, 3000)
+    assert values_in(file) == {b"before"}
+
+
+def values_in(file: io.BytesIO) -> set[bytes]:
+    file.seek(0)
+    return {record.value for chunk in read_backup(file) if isinstance(chunk, Records) for record in chunk.records}
+
+
+class Nodes:
+    """A client of n1 (the leader), n2, n3, and n4, which is down. Each node has two pages, with its own address as the
+    value. `fails` decides what happens when a page is requested."""
+
+    def __init__(self, fails: Callable[[str, int], kvstore.KvError | None]) -> None:
+        self.fails = fails
+        self.asked: list[tuple[str, int]] = []
+
+    async def status(self, address: str = "") -> Any:
+        members = tuple(Member(name, f"{name}:1", f"{name}:2", "", True) for name in ("n1", "n2", "n3", "n4"))
+        return model.NodeStatus(
+            name="n1", cluster_id="c", role="leader", leader="n1", leader_client_address="n1:2", term=1,
+            commit_index=1, applied_index=1, last_index=1, durable_index=1, revision=1, members=members,
+            peers=tuple(model.PeerStatus(member.name, member.name != "n4", 1) for member in members[1:]),
+        )  # fmt: skip
+
+    async def export(self, export: int = 0, page: int = 0, *, address: str) -> ExportPage:
+        self.asked.append((address, page))
+        await asyncio.sleep(0)
+        error = self.fails(address, page)
+        if error is not None:
+            raise error
+        return ExportPage(7, 1, 0, (Record(b"%d" % page, address.encode(), 1, 1, 1),), page == 0)
+
+    async def leases(self) -> AsyncIterator[int]:
+        yield 1
+
+    async def access_list(self) -> tuple[model.AccessKey, ...]:
+        return ()
+
+    async def certificates_revoked(self) -> dict[str, int]:
+        return {}
+
+    async def lease_status(self, lease: int) -> model.LeaseStatus:
+        return model.LeaseStatus(lease, 5000, 4000, 1)
+
+    async def back_up(self) -> io.BytesIO:
+        file = io.BytesIO(b"before")
+        file.seek(6)
+        await back_up(cast(Client, self), file, "test")
+        assert file.getvalue().startswith(b"before")
+        return io.BytesIO(file.getvalue()[6:])
+
+
+@pytest.mark.parametrize(
+    "error",
+    [Unavailable("it is gone"), Refused("it has a new state", code="export_ended")],
+    ids=lambda error: error.code,
+)
+async def test_a_backup_that_loses_its_node_starts_again_on_another(error: kvstore.KvError) -> None:
+    nodes = Nodes(lambda address, page: error if (address, page) == ("n2:2", 1) else None)
+    assert values_in(await nodes.back_up()) == {b"n3:2"}, "nothing of the first attempt is left"
+    assert nodes.asked == [("n2:2", 0), ("n2:2", 1), ("n3:2", 0), ("n3:2", 1)]
+
+
+async def test_a_backup_fails_when_no_node_can_provide_it() -> None:
+    nodes = Nodes(lambda _address, _page: Unavailable("it is gone"))
+    with pytest.raises(Unavailable, match="it is gone"):
+        await nodes.back_up()
+    assert [address for address, _ in nodes.asked] == ["n2:2", "n3:2", "", "n2:2", "n3:2", ""][:_ATTEMPTS_MAX]

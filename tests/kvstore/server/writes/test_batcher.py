@@ -1,0 +1,480 @@
+"""The batcher: requests share an entry, answers go to the right request, and everything is bounded. Also log time, and
+the leader's regular work."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec import Raw
+
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
+from kvstore.server.access.admin_keys import AdminKeys
+from kvstore.server.reads.backup_followers import BackupFollowers
+from kvstore.server.redis_clock import RedisClock
+from kvstore.server.slow_requests import SlowRequests
+from kvstore.server.writes import batcher as batcher_module
+from kvstore.server.writes.batcher import Batcher, operations_in
+from kvstore.server.writes.log_clock import LogClock
+from kvstore.server.writes.maintenance import Maintenance
+from kvstore.state.access.keys import Access
+from tests.kvstore.server.fakes import (
+    Answers,
+    FakeMachine,
+    FakeRaft,
+    FakeStatus,
+    RecordingLog,
+    World,
+    time_shares,
+    virtual_environment,
+)
+
+
+def put(request_id: int, key: bytes = b"k", value: bytes = b"v", session: int = 9) -> codec.Write:
+    request = codec.encode_request(model.Put(key, value))
+    return codec.Write(request_id, session, request_id, 1, Raw(request))
+
+
+def failure(request_id: int, error: KvError) -> codec.Failure:
+    return codec.Failure(request_id, error.code, error.message)
+
+
+class Setup:
+    def __init__(self, prompt: bool = False) -> None:
+        self.world = World()
+        self.env = virtual_environment(self.world)
+        self.raft = FakeRaft(prompt)
+        self.log_clock = LogClock(self.world, 0)
+        self.log_clock.begin()
+        self.time = time_shares(self.world)
+        self.pressure: list[bool] = []
+        slow = SlowRequests(self.env.clock, lambda: Access({}, 0))
+        redis_clock = RedisClock(self.world, self.raft)
+        self.batcher = Batcher(
+            self.env,
+            self.raft,
+            self.log_clock,
+            redis_clock,
+            failure,
+            self.pressure.append,
+            slow,
+            self.time,
+        )
+        self.raft.on_leadership = self.batcher.leadership_changed
+        self.raft.on_applied = lambda: self.log_clock.observe(
+            self.raft.machine.log_time_ms, self.raft.machine.stamped_index
+        )
+        self.answers = Answers()
+
+    def submit(self, *ids: int) -> None:
+        for request_id in ids:
+            self.batcher.submit(put(request_id, b"key%d" % request_id), self.answers)
+
+    def sizes(self) -> list[int]:
+        """The number of requests in each proposed entry."""
+        return [len(codec.decode_batch(payload).items) for payload, _ in self.raft.proposed]
+
+
+def test_requests_of_one_turn_share_an_entry_and_get_their_own_answers() -> None:
+    setup = Setup()
+    setup.submit(*range(1, 6))
+    assert setup.raft.proposed == []
+    setup.world.turn()
+    assert setup.sizes() == [5]
+    setup.raft.commit()
+    assert setup.answers.ids == [1, 2, 3, 4, 5]
+    assert [setup.answers.result(i) for i in range(5)] == [model.PutResult(revision) for revision in range(1, 6)]
+    assert [item.session for item in setup.raft.machine.batches[0].items] == [9] * 5
+    assert [item.seq for item in setup.raft.machine.batches[0].items] == [1, 2, 3, 4, 5]
+    assert (setup.batcher.waiting, setup.batcher.in_flight) == (0, 0)
+
+
+def test_at_most_four_entries_are_in_flight_and_the_rest_waits_together() -> None:
+    setup = Setup()
+    for request_id in range(1, 20):
+        setup.submit(request_id)
+        setup.world.turn()
+    assert setup.sizes() == [1, 1, 1, 1]
+    assert setup.batcher.waiting == 15
+    setup.raft.commit()
+    setup.world.turn()
+    assert setup.sizes() == [1, 1, 1, 15]
+    setup.raft.commit(4)
+    assert setup.answers.ids == list(range(1, 20))
+
+
+def test_an_entry_is_bounded_in_size_and_a_larger_request_travels_alone() -> None:
+    setup = Setup()
+    half = b"x" * (batcher_module.ENTRY_BYTES_MAX // 2 - 1000)
+    values = [half, half, half, b"x" * (batcher_module.ENTRY_BYTES_MAX + 1), b"small"]
+    for position, value in enumerate(values):
+        setup.batcher.submit(put(position + 1, b"k%d" % position, value), setup.answers)
+    setup.world.turn()
+    assert setup.sizes() == [2, 1, 1, 1]
+    assert all(len(payload) <= batcher_module.ENTRY_BYTES_MAX for payload, _ in setup.raft.proposed[:2])
+    setup.raft.commit(4)
+    assert setup.answers.ids == [1, 2, 3, 4, 5]
+
+
+def test_the_writes_of_one_key_do_not_keep_others_from_the_front_of_an_entry() -> None:
+    """Behind the costly requests of one key, all others were sent back for ever, even the removal of that key."""
+    setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
+    for request_id in range(1, 10):
+        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+    setup.world.turn()
+    setup.batcher.submit(put(20), setup.answers, caller=8)
+    setup.submit(30, 31)
+    setup.raft.commit()
+    setup.world.turn()
+    setup.raft.commit(4)
+    assert setup.answers.ids == [1, 2, 3, 4, 20, 30, 31, 5]
+
+
+def test_after_a_slow_entry_a_key_has_only_one_under_way() -> None:
+    setup, large = Setup(), b"x" * (batcher_module.ENTRY_BYTES_MAX // 2)
+    for request_id in range(1, 10):
+        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+    setup.world.turn()
+    setup.world.advance(1.5)
+    setup.time.charge(7, 1.5, setup.world.now_s)
+    setup.raft.commit(4)
+    setup.world.turn()
+    setup.submit(20)
+    setup.world.turn()
+    setup.raft.commit(2)
+    assert setup.answers.ids == [1, 2, 3, 4, 5, 20]
+    for _ in range(4):
+        setup.world.turn()
+        assert setup.sizes() == [1]
+        setup.raft.commit()
+    setup.world.advance(31)
+    for request_id in (10, 11):
+        setup.batcher.submit(put(request_id, value=large), setup.answers, caller=7)
+    setup.world.turn()
+    assert setup.sizes() == [1, 1]
+
+
+def test_an_entry_holds_a_bounded_number_of_requests() -> None:
+    setup = Setup()
+    count = batcher_module.ENTRY_OPERATIONS_MAX + 3
+    setup.submit(*range(1, count + 1))
+    setup.world.turn()
+    assert setup.sizes() == [batcher_module.ENTRY_OPERATIONS_MAX, 3]
+
+
+def test_a_transaction_takes_as_much_of_an_entry_as_its_operations() -> None:
+    setup = Setup()
+    third = model.Txn(success=(model.Put(b"k", b"v"),) * (batcher_module.ENTRY_OPERATIONS_MAX // 3))
+    for request_id, caller in enumerate([7, 7, 7, 8, 8], 1):
+        setup.batcher.submit(put(request_id), setup.answers, caller=caller, operations=operations_in(third))
+    setup.world.turn()
+    assert setup.sizes() == [2, 2, 1]
+
+
+def test_pressure_begins_at_the_high_mark_and_ends_at_the_low_one() -> None:
+    setup = Setup()
+    for request_id in range(1, 5):  # fill all entries that may be in flight
+        setup.submit(request_id)
+        setup.world.turn()
+    large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
+    request_id = 5
+    while not setup.pressure:
+        setup.batcher.submit(put(request_id, b"k", large), setup.answers)
+        request_id += 1
+    assert setup.pressure == [True]
+    assert request_id - 5 == 17  # just past 16 MiB
+    while setup.pressure == [True]:
+        setup.raft.commit()
+        setup.world.turn()
+    assert setup.pressure == [True, False]
+    assert setup.batcher.waiting == 8
+
+
+def test_requests_beyond_the_hard_limit_are_refused_as_overloaded() -> None:
+    setup = Setup()
+    large = b"x" * (batcher_module.ENTRY_BYTES_MAX - 1000)
+    for request_id in range(1, 70):
+        setup.batcher.submit(put(request_id, b"k", large), setup.answers)
+    refused = [frame for frame in setup.answers.frames if isinstance(frame, codec.Failure)]
+    assert [frame.code for frame in refused] == ["overloaded"] * len(refused)
+    assert refused[0].id == 65
+    setup.world.turn()
+    while setup.raft.proposed:
+        setup.raft.commit()
+        setup.world.turn()
+    assert sorted(setup.answers.ids) == list(range(1, 70)), "each request has exactly one answer"
+
+
+def test_losing_leadership_refuses_only_waiting_requests() -> None:
+    setup = Setup()
+    for request_id in range(1, 5):
+        setup.submit(request_id)
+        setup.world.turn()
+    setup.submit(5, 6)
+    proposed = list(setup.raft.proposed)
+    setup.raft.lose_leadership()
+    assert setup.answers.ids == [5, 6]
+    assert {frame.code for frame in setup.answers.frames if isinstance(frame, codec.Failure)} == {"not_leader"}
+    for _, done in proposed:
+        done(None, OutcomeUnknown("leadership was lost", code="outcome_unknown"))
+    assert setup.answers.ids == [5, 6, 1, 2, 3, 4]
+    assert setup.answers.failure().code == "outcome_unknown"
+    assert setup.batcher.in_flight == 0
+
+
+def test_a_leader_that_cannot_propose_for_a_moment_keeps_waiting_requests() -> None:
+    setup = Setup(prompt=True)
+    setup.raft.accepting = False
+    setup.submit(1, 2)
+    setup.world.advance(1.0)
+    assert setup.answers.frames == []
+    setup.raft.accepting = True
+    setup.world.advance(0.1)
+    assert setup.answers.ids == [1, 2]
+    assert setup.answers.result() == model.PutResult(2)
+
+
+def test_a_leader_that_cannot_propose_for_long_refuses_waiting_requests() -> None:
+    setup = Setup()
+    setup.raft.accepting = False
+    setup.submit(1)
+    setup.world.advance(4.0)
+    assert setup.answers.failure().code == "unavailable"
+    assert setup.batcher.waiting == 0
+
+
+def test_a_refused_proposal_answers_each_of_its_requests() -> None:
+    setup = Setup()
+    setup.submit(1, 2, 3)
+    setup.world.turn()
+    _, done = setup.raft.proposed.pop()
+    done(None, Unavailable("the disk is full", code="storage_failed"))
+    assert [frame.code for frame in setup.answers.frames if isinstance(frame, codec.Failure)] == ["storage_failed"] * 3
+
+
+def test_a_stop_refuses_waiting_requests_and_completes_those_in_flight() -> None:
+    setup = Setup()
+    for request_id in range(1, 6):
+        setup.submit(request_id)
+        setup.world.turn()
+    idle: list[bool] = []
+    setup.batcher.stop(lambda: idle.append(True))
+    assert setup.answers.ids == [5]
+    assert setup.answers.failure().code == "shutting_down"
+    setup.submit(6)
+    assert setup.answers.failure().code == "shutting_down"
+    assert idle == []
+    setup.raft.commit(4)
+    assert idle == [True]
+
+
+# --- log time ---------------------------------------------------------------------------------------------------------
+
+
+def test_log_time_follows_the_wall_clock_under_steady_pipelined_load() -> None:
+    setup = Setup()
+    start = setup.world.wall_ms()
+    for request_id in range(1, 2001):  # always three entries in flight; each is applied 3 ms after its stamp
+        setup.submit(request_id)
+        setup.world.advance(0.001)
+        if request_id > 3:
+            setup.raft.commit()
+    passed = setup.world.wall_ms() - start
+    assert passed - 5 <= setup.raft.machine.log_time_ms - start <= passed
+
+
+def test_a_wall_clock_that_jumps_ahead_moves_log_time_by_one_percent_at_most() -> None:
+    world = World()
+    clock = LogClock(world, 0)
+    clock.begin()
+    first = clock.stamp()
+    world.jumped_ms += 3_600_000
+    world.advance(10.0)
+    assert first + 10_000 <= clock.stamp() <= first + 10_100
+
+
+def test_writes_wait_until_log_time_is_known() -> None:
+    """Otherwise a leader's first entry would have a stamp that is too early, and its session would expire at once."""
+    setup = Setup()
+    setup.log_clock.forget_own()
+    setup.submit(1)
+    setup.world.advance(0.02)
+    assert setup.raft.proposed == []
+    setup.log_clock.begin()
+    setup.world.advance(0.02)
+    assert setup.sizes() == [1]
+
+
+def test_log_time_is_unknown_until_the_log_has_been_replayed() -> None:
+    world = World()
+    world.jumped_ms += 3_600_000
+    clock = LogClock(world, 0)
+    assert not clock.is_known  # the rest of the log may contain any log time
+    assert clock.now_ms() == 0
+    clock.observe(5_000, 1)
+    assert clock.is_known
+    world.advance(1.0)
+    assert clock.stamp() == 6_010
+    clock.forget_own()
+    assert clock.now_ms() == 6_010
+
+
+def test_a_successor_with_a_clock_ahead_counts_from_the_applied_log_time() -> None:
+    world = World()
+    world.jumped_ms += 3_600_000
+    clock = LogClock(world, 5_000)
+    world.advance(1.0)
+    clock.observe(6_000, 1)
+    world.advance(2.0)
+    clock.forget_own()
+    world.advance(1.0)
+    # This includes the time before it led. So a change of leaders makes no lease last longer.
+    assert clock.stamp() == 9_030
+
+
+def test_log_time_does_not_jump_after_a_pause() -> None:
+    """Otherwise a lease that was granted at the end of the pause would lose the time of the whole pause."""
+    world = World()
+    clock = LogClock(world, 5_000)
+    clock.observe(6_000, 1)
+    world.advance(10.0)
+    clock.observe(6_000, 2)  # the leader's wall clock is behind
+    world.advance(1.0)
+    clock.observe(6_000, 2)  # the entries applied since then say nothing about time
+    assert clock.now_ms() == 7_010
+    clock.forget_own()
+    assert clock.now_ms() == 7_010
+
+
+def test_log_time_moves_on_when_a_slow_clock_has_been_set_right() -> None:
+    """The leader's own stamps were below log time. If it counted from them, log time would not
+    move for as long again."""
+    world = World()
+    clock = LogClock(world, world.wall_ms())
+    start_ms = world.wall_ms()
+    world.jumped_ms -= 100_000
+    for index in range(1, 11):
+        world.advance(1.0)
+        clock.stamp()
+        clock.observe(start_ms, index)  # an entry with an earlier stamp does not change log time
+    world.jumped_ms += 100_000
+    world.advance(1.0)
+    assert start_ms + 1_000 <= clock.stamp() <= start_ms + 1_020
+
+
+def test_a_wall_clock_that_jumps_back_never_takes_log_time_back() -> None:
+    world = World()
+    clock = LogClock(world, 0)
+    clock.begin()
+    first = clock.stamp()
+    world.jumped_ms -= 3_600_000
+    world.advance(5.0)
+    assert clock.stamp() == first
+
+
+def test_stamps_of_an_earlier_leadership_do_not_count() -> None:
+    world = World()
+    clock = LogClock(world, 1_000)
+    world.advance(100.0)
+    assert clock.stamp() == 102_000
+    world.advance(1.0)
+    assert clock.stamp() == 103_010
+    clock.forget_own()
+    assert clock.stamp() == 1_000 + 102_010
+
+
+# --- regular work of the leader ---------------------------------------------------------------------------------------
+
+
+def maintenance_of(setup: Setup, followers: BackupFollowers | None = None) -> tuple[Maintenance, RecordingLog]:
+    log = RecordingLog()
+    keys = AdminKeys(setup.env.files, setup.env.clock, log, "data", None)
+    followers = followers or BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
+    maintenance = Maintenance(
+        setup.env, setup.raft, lambda: setup.raft.machine, setup.log_clock, setup.batcher, log, keys, followers
+    )
+    maintenance.start()
+    return maintenance, log
+
+
+def test_the_leader_proposes_one_expiry_and_one_compaction_at_a_time() -> None:
+    setup = Setup()
+    maintenance, log = maintenance_of(setup)
+    setup.raft.machine.expiry_from_ms = 1
+    setup.raft.machine.compaction = 42
+    setup.world.advance(5.5)
+    requests = [item.request for payload, _ in setup.raft.proposed for item in codec.decode_batch(payload).items]
+    assert requests == [model.ExpireSessions(), model.Compact(42)]
+    setup.raft.commit(len(setup.raft.proposed))
+    setup.world.advance(5.0)
+    assert setup.raft.proposed == []
+    setup.raft.machine.expiry_from_ms = 1
+    setup.world.advance(1.0)
+    assert setup.sizes() == [1]
+    maintenance.stop()
+    assert log.events == []
+
+
+def test_an_automatic_compaction_waits_for_a_follower_of_backups() -> None:
+    setup = Setup()
+    followers = BackupFollowers(setup.env.clock, lambda: setup.raft.machine)
+    maintenance, _ = maintenance_of(setup, followers)
+    setup.raft.machine.compaction = setup.raft.machine.revision = 42
+    for needed, proposed in ((42, []), (43, [1])):
+        followers.asked(model.ReadChanges(needed))
+        setup.world.advance(3.0)
+        assert setup.sizes() == proposed
+    maintenance.stop()
+
+
+def test_leases_that_did_not_fit_into_one_entry_end_in_the_next() -> None:
+    setup = Setup()
+    setup.raft.prompt = True
+    maintenance, _ = maintenance_of(setup)
+    setup.raft.machine.leases_due = 3
+    setup.world.advance(1.1)
+    assert setup.raft.machine.leases_due == 0
+    requests = [item.request for batch in setup.raft.machine.batches for item in batch.items]
+    assert requests == [model.ExpireLeases()] * 3
+    maintenance.stop()
+
+
+def test_a_follower_does_no_maintenance_and_a_failed_task_is_logged() -> None:
+    setup = Setup()
+    maintenance, log = maintenance_of(setup)
+    setup.raft.machine.compaction = 42
+    setup.raft.accepting = setup.raft.is_leader = False
+    setup.world.advance(3.0)
+    assert setup.raft.proposed == []
+    setup.raft.accepting = setup.raft.is_leader = True
+    setup.world.advance(1.0)
+    _, done = setup.raft.proposed.pop()
+    done(None, OutcomeUnknown("lost"))
+    assert log.names() == ["maintenance_failed"]
+    setup.world.advance(1.0)
+    assert setup.sizes() == [1], "the leader tries again"
+    maintenance.stop()
+
+
+def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    setup = Setup()
+    monkeypatch.setattr(versions, "VERSION", 3)
+    monkeypatch.setattr(FakeMachine, "version", 2)
+    monkeypatch.setattr(FakeStatus, "common_version", 0)
+    maintenance, _ = maintenance_of(setup)
+    setup.world.advance(2.0)
+    assert setup.raft.proposed == [], "not all members were heard, or one of them does not know the version"
+    assert not maintenance.raises_version
+    monkeypatch.setattr(FakeStatus, "common_version", 4)
+    setup.raft.is_leader = setup.raft.accepting = False
+    setup.world.advance(2.0)
+    assert setup.raft.proposed == [], "this node does not lead"
+    setup.raft.is_leader = setup.raft.accepting = True
+    setup.world.advance(0.15)
+    ((payload, done),) = setup.raft.proposed
+    assert [item.request for item in codec.decode_batch(payload).items] == [model.RaiseVersion(3)]
+    setup.world.advance(1.0)
+    assert len(setup.raft.proposed) == 1, "one proposal at a time"
+    assert maintenance.raises_version
+    monkeypatch.setattr(FakeMachine, "version", 3)
+    done([codec.encode_result(model.DoneResult(0))], None)
+    assert not maintenance.raises_version

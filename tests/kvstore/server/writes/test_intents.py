@@ -1,0 +1,216 @@
+"""Transactions that take turns: real nodes and real clients, on a simulated network in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator
+from random import Random
+
+import pytest
+
+from kvstore import Add, Client, Conflict, Delete, Transaction
+from kvstore.client.transactions.intents import HOLD_S_MIN, Turn, _send
+from kvstore.protocol.intents import EndTurn, TakeTurn
+from kvstore.protocol.model import Block, RunCommands
+from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
+
+A, B = b"bank/a", b"bank/b"
+
+
+@pytest.fixture
+def cluster() -> Iterator[Cluster]:
+    with running(Cluster()) as cluster:
+        yield cluster
+        turns = [node._turns for node in cluster.nodes.values()]
+        cluster.until(lambda: not any(each._turns or each._held or each._readers or each.begun for each in turns))
+
+
+async def cancel(*tasks: asyncio.Future[None]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def number(txn: Transaction, key: bytes) -> int:
+    record = await txn.get(key)
+    return 0 if record is None else int(record.value)
+
+
+async def transfer(kv: Client, pause: Callable[[int], Awaitable[object]] | None = None, timeout: float = 5.0) -> int:
+    """Move 1 from A to B. Returns the number of attempts. `pause(attempt)` runs between the reads and the commit."""
+    attempts = 0
+
+    async def body(txn: Transaction) -> None:
+        nonlocal attempts
+        attempts += 1
+        txn.put(A, str(await number(txn, A) - 1))
+        txn.put(B, str(await number(txn, B) + 1))
+        if pause is not None:
+            await pause(attempts)
+
+    await kv.run_transaction(body, timeout=timeout)
+    return attempts
+
+
+async def hang_in_turn(kv: Client, other: Client, has_turn: asyncio.Event) -> None:
+    async def pause(attempt: int) -> None:
+        if attempt == 1:
+            await other.txn(success=[Add(A, 0)])
+        else:
+            has_turn.set()
+            await asyncio.sleep(3600)
+
+    await transfer(kv, pause)
+
+
+@pytest.mark.parametrize(("clients", "reachable"), [(1, NAMES), (200, NAMES), (4, ("n2",))])
+def test_200_transfers_commit_at_their_second_attempt_with_the_right_to_one_prefix(
+    cluster: Cluster, clients: int, reachable: tuple[str, ...]
+) -> None:
+    async def use() -> None:
+        await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
+        admin = cluster.client(*NAMES, name="admin")
+        await admin.access_add("bank", read=["bank/"], write=["bank/"], secret=SECRET)
+        kvs = [cluster.client(*reachable, name="bank") for _ in range(clients)]
+        attempts = await asyncio.gather(*(transfer(kvs[at % clients]) for at in range(200)))
+        assert max(attempts) == 2
+        assert [record.value async for record in admin.scan()] == [b"-200", b"200"]
+
+    cluster.do(use())
+
+
+@pytest.mark.parametrize("reads_range", [False, True])
+def test_a_slow_transaction_wins_against_a_writer_that_never_has_a_conflict(
+    cluster: Cluster, reads_range: bool
+) -> None:
+    attempts = Counter[str]()
+
+    async def slow(txn: Transaction) -> None:
+        attempts["slow"] += 1
+        await (txn.range(prefix="bank/") if reads_range else txn.get(A))
+        await asyncio.sleep(0.1)
+        txn.put(B, "slow")
+
+    async def fast(kv: Client) -> None:
+        while True:
+            await kv.add(A, 1)
+
+    async def use(kv: Client) -> None:
+        await kv.put(A, "0")
+        writers = [asyncio.ensure_future(fast(kv)) for _ in range(2)]
+        await kv.run_transaction(slow)
+        assert not any(writer.done() for writer in writers)
+        await cancel(*writers)
+
+    cluster.do(use(cluster.client(*NAMES)))
+    assert attempts["slow"] == 2
+
+
+@pytest.mark.parametrize("silently", [False, True])
+def test_a_client_that_dies_with_many_turns_delays_the_others_by_one_turn(cluster: Cluster, silently: bool) -> None:
+    async def use(dying: Client, other: Client) -> None:
+        has_turn = asyncio.Event()
+        tasks = [asyncio.ensure_future(hang_in_turn(dying, other, has_turn)) for _ in range(20)]
+        await has_turn.wait()
+        await asyncio.sleep(0.1)
+        cluster.network.kill("c1", silently=silently)
+        began = cluster.time.monotonic()
+        await transfer(other)
+        await transfer(other)
+        assert cluster.time.monotonic() - began < (HOLD_S_MIN + 0.1 if silently else 0.1)
+        await cancel(*tasks)
+
+    cluster.do(use(cluster.client(*NAMES), cluster.client(*NAMES)))
+
+
+def test_a_transaction_that_gets_no_turn_in_time_names_its_key(cluster: Cluster) -> None:
+    async def use(kv: Client) -> None:
+        has_turn = asyncio.Event()
+        holder = asyncio.ensure_future(hang_in_turn(kv, kv, has_turn))
+        await has_turn.wait()
+        with pytest.raises(Conflict, match=r"no turn within 0\.1 s.*key: bank/a") as caught:
+            await kv.run_transaction(loses, timeout=0.1)
+        assert caught.value.key == A
+        await cancel(holder)
+
+    async def loses(txn: Transaction) -> None:
+        await txn.get("other")
+        await txn.get(A)
+        await kv.txn(success=[Delete(A, B)])  # does not wait for a turn
+        txn.put("other", "")  # the holder does not read this, but writes A
+
+    kv = cluster.client(*NAMES)
+    cluster.do(use(kv))
+
+
+def test_a_change_of_leader_loses_no_transfer(cluster: Cluster) -> None:
+    async def use(kv: Client) -> None:
+        all_done = asyncio.gather(*(transfer(kv, lambda _: asyncio.sleep(0.01)) for _ in range(30)))
+        await asyncio.sleep(0.15)
+        assert cluster.nodes["n1"]._turns.begun
+        await kv.transfer_leader("n2")
+        await all_done
+        assert [record.value async for record in kv.scan()] == [b"-30", b"30"]
+
+    cluster.do(use(cluster.client(*NAMES)))
+
+
+def test_a_key_that_may_only_read_delays_no_write(cluster: Cluster) -> None:
+    async def use() -> None:
+        await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
+        admin, reader = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="reader")
+        await admin.access_add("reader", read=[""], write=["own/"], secret=SECRET)
+        await reader._answer(_send(reader, TakeTurn(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
+        began = cluster.time.monotonic()
+        await admin.put(A, "1")
+        assert cluster.time.monotonic() - began < 0.1
+        await reader._answer(_send(reader, EndTurn(1, 1), 5))
+
+    cluster.do(use())
+
+
+def test_a_key_that_hoards_turns_delays_no_transaction_outside_its_rights(cluster: Cluster) -> None:
+    async def use() -> None:
+        await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
+        admin, eve = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="eve")
+        await admin.access_add("eve", read=["eve"], write=["eve"], secret=SECRET)
+
+        def ask(kv: Client, session: int, *keys: bytes) -> asyncio.Future[object]:
+            call = _send(kv, TakeTurn(session, 1, keys, (), keys, 60_000, 2000), 60)
+            return asyncio.ensure_future(kv._answer(call))
+
+        hoarded = [ask(eve, session, b"eve") for session in range(4)]
+        await asyncio.sleep(0.1)
+        with_eve = ask(admin, 1, b"eve", A)
+        await asyncio.sleep(0.1)
+        began = cluster.time.monotonic()
+        assert max(await asyncio.gather(*(transfer(admin) for _ in range(20)))) == 2
+        assert cluster.time.monotonic() - began < 1
+        await asyncio.gather(*hoarded[:-1])
+        await asyncio.sleep(3)
+        await ask(admin, 2, A)  # passes as well, and still has its turn when those of eve are over
+        await asyncio.sleep(1.5)
+        assert not with_eve.done()
+        await asyncio.gather(with_eve, *hoarded)
+
+    cluster.do(use())
+
+
+def test_the_reads_of_a_gateway_that_is_told_early_see_the_writes_before_its_turn(cluster: Cluster) -> None:
+    def request(*command: bytes) -> RunCommands:
+        return RunCommands(b"redis/", (Block(0, 2, (command,)),))
+
+    async def use(kv: Client) -> None:
+        await kv.run_commands(request(b"SET", b"n", b"0"), writes=True)
+        first, second = Turn(kv, Random(1)), Turn(kv, Random(2))
+        await first.take([b"redis/0/n"], 5, 0)
+        taking = asyncio.ensure_future(second.take([b"redis/0/n"], 5, 0))
+        commit = first.commit(request(b"INCR", b"n"), 5)
+        await taking
+        assert not commit.done()
+        assert (await second.read(request(b"GET", b"n"), 5)).answers == (b"$1\r\n1\r\n",)
+        second.end()
+        await commit
+
+    cluster.do(use(cluster.client(*NAMES)))

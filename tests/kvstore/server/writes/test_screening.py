@@ -1,0 +1,107 @@
+"""Writes without the right do not reach the log, and no refusal hides that a write has taken effect."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec import Raw
+
+import kvstore
+from kvstore import OutcomeUnknown
+from kvstore.protocol import codec, model
+from kvstore.protocol.model import Add, Block, Put, RunCommands, Txn
+from kvstore.server.writes import screening
+from kvstore.server.writes.quota import Quota
+from tests.fakes.server import FakeCluster, FakeNode
+from tests.kvstore.server.access.test_access import ALL, Served, code_of, served
+from tests.kvstore.server.reads.watch_hub_setup import Asker
+from tests.kvstore.state.model import code_of as code_in
+from tests.patience import until
+
+LARGE = bytes(500_000)
+
+
+def send(cluster: Served, name: str, request: Any, session: int = 0, seq: int = 0) -> asyncio.Future[Any]:
+    """Hand a write to the node, in the name of an access key. The future gets the result, or the `Failure`."""
+    asker, answered = Asker(), asyncio.get_running_loop().create_future()
+    asker.actor = cluster.node.machine.access.by_name[name].number
+
+    def reply(answer: codec.ServerFrame) -> None:
+        answered.set_result(codec.decode_result(answer.result) if isinstance(answer, codec.Answer) else answer)
+
+    frame = codec.Write(1, session, seq, 1, Raw(codec.encode_request(request)))
+    cluster.node.handle(frame, reply, asker)  # type: ignore[arg-type]
+    return answered
+
+
+async def test_refused_writes_do_not_reach_the_log(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        await ops.access_add("none")
+        await ops.access_add("narrow", read=[b"redis/0/own"], write=[b"redis/0/own"])
+        await until(lambda: cluster.node.machine.version >= 7)
+        before = cluster.node.status().last_index
+        commands = RunCommands(b"redis/", (Block(0, 3, ((b"SET", b"other", LARGE),)),))
+        for name in ("none", "narrow"):
+            for request in (Put(b"a", LARGE), Txn((), (Add(b"a", 1),), ()), commands, Put(b"redis/0/own", LARGE)):
+                assert code_in(await send(cluster, name, request)) == "access_denied"
+        assert cluster.node.status().last_index == before
+
+
+async def test_a_key_that_may_write_nothing_gets_little_of_the_log(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(screening, "_READER_BYTES_PER_S", 1.5)  # its burst is one small request
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        await ops.access_add("reader", read=[b""])
+        answers = [await send(cluster, "reader", model.OpenSession()) for _ in range(3)]
+        assert list(map(type, answers)) == [model.SessionResult, codec.Failure, codec.Failure]
+
+
+async def test_a_leader_that_lags_refuses_nothing_that_was_allowed_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        await ops.access_add("shop")
+        barriers: list[Any] = []
+        with monkeypatch.context() as patch:
+            patch.setattr(cluster.node.raft, "read_index", barriers.append)
+            answer = send(cluster, "shop", Put(b"a", b""))
+        await ops.access_change("shop", write=[b"a"])
+        barriers.pop()(None)
+        assert isinstance(await answer, model.PutResult)
+
+
+async def test_a_repeated_write_gets_its_first_answer_whatever_has_changed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        secret = await ops.access_add("shop", read=[b"n"], write=[b"n"])
+        session = (await send(cluster, "shop", model.OpenSession())).session
+        first = await send(cluster, "shop", Add(b"n", 1), session, 1)
+        await ops.access_change("shop", write=[])
+        assert await send(cluster, "shop", Add(b"n", 1), session, 1) == first
+        assert code_in(await send(cluster, "shop", Add(b"n", 1), session, 2)) == "access_denied"
+        await ops.access_change("shop", write=[b"n"])
+        monkeypatch.setattr(cluster.node, "_quota", Quota(1, lambda: cluster.node.machine, cluster.log))
+        await ops.put(b"full", b"")
+        assert await send(cluster, "shop", Add(b"n", 1), session, 1) == first
+        async with cluster.client("shop", secret) as shop:
+            assert await code_of(shop.add(b"n", 1)) == "quota_exceeded"
+
+
+@pytest.mark.parametrize("code", ["access_denied", "quota_exceeded"])
+async def test_a_refusal_says_nothing_about_an_earlier_attempt_that_is_in_doubt(code: str) -> None:
+    def apply_and_lose(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
+        node.execute(frame)
+        connection.close()
+
+    def refuse(node: FakeNode, connection: Any, frame: codec.Write | codec.Read) -> None:
+        connection.reply(codec.Answer(frame.id, Raw(codec.encode_result(model.ErrorResult(code, "no")))))
+
+    async with FakeCluster(1) as cluster, kvstore.connect(cluster.endpoints) as kv:
+        cluster.nodes[0].script.extend([apply_and_lose, refuse])
+        with pytest.raises(OutcomeUnknown, match="may have taken effect"):
+            await kv.add(b"n", 1)

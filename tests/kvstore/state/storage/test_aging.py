@@ -1,0 +1,331 @@
+"""The cost of a scan depends on what is there, and not on what was deleted. And the disk gives its space back.
+
+Work is counted, and not timed: RocksDB's statistics say how many tombstones and old values its iterators have passed.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import random
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.protocol.model import Compact, Delete, Put, Range
+from kvstore.state.deadlines import Deadlines
+from kvstore.state.machine import Machine
+from kvstore.state.storage import gaps, storage, tombstones
+from kvstore.state.storage.storage import RocksStorage
+from kvstore.system import compactor
+from kvstore.work import Slices
+from tests.fakes.storage import MemoryStorage
+from tests.kvstore.state.node import StateNode
+
+
+@pytest.fixture
+def passed(monkeypatch: pytest.MonkeyPatch) -> Callable[[], int]:
+    """Return a function that says how many entries all iterators have passed since its last call."""
+    options, before = storage._options(storage._OPEN_FILES_MAX), 0
+    options.enable_statistics()
+    monkeypatch.setattr(storage, "_options", lambda _open_files_max: options)
+
+    def since() -> int:
+        nonlocal before
+        (total,) = map(int, re.findall(r"rocksdb.number.iter.skip COUNT : (\d+)", options.get_statistics() or ""))
+        count, before = total - before, total
+        return count
+
+    return since
+
+
+@pytest.fixture
+def rocks(tmp_path: Path, passed: Callable[[], int]) -> Iterator[RocksStorage]:
+    with closing(RocksStorage(str(tmp_path / "state"))) as opened:
+        yield opened
+
+
+def write(rocks: RocksStorage, put: Iterable[bytes] = (), delete: Iterable[bytes] = ()) -> None:
+    batch = rocks.batch()
+    for key in put:
+        batch.put(key, key)
+    for key in delete:
+        batch.delete(key)
+    rocks.write(batch)
+
+
+def put_and_delete(rocks: RocksStorage, keys: list[bytes]) -> None:
+    write(rocks, put=keys)
+    write(rocks, delete=keys)
+
+
+def keys_of(rocks: RocksStorage, prefix: bytes, reverse: bool = False) -> list[bytes]:
+    return [key for key, _ in rocks.scan(prefix, prefix + b"\xff", reverse)]
+
+
+def files_bytes(directory: Path) -> float:
+    try:
+        return sum(file.stat().st_size for file in directory.glob("*.sst"))
+    except FileNotFoundError:  # a compaction has just removed it
+        return math.inf
+
+
+def eventually(is_so: Callable[[], bool]) -> None:
+    deadline = time.monotonic() + 600  # compactions get only idle processor time
+    while not is_so():
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("order", ["ascending", "descending", "random"])
+@pytest.mark.parametrize("place", ["memtable", "files"])
+def test_busy_queues_never_walk_over_their_old_jobs_again(
+    rocks: RocksStorage, passed: Callable[[], int], place: str, order: str, reverse: bool
+) -> None:
+    chance, queues = random.Random(1), [b"a/", b"b/", b"c/"]
+
+    def job(queue: bytes, number: int) -> bytes:
+        place = {"ascending": number, "descending": 10**6 - number, "random": chance.randrange(10**12)}[order]
+        return queue + b"%012d" % place
+
+    put_and_delete(rocks, [job(queue, number) for number in range(1000) for queue in queues])
+    if place == "files":
+        rocks.flush()
+    for queue in queues:
+        assert keys_of(rocks, queue, reverse) == []
+    for number in range(500, 530):
+        for queue in queues:
+            jobs = [job(queue, 2 * number), job(queue, 2 * number + 1)]
+            passed()
+            write(rocks, put=jobs)
+            assert keys_of(rocks, queue, reverse) == sorted(jobs, reverse=reverse)
+            write(rocks, delete=jobs)
+            assert keys_of(rocks, queue, reverse) == []
+            assert passed() < 250
+
+
+def test_a_reverse_scan_stays_out_of_the_tombstones_below_it(rocks: RocksStorage, passed: Callable[[], int]) -> None:
+    put_and_delete(rocks, [b"a/%04d" % number for number in range(200)])
+    write(rocks, put=[b"b/1", b"b/2", b"b/3"])
+    passed()
+    assert keys_of(rocks, b"b/", reverse=True) == [b"b/3", b"b/2", b"b/1"]
+    assert keys_of(rocks, b"a0", reverse=True) == []
+    assert passed() < 10
+
+
+def test_a_replica_that_never_scans_knows_the_gap_of_a_queue(rocks: RocksStorage, passed: Callable[[], int]) -> None:
+    jobs = [b"q/%05d" % number for number in range(3000)]
+    write(rocks, put=jobs)
+    for job in jobs[:-1]:
+        write(rocks, delete=[job])
+    passed()
+    assert keys_of(rocks, b"q/") == jobs[-1:]
+    assert passed() < 1000
+
+
+def test_a_gap_without_tombstones_is_forgotten_when_it_is_filled(rocks: RocksStorage) -> None:
+    """Otherwise each put of an ascending key would split it, for ever."""
+    put_and_delete(rocks, [b"q/%05d" % number for number in range(100)])
+    assert keys_of(rocks, b"q/") == []
+    for number in range(100, 2000):
+        write(rocks, put=[b"q/%05d" % number])
+    assert rocks._splits <= storage._CHECK_EVERY + 1
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_gaps_change_no_answer(rocks: RocksStorage, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    """With tiny limits, every way of a scan is taken. Some scans outlast many writes."""
+    chance = random.Random(seed)
+    monkeypatch.setattr(storage, "_SKIPPED_MAX", chance.choice([1, 3]))
+    monkeypatch.setattr(storage, "_CHECK_EVERY", chance.choice([1, 5, 1000]))
+    monkeypatch.setattr(storage, "_CHECKED_MAX", 4)
+    monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 2)
+    monkeypatch.setattr(tombstones, "MARK_EVERY", 4)
+    monkeypatch.setattr(tombstones, "RECENT_MAX", [1000, 10, 1000][seed % 3])
+    monkeypatch.setattr(gaps, "KEYS_NOTED_MAX", [0, 1, 100][seed % 3])
+    monkeypatch.setattr(gaps, "BYTES_MAX", [1500, 10**6, 1500][seed % 3])
+    there: dict[bytes, bytes] = {}
+    scans: list[tuple[Iterator[tuple[bytes, bytes]], list[tuple[bytes, bytes]]]] = []
+
+    def key() -> bytes:
+        return bytes(chance.choices(b"\0\1\2\xfe", k=chance.randint(1, 4)))
+
+    for step in range(500):
+        batch = rocks.batch()
+        for _ in range(chance.randrange(8)):
+            kind, chosen = chance.random(), key()
+            if kind < 0.3:
+                there[chosen] = b"%d" % step
+                batch.put(chosen, there[chosen])
+            elif kind < 0.99:
+                there.pop(chosen, None)
+                batch.delete(chosen)
+            else:
+                begin, end = sorted((chosen, key()))
+                there = {name: value for name, value in there.items() if not begin <= name < end}
+                batch.delete_range(begin, end)
+        rocks.write(batch)
+        if step % 200 == 199:
+            rocks.flush()
+        begin, end, reverse = chance.choice([b"", key()]), chance.choice([b"\xff", key()]), chance.random() < 0.5
+        expected = sorted((pair for pair in there.items() if begin <= pair[0] < end), reverse=reverse)
+        scans.append((rocks.scan(begin, end, reverse), expected))
+        for scan, rest in scans:
+            count = chance.choice([1, 2, 100])
+            assert list(islice(scan, count)) == rest[:count]
+            del rest[:count]
+        scans = [(scan, rest) for scan, rest in scans if rest or next(scan, None) is not None]
+        assert all(rest for _, rest in scans)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("writes", [False, True])
+def test_the_first_scan_after_a_restart_passes_tombstones_in_short_steps(
+    tmp_path: Path, passed: Callable[[], int], monkeypatch: pytest.MonkeyPatch, reverse: bool, writes: bool
+) -> None:
+    """Writes between the steps delete keys that the scan has not reached. It must still see them."""
+    monkeypatch.setattr(tombstones, "MARK_EVERY", 64)
+    monkeypatch.setattr(storage, "_SKIPPED_PAST_MARKS_MAX", 16)
+    monkeypatch.setattr(storage, "_CHECKED_MAX", 64)
+    monkeypatch.setattr(compactor, "PAUSE_S", 600)
+    jobs = [b"q/%05d" % number for number in range(20_000)]
+    left = jobs[6000:7000:400]
+    with closing(RocksStorage(str(tmp_path))) as rocks:
+        write(rocks, put=jobs)
+        write(rocks, delete=set(jobs) - set(left))
+        rocks.flush()
+    with closing(RocksStorage(str(tmp_path))) as rocks:
+        slices, steps = Slices(), list[int]()
+        found = slices.start(lambda: keys_of(rocks, b"q/", reverse))
+        while slices.is_paused:
+            if writes:
+                write(rocks, put=[b"other"], delete=left[1:2] if len(steps) == 3 else [])
+            steps.append(passed())
+            found = slices.resume()
+        assert found == sorted(left, reverse=reverse)
+        assert max(*steps, passed()) < 4000
+
+
+def test_a_checkpoint_is_begun_again_if_a_compaction_takes_its_files(
+    rocks: RocksStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(rocks, put=[b"a", b"b"])
+    rocks.flush()
+    write(rocks, put=[b"c"], delete=[b"b"])
+    listdir = os.listdir
+
+    def compact_first(path: str) -> list[str]:
+        monkeypatch.setattr(os, "listdir", listdir)
+        rocks._compactor._compact(b"", b"\xff")
+        return listdir(path)
+
+    monkeypatch.setattr(os, "listdir", compact_first)
+    rocks.checkpoint(str(tmp_path / "copy"))
+    with closing(RocksStorage(str(tmp_path / "copy"))) as copy:
+        assert keys_of(copy, b"") == [b"a", b"c"]
+
+
+def test_a_checkpoint_copies_tables_where_there_are_no_links(
+    rocks: RocksStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(_old: str, _new: str) -> None:
+        raise OSError(errno.EPERM, "no links")
+
+    monkeypatch.setattr(os, "link", refuse)
+    write(rocks, put=[b"a"])
+    rocks.checkpoint(str(tmp_path / "copy"))
+    with closing(RocksStorage(str(tmp_path / "copy"))) as copy:
+        assert keys_of(copy, b"") == [b"a"]
+
+
+def test_a_scan_over_a_damaged_file_fails_and_does_not_just_end(tmp_path: Path) -> None:
+    with closing(RocksStorage(str(tmp_path))) as rocks:
+        write(rocks, put=[b"%05d" % number for number in range(2000)])
+        rocks.flush()
+    with next(tmp_path.glob("*.sst")).open("r+b") as file:
+        file.seek(10_000)
+        file.write(b"damage")
+    with closing(RocksStorage(str(tmp_path))) as rocks:
+        for reverse in (False, True):
+            with pytest.raises(storage.StorageFailed):
+                keys_of(rocks, b"", reverse)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_tombstones_are_compacted_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool) -> None:
+    monkeypatch.setattr(compactor, "PAUSE_S", 600 if restarts else 0.01)
+    rocks = RocksStorage(str(tmp_path))
+    put_and_delete(rocks, [b"%05d" % number for number in range(20_000)])
+    rocks.flush()
+    if restarts:
+        rocks.close()
+        monkeypatch.setattr(compactor, "PAUSE_S", 0.01)
+        rocks = RocksStorage(str(tmp_path))
+    with closing(rocks):
+        eventually(lambda: files_bytes(tmp_path) < 4096)  # only the marks stay
+
+
+def test_the_disk_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(compactor, "PAUSE_S", 0.01)
+    monkeypatch.setattr(storage, "_WASTE_BYTES_MIN", 1024 * 1024)
+    node = StateNode()
+    with closing(Machine(RocksStorage, str(tmp_path))) as node.machine:
+        for number in range(8):
+            node.do(Put(b"large/%d" % number, os.urandom(512 * 1024)))
+        node.do(Put(b"stays", b"1"))
+        node.machine.flush()
+        node.do(Delete(b"large/", b"large0"))
+        node.do(Compact(node.machine.revision))
+        eventually(lambda: files_bytes(tmp_path) < 100_000)
+        assert node.keys() == [b"stays"]
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_range_at_a_recent_revision_does_not_read_all_history(monkeypatch: pytest.MonkeyPatch, reverse: bool) -> None:
+    """Transactions and the later pages of a scan read so."""
+    node, jobs = StateNode(), [b"q/%04d" % number for number in range(600)]
+    node.apply(*[Put(job, b"old") for job in jobs])
+    waiting = jobs[::100]
+    node.apply(*[Delete(job) for job in jobs if job not in waiting], Put(waiting[1], b"first"))
+    node.apply(Put(waiting[2], b"first"), Put(waiting[2], b"second"))
+    revision = node.machine.revision - 1
+    expected = node.read(Range(b"q/", b"q0", revision=revision, reverse=reverse)).records
+    assert [record.value for record in expected if record.value != b"old"] == [b"first"] * 2
+    node.apply(Delete(waiting[0]), Put(waiting[3], b"new"), Put(jobs[350], b"new"), Delete(waiting[-1]))
+    read, scan = [], MemoryStorage.scan
+
+    def counted(*arguments: Any, **options: Any) -> Iterator[tuple[bytes, bytes]]:
+        for pair in scan(*arguments, **options):
+            read.append(pair)
+            yield pair
+
+    monkeypatch.setattr(MemoryStorage, "scan", counted)
+    assert node.read(Range(b"q/", b"q0", revision=revision, reverse=reverse)).records == expected
+    assert [record.key for record in expected] == sorted(waiting, reverse=reverse)
+    assert len(read) < 50
+
+
+def test_ended_leases_and_sessions_do_not_wait_in_memory_for_their_deadline() -> None:
+    deadlines = Deadlines({7: 2000}.get)
+    deadlines.add(2000, 7)
+    for ended in range(100, 10_000):
+        deadlines.add(1000, ended)
+    assert len(deadlines._heap) < 2000
+    assert deadlines.due(2000) == 7
+
+
+def test_compactions_of_a_quiet_store_do_not_pile_up_in_the_memtable() -> None:
+    """Each one deletes ranges that cover those before it. RocksDB's work grows with the square of their number."""
+    node = StateNode()
+    for _ in range(64):
+        node.do(Put(b"key", b"value"))
+        node.do(Compact(node.machine.revision))
+    assert node.machine.flush_due()

@@ -1,0 +1,61 @@
+"""A process with the state machine is killed at random points. The state must be that after a whole entry, and entries
+that are applied again must give the same answers."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from random import Random
+from threading import Timer
+
+from kvstore.state.machine import DATA, Machine
+from kvstore.state.storage.storage import RocksStorage
+from tests.fakes.storage import MemoryDisk
+from tests.kvstore.state.storage.victim import payload_of
+from tests.length import length
+
+ROOT = Path(__file__).parents[4]
+KILLS = length(short=4, long=10)
+ENTRIES = 30_000  # more than any process applies in its time
+LIFE_MAX_S = 0.6
+
+
+def test_the_state_after_a_kill_is_that_of_a_whole_entry(tmp_path: Path) -> None:
+    seed = 20_261_122
+    chance = Random(seed)
+    path = str(tmp_path / "state")
+    witness = Machine(MemoryDisk().open, "witness")
+    flushed = 0
+    for _ in range(KILLS):
+        victim = subprocess.Popen(
+            [sys.executable, "-m", "tests.kvstore.state.storage.victim", path, str(seed), str(ENTRIES)],
+            stdout=subprocess.PIPE,
+            cwd=ROOT,
+            text=True,
+        )
+        assert victim.stdout is not None
+        found = int(victim.stdout.readline())
+        assert found >= flushed, "a flushed entry is missing"
+        killer = Timer(chance.uniform(0.01, LIFE_MAX_S), victim.kill)
+        killer.start()
+        said = [line.split() for line in victim.stdout]
+        killer.cancel()
+        victim.wait()
+        victim.stdout.close()
+        flushed = max([found, *(int(words[1]) for words in said if words[0] == "flushed")])
+
+        machine = Machine(RocksStorage, path)
+        assert machine.applied_index >= flushed
+        while witness.applied_index < machine.applied_index:
+            index = witness.applied_index + 1
+            witness.apply(index, 1, DATA, payload_of(seed, index))
+        assert witness.applied_index == machine.applied_index, "the state is older than it was found before"
+        assert machine.digest() == witness.digest()
+        for index in range(machine.applied_index + 1, machine.applied_index + 21):
+            payload = payload_of(seed, index)
+            assert machine.apply(index, 1, DATA, payload) == witness.apply(index, 1, DATA, payload)
+        assert machine.digest() == witness.digest()
+        flushed = machine.applied_index
+        machine.close()
+    assert flushed > 20 * KILLS, "no process lived long enough to apply anything"

@@ -1,0 +1,62 @@
+"""A large batch is written in steps. Nobody may see that."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from kvstore.state.storage import storage as module
+from kvstore.state.storage.storage import RocksStorage
+from kvstore.work import SLICE_US, Slices
+
+KEYS = [b"%03d" % number for number in range(300)]
+
+
+def _check(storage: RocksStorage, expected: dict[bytes, bytes]) -> None:
+    assert storage.get_many(KEYS) == [storage.get(key) for key in KEYS] == [expected.get(key) for key in KEYS]
+    for begin, end in ((b"", b"\xff"), (b"050", b"170")):
+        pairs = sorted(pair for pair in expected.items() if begin <= pair[0] < end)
+        assert list(storage.scan(begin, end)) == pairs
+        assert list(storage.scan(begin, end, reverse=True)) == pairs[::-1]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_steps_are_hidden_until_the_last_one_and_undone_after_a_crash(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    for name, value in (("WRITTEN_AT_ONCE_MAX", 10), ("_STEP_KEYS", 40), ("_STEP_US_PER_KEY", SLICE_US)):
+        monkeypatch.setattr(module, name, value)
+    chance, state, crashed = Random(seed), dict[bytes, bytes](), str(tmp_path / "crashed")
+    with closing(RocksStorage(str(tmp_path / "state"))) as storage:
+        for turn in range(3):
+            before, batch = dict(state), storage.batch()
+            for number, key in enumerate(chance.choices(KEYS, k=500)):
+                if number == 250:
+                    batch.delete_range(b"200", b"220")
+                    state = {key: value for key, value in state.items() if not b"200" <= key < b"220"}
+                elif chance.random() < 0.4 or (turn == 1 and key < b"100"):
+                    batch.delete(key)
+                    state.pop(key, None)
+                else:
+                    batch.put(key, state.setdefault(key, b"%d" % turn))
+            slices, scans = Slices(), []
+            slices.start(lambda: storage.write_ahead(batch))  # noqa: B023  # it ends in this turn
+            while slices.is_paused:
+                _check(storage, before)
+                scan = storage.scan(b"", b"\xff")
+                scans.append((next(scan, None), scan))
+                if turn == 2 and len(scans) == 3:
+                    storage.checkpoint(crashed)
+                slices.resume()
+            storage.write(batch)
+            _check(storage, state)
+            assert len(scans) > 3
+            assert all(dict([first, *rest] if first else []) == before for first, rest in scans)
+        storage.checkpoint(whole := str(tmp_path / "whole"))
+    for path, expected in ((crashed, before), (whole, state)):
+        for read_only in (True, False, False):
+            with closing(RocksStorage(path, read_only)) as storage:
+                _check(storage, expected)

@@ -1,0 +1,350 @@
+"""A certificate is believed only for its purpose, and only until it is revoked, or it or a CA above it ends."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import ssl
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import aiohttp
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+
+import kvstore
+from kvstore.cli.certs import authority
+from kvstore.cli.certs.authority import Issued, issue, new_authority
+from kvstore.cli.main import run
+from kvstore.protocol import model
+from kvstore.protocol.errors import Refused, StartupError
+from kvstore.state.access.keys import NODE, Access
+from kvstore.system.tls import certificates, trust
+from kvstore.system.tls.certificates import CertificateFiles, client_context, node_contexts
+from kvstore.system.tls.x509 import shown_by
+from tests.cluster.harness import GREETING
+from tests.fakes.pki import Pki
+from tests.kvstore.raft.wire import test_transport_certificates as peers
+from tests.kvstore.server.access.test_access import Served, code_of, served
+from tests.kvstore.server.listeners.test_certificate import client
+from tests.patience import PATIENCE_S, until
+
+DAY_S = 86400
+
+
+@pytest.fixture
+def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
+    """Certificates that a test may change. Changes are noticed soon."""
+    for module in (certificates, trust):
+        monkeypatch.setattr(module, "POLL_S", 0.02)
+    (tmp_path / "certs").mkdir()
+    return Pki(tmp_path / "certs")
+
+
+@asynccontextmanager
+async def node(path: Path, files: CertificateFiles) -> AsyncIterator[Served]:
+    async with served(path, certificates=files, http_listen="127.0.0.1:0") as cluster:
+        await until(lambda: cluster.node.machine.version >= 7)
+        yield cluster
+
+
+@asynccontextmanager
+async def greeted(address: str, files: CertificateFiles) -> AsyncIterator[asyncio.StreamReader]:
+    """Yield a connection that a node has welcomed. Unlike a client, it never connects again."""
+    reader, writer = await asyncio.open_connection(*address.split(":"), ssl=client_context(files))
+    try:
+        writer.write(GREETING)
+        assert b"certificate" not in await reader.read(4096)
+        yield reader
+    finally:
+        writer.transport.abort()
+
+
+async def ends(reader: asyncio.StreamReader) -> None:
+    with suppress(ConnectionError):
+        assert await asyncio.wait_for(reader.read(), PATIENCE_S) == b""
+
+
+async def command(cluster: Served, pki: Pki, *arguments: str) -> int:
+    url = f"kvstore://{cluster.address}?ca={pki.files().ca}&certificate={pki.files('shop').certificate}"
+    place = () if arguments[0] == "revoked" else ("--certs", str(pki.path))
+    reach = ("--endpoints", url) if arguments[0].startswith("revoke") else ()
+    return await asyncio.to_thread(run, ["certs", *arguments, *place, *reach])
+
+
+async def code_for(cluster: Served, files: CertificateFiles) -> str:
+    async with client(cluster.node, files) as kv:
+        return await code_of(kv.get(b"a"))
+
+
+def below_intermediate(pki: Pki, days: int) -> None:
+    """Give n1 a certificate for a year, from an intermediate CA that is valid for some days."""
+    keys = [ec.generate_private_key(ec.SECP256R1()) for _ in range(2)]
+    made = [
+        authority._signed(
+            authority._builder(authority._name(name), authority._name("root"), key.public_key(), valid, None)
+            .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
+            .add_extension(authority._usage(signs_certificates=True), critical=True),
+            key,
+            keys[0],
+        )
+        for name, key, valid in zip(("root", "middle"), keys, (3650, days), strict=True)
+    ]
+    leaf = issue(made[1], "n1", [])
+    pki.write("ca", made[0])
+    pki.write("n1", Issued(leaf.certificate + made[1].certificate, leaf.key))
+
+
+# --- purposes --------------------------------------------------------------------------------------------------------
+
+
+async def test_only_the_certificate_of_a_client_opens_the_port_for_clients(tmp_path: Path, pki: Pki) -> None:
+    """Otherwise a removed node, or a proxy, may do everything in an open cluster, or under a key with its name."""
+    async with node(tmp_path, pki.files("n1")) as cluster:
+        for name in ("n1", "n3", "proxy"):
+            assert await code_for(cluster, pki.files(name)) == "certificate_wrong_purpose"
+        assert await code_for(cluster, pki.files("shop")) == ""
+
+
+async def test_a_client_does_not_take_a_server_for_a_node(pki: Pki) -> None:
+    """A gateway on the machine of a node has the same address in its certificate. It must not get any secret."""
+    got: list[bytes] = []
+
+    class Listening(asyncio.Protocol):
+        data_received = got.append
+
+    accept = kvstore.accept_tls(Listening, certificate=pki.files("proxy").certificate)
+    async with await asyncio.get_running_loop().create_server(accept, "127.0.0.1", 0) as server:
+        url = f"kvstore://shop:{'s' * 32}@127.0.0.1:{server.sockets[0].getsockname()[1]}?ca={pki.files().ca}"
+        async with kvstore.connect(url, timeout_s=PATIENCE_S) as kv:
+            assert await code_of(kv.get(b"a")) == "certificate_wrong_purpose"
+    assert got == []
+
+
+def test_an_address_in_the_certificate_of_a_node_is_not_the_name_of_a_node(own: Pki) -> None:
+    own.write("n2", issue(own.authority, "n2", ["n1"]))
+    for name in ("n1", "localhost", "kvstore"):
+        with pytest.raises(StartupError, match="for n2, not for"):
+            node_contexts(own.files("n2"), name)
+
+
+def test_a_server_with_the_key_of_a_node_is_warned(pki: Pki, caplog: pytest.LogCaptureFixture) -> None:
+    kvstore.accept_tls(asyncio.Protocol, certificate=pki.files("proxy").certificate)
+    assert not caplog.text
+    kvstore.accept_tls(asyncio.Protocol, certificate=pki.files("n1").certificate)
+    assert "kvstore certs server" in caplog.text
+
+
+# --- revocation ------------------------------------------------------------------------------------------------------
+
+
+async def test_revoked_certificates_end_at_once_and_stay_revoked(
+    tmp_path: Path, own: Pki, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """The files are gone with their machine, and one of them is older than the last renewal."""
+    (tmp_path / "lost").mkdir()
+    lost = Pki(tmp_path / "lost")
+    shutil.copy(own.files().ca, lost.files().ca)
+    lost.write("old", issue(own.authority, "backup", None, now=datetime.now(UTC) - timedelta(days=300)))
+    lost.write("new", issue(own.authority, "backup", None))
+    async with node(tmp_path, own.files("n1")) as cluster, greeted(cluster.address, lost.files("old")) as reader:
+        async with client(cluster.node, lost.files("new")) as thief:
+            page = await thief.export(address="")
+            assert await command(cluster, own, "revoke", "backup") == 0
+            await ends(reader)
+            assert await code_of(thief.export(page.export, 0, address="")) == "certificate_revoked"
+        assert await command(cluster, own, "client", "backup") == 0
+        assert await code_for(cluster, own.files("backup")) == ""
+        capsys.readouterr()
+        assert await command(cluster, own, "revoked", "--output", "json") == 0
+        assert [found["name"] for found in json.loads(capsys.readouterr().out)] == ["backup"]
+        async with client(cluster.node, own.files("backup")) as kv:
+            await kv.backup(tmp_path / "backup")
+    restore = ["restore", str(tmp_path / "backup"), "--name", "n1", "--data-dir", str(tmp_path / "restored" / "n1")]
+    restore += ["--peers", "n1=127.0.0.1:7411/127.0.0.1:7421", "--cluster-token", "new"]
+    assert await asyncio.to_thread(run, restore) == 0
+    for path in (tmp_path, tmp_path / "restored"):
+        async with served(path, certificates=own.files("n1"), cluster_id="", members=()) as cluster:
+            for name in ("old", "new"):
+                assert await code_for(cluster, lost.files(name)) == "certificate_revoked"
+    async with node(tmp_path, own.files("n1")) as cluster:
+        assert await command(cluster, own, "revoke", "backup", "--undo") == 0
+        assert await code_for(cluster, lost.files("old")) == ""
+
+
+async def test_older_certificates_are_revoked_and_nobody_locks_themselves_out(
+    tmp_path: Path, own: Pki, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async with node(tmp_path, own.files("n1")) as cluster:
+        for name, why in (("shop", "with which you ask"), ("n1", "is a member"), ("proxy", "Only those of nodes")):
+            assert await command(cluster, own, "revoke", name) == 1
+            assert why in " ".join(capsys.readouterr().err.split())
+        assert cluster.node.machine.access.revoked == {}
+        for ending in ("pem", "key"):
+            shutil.copy(own.path / f"shop.{ending}", own.path / f"stolen.{ending}")
+        assert await command(cluster, own, "client", "shop") == 0  # perhaps in the same second as the first one
+        assert await command(cluster, own, "revoke", "shop", "--older") == 0
+        assert await code_for(cluster, own.files("stolen")) == "certificate_revoked"
+        assert await code_for(cluster, own.files("shop")) == ""
+        assert "check the name" not in capsys.readouterr().out
+        assert await command(cluster, own, "revoke", "shpo") == 0
+        assert "check the name" in capsys.readouterr().out
+
+
+async def test_only_an_admin_revokes(tmp_path: Path, pki: Pki) -> None:
+    async with node(tmp_path, pki.files("n1")) as cluster, client(cluster.node, pki.files("shop")) as kv:
+        await kv.access_add("anybody", admin=True)
+        for name, before_s in (("", 1), ("x" * 65, 1), ("a\n", 1), ("a", -1), ("a", 2**62)):
+            assert await code_of(kv.certificates_revoke(name, before_s)) == "invalid_request"
+        await kv.access_add("shop", certificate=True, write=[b""])
+        async with client(cluster.node, pki.files("shop")) as shop:
+            assert await code_of(shop.certificates_revoke("n1", 1)) == "access_denied"
+            assert await code_of(shop.certificates_revoked()) == "access_denied"
+
+
+def test_revocations_only_grow_and_are_bounded() -> None:
+    access = Access({}, NODE, {str(number): 5 for number in range(model.REVOKED_NAMES_MAX)})
+    assert access.after(model.RevokeCertificates("7", 3), 0).revoked["7"] == 5
+    assert access.after(model.SetAccess("ops", True, admin=True), 0).revoked == access.revoked
+    with pytest.raises(Refused) as caught:
+        access.after(model.RevokeCertificates("new", 9), 0)
+    assert caught.value.code == "too_many_revocations"
+    assert access.after(model.RevokeCertificates("7", 0), 0).after(model.RevokeCertificates("new", 9), 0).revoked["new"]
+
+
+def test_a_revoked_node_is_cut_off_in_both_directions(pki: Pki) -> None:
+    cluster, tls = peers.Cluster("n1", "n2"), pki.tls("n1")
+    first, second = cluster.start("n1", tls), cluster.start("n2", pki.tls("n2"))
+    cluster.time.run_until(cluster.all_are_connected)
+    assert second.transport.send("n1", b"on its way")
+    tls.trust.set_revoked({"n2": int(time.time()) + 1})
+    cluster.time.advance(10)
+    assert (first.got, first.up, second.up) == ([], set(), set())
+    assert second.transport.refused["certificate_revoked"]
+
+
+# --- open connections end with their certificate ---------------------------------------------------------------------
+
+
+async def test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed(tmp_path: Path, own: Pki) -> None:
+    ca, both = own.path / "ca.pem", own.authority.certificate + (own.path / "stranger.pem").read_bytes()
+    ca.write_bytes(both)
+    stranger = Issued((own.path / "stranger.pem").read_bytes(), (own.path / "stranger.key").read_bytes())
+    own.write("guest", issue(stranger, "guest", None))
+    async with (
+        node(tmp_path, own.files("n1")) as cluster,
+        greeted(cluster.address, own.files("guest")) as guest,
+        greeted(cluster.address, own.files("shop")),
+    ):
+        ca.write_bytes(new_authority(key=own.authority.key).certificate)
+        await ends(guest)
+        assert cluster.node.listener is not None
+        await until(lambda: cluster.node.listener.stats().connections == 1)
+
+
+async def test_a_client_leaves_a_node_whose_ca_it_trusts_no_more(tmp_path: Path, own: Pki) -> None:
+    shutil.copy(own.path / "ca.pem", own.path / "mine.pem")
+    async with node(tmp_path, own.files("n1")) as cluster, client(cluster.node, own.files("shop", "mine")) as kv:
+        await kv.get(b"a")
+        shutil.copy(own.path / "stranger.pem", own.path / "mine.pem")
+        await until(lambda: cluster.node.listener.stats().connections == 0)
+
+
+@pytest.mark.parametrize("short", ["shop", "ca"])
+async def test_a_connection_ends_when_its_certificate_or_ca_expires(
+    tmp_path: Path, own: Pki, monkeypatch: pytest.MonkeyPatch, short: str
+) -> None:
+    own.write(
+        short, issue(own.authority, "shop", None, 2) if short == "shop" else new_authority(2, key=own.authority.key)
+    )
+    async with node(tmp_path, own.files("n1")) as cluster, greeted(cluster.address, own.files("shop")) as reader:
+        monkeypatch.setattr(trust, "time", lambda: time.time() + 3 * DAY_S)
+        await ends(reader)
+
+
+def test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed(pki: Pki) -> None:
+    """A resumed session shows no certificate."""
+    contexts = node_contexts(pki.files("n1"), "n1")
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    dialler = client_context(pki.files("shop")).wrap_bio(back, there, server_hostname="n1")
+    acceptor = contexts.accepting.wrap_bio(there, back, server_side=True)
+    for step in (dialler.do_handshake, acceptor.do_handshake) * 2 + (dialler.read,):
+        with suppress(ssl.SSLWantReadError):
+            step()
+    assert acceptor.getpeercert()
+    assert dialler.session is None or not dialler.session.has_ticket
+
+
+# --- an issuing CA without its root ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("form", ["issuing", "issuing-alone"])
+async def test_an_issuing_ca_is_enough_and_its_sibling_is_not_trusted(tmp_path: Path, own: Pki, form: str) -> None:
+    own.write_below_a_root()
+    async with node(tmp_path, own.files(f"n1-{form}", "issuing")) as cluster:
+        assert await code_for(cluster, own.files(f"shop-{form}", "issuing")) == ""
+        for stranger in ("shop-sibling", "shop-sibling-alone", "shop-root"):
+            assert await code_for(cluster, own.files(stranger, "issuing")) == "certificate_untrusted"
+        assert await code_for(cluster, own.files("shop-issuing", "sibling")) == "certificate_untrusted"
+
+
+def test_nodes_with_an_issuing_ca_accept_each_other_and_no_node_of_its_sibling(own: Pki) -> None:
+    own.write_below_a_root()
+    n1, n2 = (node_contexts(own.files(f"{name}-issuing", "issuing"), name) for name in ("n1", "n2"))
+    for side in certificates._shake_hands(n1.accepting, n2.dialling):
+        shown = shown_by(side)
+        assert shown is not None
+        assert trust.Trust(lambda: n1.authorities).why_refused(shown, "node") is None
+    stranger = node_contexts(own.files("n2-sibling", "root"), "n2")
+    for accepting, dialling in ((n1.accepting, stranger.dialling), (stranger.accepting, n1.dialling)):
+        with pytest.raises(ssl.SSLCertVerificationError):
+            certificates._shake_hands(accepting, dialling)
+    for name, ca in (("n1-sibling", "issuing"), ("n1-issuing-alone", "n1-issuing-alone"), ("n1-issuing-alone", "root")):
+        with pytest.raises(StartupError, match="its chain must lead to a CA"):
+            node_contexts(own.files(name, ca), "n1")
+
+
+def test_a_root_in_the_file_still_ends_what_is_below_it(own: Pki) -> None:
+    own.write_below_a_root(root_days=2)
+    key = ec.generate_private_key(ec.SECP256R1())
+    without_root = authority._builder(authority._name("x"), authority._name("y"), key.public_key(), 9, None)
+    is_ca = x509.BasicConstraints(ca=True, path_length=None)
+    with (own.path / "both.pem").open("ab") as file:  # with this CA, OpenSSL ends each chain at the first one it knows
+        file.write(authority._signed(without_root.add_extension(is_ca, critical=True), key, key).certificate)
+    assert node_contexts(own.files("n1-issuing", "both"), "n1").valid_until_s <= time.time() + 2 * DAY_S
+
+
+def test_init_does_not_replace_the_ca_of_another_pki(own: Pki, capsys: pytest.CaptureFixture[str]) -> None:
+    own.write_below_a_root()
+    for ending in ("pem", "key"):
+        shutil.copy(own.path / f"issuing.{ending}", own.path / f"ca.{ending}")
+    assert run(["certs", "init", "--certs", str(own.path)]) != 0
+    assert "renew it where it was issued" in capsys.readouterr().err
+    assert (own.path / "ca.pem").read_text() == (own.path / "issuing.pem").read_text()
+
+
+# --- the end of a chain ----------------------------------------------------------------------------------------------
+
+
+async def test_a_certificate_ends_with_the_first_of_its_chain(
+    tmp_path: Path, own: Pki, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    below_intermediate(own, days=2)
+    assert run(["certs", "show", "--certs", str(own.path), "--output", "json"]) == 0
+    (shown,) = (found for found in json.loads(capsys.readouterr().out) if found["file"] == "n1.pem")
+    assert shown["ends_with"] == "middle"
+    assert datetime.fromisoformat(shown["valid_until"]) <= datetime.now(UTC) + timedelta(days=2)
+    async with node(tmp_path, own.files("n1")) as cluster, aiohttp.ClientSession() as session:
+        assert DAY_S < cluster.node.certificate_left_s() <= 2 * DAY_S
+        assert "certificate_expires" in cluster.log.names()
+        async with session.get(f"http://{cluster.node.http.address}/health") as answer:
+            assert answer.status == 200
+        monkeypatch.setattr(type(cluster.node._env.clock), "wall_ms", lambda _: int(time.time() + 3 * DAY_S) * 1000)
+        async with session.get(f"http://{cluster.node.http.address}/health") as answer:
+            assert answer.status == 503
+            assert "has expired" in await answer.text()
