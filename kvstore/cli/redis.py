@@ -17,10 +17,10 @@ from kvstore.cli.options import AbsolutePath, endpoints_option
 from kvstore.cli.redis_import import import_
 from kvstore.cli.text import say
 from kvstore.client.transport.url import parse_cluster
-from kvstore.gateway.gateway import Gateway, connect_to
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
 from kvstore.protocol.errors import StartupError
+from kvstore.redis.gateway.gateway import Gateway, connect_to
 from kvstore.system.descriptors import current_limit, raise_limit, shares_of
 
 

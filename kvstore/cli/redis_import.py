@@ -18,7 +18,7 @@ from kvstore.protocol import defaults
 from kvstore.protocol.model import DATABASES
 
 if TYPE_CHECKING:
-    from kvstore.cli.redis_transfer import Server, Transfer
+    from kvstore.redis.importer.transfer import Server, Transfer
 
 # Variables for URLs with a password.
 _SOURCE, _TARGET = "REDIS_URL", "KVSTORE_REDIS_URL"
@@ -108,7 +108,7 @@ class _Address:
             )
 
     def open(self, database: int) -> Server:
-        from kvstore.cli.redis_transfer import Server
+        from kvstore.redis.importer.transfer import Server
 
         try:
             return Server(self.url, database)
@@ -120,7 +120,7 @@ def _databases(source: _Address, target: _Address, *, replaces: bool) -> list[tu
     """Return what copies each database, and how many keys that has. Raises `redis.RedisError`."""
     import redis
 
-    from kvstore.cli.redis_transfer import Transfer
+    from kvstore.redis.importer.transfer import Transfer
 
     if source.database is None and target.database is not None:
         raise click.UsageError("--to names a database, so the other URL has to name one as well")

@@ -85,7 +85,7 @@ REVOKED_NAME_BYTES_MAX = 64
 BACKUP_PROBLEM_LENGTH_MAX = 500  # a few sentences
 # Redis commands in one request. Programs often send thousands of commands as one transaction.
 COMMANDS_MAX = 10_000
-# A block that is too large for a request is uploaded in pieces (`kvstore/redis/uploads.py`). Watched keys count as
+# A block that is too large for a request is uploaded in pieces (`kvstore/redis/internal/uploads.py`). Watched keys count as
 # arguments. A node holds all of it in memory while it runs. More commands or arguments would be too much work anyway.
 BLOCK_BYTES_MAX = 32 * 1024 * 1024
 BLOCK_COMMANDS_MAX = 100_000
@@ -679,7 +679,7 @@ command has no reply. If such a block has to go through the log, it gets `answer
 
 EFFECTS = b"_EFFECTS"
 """If the block of a write begins with the command `_EFFECTS packed`, it first writes the records that scripts have made
-(`kvstore/redis/effects.py`). This command has no reply. If its conditions do not hold, the block gets
+(`kvstore/redis/internal/effects.py`). This command has no reply. If its conditions do not hold, the block gets
 `answers.CHANGED`."""
 
 
@@ -1126,7 +1126,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     - `relays`: the node can pass requests on to the leader now, or is the leader.
     - `ancestors`: the ids of the clusters from which this one was restored or recovered, the nearest first.
     - `clock_ms`: the time by the node's clock, in milliseconds since 1970.
-    - `redis_leapt_ms`: what a backup needs to know of Redis time (`state/redis_time.py`). None before version 10.
+    - `redis_leapt_ms`: what a backup needs to know of Redis time (`redis/node/redis_time.py`). None before version 10.
     """
 
     name: str

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 
-from kvstore.redis.view import View
+from kvstore.redis.storage.view import View
 
 # At worst, each byte of a pattern is compared with each byte of a name. This is one step of work (`View.spend`).
 _COMPARISONS_PER_STEP = 8192

@@ -12,9 +12,9 @@ from typing import overload
 from msgspec import Struct
 
 from kvstore.protocol.model import EFFECTS
-from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.reply import Reply
+from kvstore.redis.storage.database import Database
 from kvstore.work import Work
 
 Args = Sequence[bytes]

@@ -5,10 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from kvstore.protocol.versions import VERSION, WITH_REDIS_LOAD
-from kvstore.redis import (  # noqa: F401  # they add commands
+from kvstore.redis.commands import (  # noqa: F401  # they add commands
     bits,
-    copies,
-    expiry,
     geo,
     hashes,
     hyperloglogs,
@@ -19,17 +17,15 @@ from kvstore.redis import (  # noqa: F401  # they add commands
     sets,
     sort,
     sorted_sets,
-    stream_groups,
-    stream_info,
-    stream_reads,
-    streams,
     strings,
-    waiting,
 )
-from kvstore.redis.database import Shared
+from kvstore.redis.commands.streams import entries as streams
+from kvstore.redis.commands.streams import stream_groups, stream_info, stream_reads  # noqa: F401  # they add commands
 from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
+from kvstore.redis.internal import copies, expiry, waiting  # noqa: F401  # they add commands
 from kvstore.redis.registry import ARG_US, COMMANDS, FEW_ARGS, SHORT_ARGS_MAX, Args, Command, counted
 from kvstore.redis.reply import Reply
+from kvstore.redis.storage.database import Shared
 
 _SHOWN_BYTES_MAX = 128
 # The work of the simplest command, with its reply.

@@ -1,7 +1,7 @@
 """One page of SCAN, HSCAN, SSCAN or ZSCAN.
 
 Redis's cursors are numbers. Here a cursor is `0`, or `@` and the name with which the next page begins. The gateway
-gives each of these a number (`kvstore/gateway/cursors.py`), because clients expect one.
+gives each of these a number (`kvstore/redis/gateway/cursors.py`), because clients expect one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from kvstore.redis.errors import CommandError, syntax_error
 from kvstore.redis.numbers import integer
 from kvstore.redis.patterns import matcher
 from kvstore.redis.registry import Args
-from kvstore.redis.view import View
+from kvstore.redis.storage.view import View
 
 # A page has this many names, unless the client asks for another number.
 _COUNT = 10

@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
-from kvstore.redis.database import Database
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import integer, real
 from kvstore.redis.registry import Args
+from kvstore.redis.storage.database import Database
 
 # Option -> milliseconds in its unit, and whether the time counts from now on.
 _OPTIONS = {b"EX": (1000, True), b"PX": (1, True), b"EXAT": (1000, False), b"PXAT": (1, False)}

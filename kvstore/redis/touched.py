@@ -9,10 +9,10 @@ from msgspec import Struct
 
 from kvstore.protocol.model import DATABASES, EFFECTS, Block, prefix_end
 from kvstore.protocol.versions import VERSION
-from kvstore.redis import effects
-from kvstore.redis.database import MESSAGES
 from kvstore.redis.errors import RequestRefused
+from kvstore.redis.internal import effects
 from kvstore.redis.registry import COMMANDS, ONE, Args
+from kvstore.redis.storage.database import MESSAGES
 
 
 class Touched(Struct, frozen=True):

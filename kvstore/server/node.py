@@ -48,6 +48,8 @@ from kvstore.raft.log.storage_failure import StorageFailure, check_room
 from kvstore.raft.membership.bootstrap import Birth, born_id
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.connection import UNBORN
+from kvstore.redis.node.redis_clock import RedisClock
+from kvstore.redis.node.redis_time import leapt_at_most
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.access.authentication import Admission, ended
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
@@ -58,7 +60,6 @@ from kvstore.server.reads.long_reads import Job
 from kvstore.server.reads.reads import Reads, Waiting
 from kvstore.server.reads.watch import WatchHub
 from kvstore.server.recovery import Recovery
-from kvstore.server.redis_clock import RedisClock
 from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
 from kvstore.server.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
@@ -74,7 +75,6 @@ from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
-from kvstore.state.redis_time import leapt_at_most
 from kvstore.system.env import Environment, Log
 from kvstore.system.meters import Meter
 from kvstore.system.tls.certificates import CertificateFiles

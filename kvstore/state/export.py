@@ -13,7 +13,7 @@ from itertools import chain
 
 from kvstore.protocol import model
 from kvstore.protocol.model import Range, Record
-from kvstore.redis.database import MESSAGES
+from kvstore.redis.storage.database import MESSAGES
 from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.state.txn import fill_page
 

@@ -56,21 +56,21 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
+from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
+from kvstore.redis.node.redis_changes import Source
+from kvstore.redis.node.redis_time import RedisTime, advance, of_log_time
 from kvstore.shares import keep_alives_of
 from kvstore.state import txn
 from kvstore.state.access.keys import Access, AccessRequest, is_change_lost, last_change, note_change
 from kvstore.state.access.rights import Rights, could_forge
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
-from kvstore.state.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
 from kvstore.state.entries import NAMES_ACTORS_SINCE, check_early_entry, decode_entry, newer_entry
 from kvstore.state.export import Export, is_oversized
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
 from kvstore.state.prefetch import named_keys
-from kvstore.state.redis_changes import Source
-from kvstore.state.redis_time import RedisTime, advance, of_log_time
 from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_answer
 from kvstore.state.sizes import count_page
 from kvstore.state.storage import layout

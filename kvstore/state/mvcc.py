@@ -25,8 +25,8 @@ from msgspec import Struct
 
 from kvstore.protocol import defaults, versions
 from kvstore.protocol.model import prefix_end
-from kvstore.redis.database import REDIS_ROOT
-from kvstore.state import redis_counts
+from kvstore.redis.node import redis_counts
+from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.keys import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, Pairs
 from kvstore.state.leases import LeaseChanges, Leases

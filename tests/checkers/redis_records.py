@@ -13,10 +13,10 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-from kvstore.redis.counts import NODE, Node, Top
-from kvstore.redis.cuts import FIRST, GARBAGE, TAG_BYTES
-from kvstore.redis.database import EXPIRY, decode_record
-from kvstore.redis.table import Large, members_of
+from kvstore.redis.storage.counts import NODE, Node, Top
+from kvstore.redis.storage.cuts import FIRST, GARBAGE, TAG_BYTES
+from kvstore.redis.storage.database import EXPIRY, decode_record
+from kvstore.redis.storage.table import Large, members_of
 from tests.checkers.verdict import Inconsistent
 
 _ID_BYTES = 12

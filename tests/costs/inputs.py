@@ -17,7 +17,7 @@ from msgspec import msgpack
 from kvstore.protocol import codec, model
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, Compare, Delete, Put, Range, Relation, RunCommands, SortBy, Target, Txn
-from kvstore.redis import effects
+from kvstore.redis.internal import effects
 from kvstore.server.writes.batcher import ENTRY_BYTES_MAX, ENTRY_OPERATIONS_MAX
 
 T = TypeVar("T")

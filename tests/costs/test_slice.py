@@ -7,7 +7,7 @@ import sys
 from typing import get_args
 
 from kvstore.protocol import model
-from kvstore.redis.listings import LISTED
+from kvstore.redis.internal.listings import LISTED
 from kvstore.redis.run import COMMANDS
 from tests.costs import inputs
 from tests.imports import ROOT

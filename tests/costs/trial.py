@@ -24,8 +24,9 @@ import msgspec
 from kvstore import work
 from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
-from kvstore.redis import registry, uploads
+from kvstore.redis import registry
 from kvstore.redis.errors import RequestRefused
+from kvstore.redis.internal import uploads
 from kvstore.state.access.keys import NOBODY, NODE
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage.storage import RocksStorage

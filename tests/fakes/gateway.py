@@ -18,13 +18,13 @@ import hiredis
 from greenlet import getcurrent, greenlet
 
 from kvstore.client.client import Client
-from kvstore.gateway.connection import Connection
-from kvstore.gateway.gateway import Gateway
-from kvstore.gateway.hints import Hints
-from kvstore.gateway.lua import Scripts
-from kvstore.gateway.mirror import Mirror
-from kvstore.gateway.runs import Outcome, Question, Task, carry_out
-from kvstore.gateway.sandbox import Answer, Sandboxes
+from kvstore.redis.gateway.connection import Connection
+from kvstore.redis.gateway.gateway import Gateway
+from kvstore.redis.gateway.scripts.hints import Hints
+from kvstore.redis.gateway.scripts.lua import Scripts
+from kvstore.redis.gateway.scripts.mirror import Mirror
+from kvstore.redis.gateway.scripts.runs import Outcome, Question, Task, carry_out
+from kvstore.redis.gateway.scripts.sandbox import Answer, Sandboxes
 
 # A simulated second may take many real ones, and a script must not end because of that.
 _SCRIPT_SECONDS_MAX = 3600.0

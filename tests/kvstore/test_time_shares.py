@@ -16,14 +16,14 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore import Client, KvError, absent
-from kvstore.gateway import matching
-from kvstore.gateway.backend import Backend
-from kvstore.gateway.commands import pubsub
-from kvstore.gateway.gateway import Gateway
-from kvstore.gateway.sandbox import Sandboxes
 from kvstore.protocol import codec
 from kvstore.protocol.model import Block, Put, Range, RunCommands, SetAccess, Txn
 from kvstore.protocol.secret import hash_of
+from kvstore.redis.gateway import matching
+from kvstore.redis.gateway.backend import Backend
+from kvstore.redis.gateway.commands import pubsub
+from kvstore.redis.gateway.gateway import Gateway
+from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.server.telemetry.metrics import registry_of
 from kvstore.server.writes import batcher
 from kvstore.system.meters import Meter

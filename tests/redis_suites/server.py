@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Final
 
-from tests.kvstore.gateway.test_gateway import gateway
+from tests.kvstore.redis.gateway.test_gateway import gateway
 from tests.stores import embedded_store
 
 # Most tests send one write after the other. In memory, each takes a tenth of the time.

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.gateway.gateway import Gateway
+from kvstore.redis.gateway.gateway import Gateway
 from tests.redis_suites.flows import FLOWS, Target
 from tests.redis_suites.flows.books.ledger import Ledger, Refused, Unknown
 from tests.stores import embedded_store

@@ -48,19 +48,19 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/server/test_relay.py::test_an_access_key_has_a_share_of_the_stream",
     ),
     "costly-key": ("kvstore/test_time_shares.py",),
-    "endless-script": ("kvstore/gateway/test_sandbox.py",),
+    "endless-script": ("kvstore/redis/gateway/test_sandbox.py",),
     "greedy-redis-client": (
-        "kvstore/gateway/test_shares.py::test_a_stranger_gets_next_to_no_memory",
-        "kvstore/gateway/test_shares.py::test_a_command_of_many_large_arguments_is_refused_early",
-        "kvstore/gateway/test_shares.py::test_each_key_has_a_share_of_the_memory",
-        "kvstore/gateway/test_shares.py::test_each_key_has_a_share_of_the_connections",
-        "kvstore/gateway/test_shares.py::test_patterns_are_bounded",
+        "kvstore/redis/gateway/test_shares.py::test_a_stranger_gets_next_to_no_memory",
+        "kvstore/redis/gateway/test_shares.py::test_a_command_of_many_large_arguments_is_refused_early",
+        "kvstore/redis/gateway/test_shares.py::test_each_key_has_a_share_of_the_memory",
+        "kvstore/redis/gateway/test_shares.py::test_each_key_has_a_share_of_the_connections",
+        "kvstore/redis/gateway/test_shares.py::test_patterns_are_bounded",
     ),
     "false-script": (
-        "kvstore/gateway/test_shares.py::test_a_key_without_rights_runs_no_script",
-        "kvstore/gateway/test_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
+        "kvstore/redis/gateway/test_shares.py::test_a_key_without_rights_runs_no_script",
+        "kvstore/redis/gateway/test_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
     ),
-    "curious-redis-client": ("kvstore/gateway/test_declared_rights.py",),
+    "curious-redis-client": ("kvstore/redis/gateway/test_declared_rights.py",),
     "filled-log": ("kvstore/server/test_screening.py",),
     "slow-clients": ("services/shared/web/test_slow_clients.py",),
     "hidden-request": (
@@ -76,8 +76,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     "unknown-keys": ("services/shared/web/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
     "endless-work": ("kvstore/test_work.py", "costs/test_slice.py"),
     "own-root": (
-        "kvstore/gateway/test_rights.py::test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice",
-        "kvstore/gateway/test_rights.py::test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another",
+        "kvstore/redis/gateway/test_rights.py::test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice",
+        "kvstore/redis/gateway/test_rights.py::test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another",
     ),
     "many-addresses": (
         "services/shared/web/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",
@@ -181,7 +181,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/system/test_trust.py::test_a_connection_ends_when_its_certificate_or_ca_expires",
         "kvstore/system/test_trust.py::test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed",
     ),
-    "old-subscriber": ("kvstore/gateway/test_ended_rights.py",),
+    "old-subscriber": ("kvstore/redis/gateway/test_ended_rights.py",),
     "replaced-file": (
         "services/shared/test_renewed_secrets.py",
         "kvstore/server/test_access.py::test_a_client_takes_up_the_new_secret_in_its_file",

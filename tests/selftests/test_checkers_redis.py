@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.redis import table
-from kvstore.redis.database import Stored, _encode
-from kvstore.redis.table import Large
+from kvstore.redis.storage import table
+from kvstore.redis.storage.database import Stored, _encode
+from kvstore.redis.storage.table import Large
 from tests.checkers.history import Entry, History, Outcome
 from tests.checkers.linearizability import check
 from tests.checkers.raffle import Draw, LookAtRaffle, ReadNew, Standing, check_raffle

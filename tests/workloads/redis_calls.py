@@ -12,13 +12,13 @@ from typing import Any
 import hiredis
 
 from kvstore import Client
-from kvstore.gateway.runs import Outcome, Task
-from kvstore.gateway.sandbox import Answer
+from kvstore.redis.gateway.scripts.runs import Outcome, Task
+from kvstore.redis.gateway.scripts.sandbox import Answer
 from tests.checkers.history import Entry
 from tests.fakes.gateway import OwnGateway, OwnSandbox
 from tests.workloads.base import ATTEMPTS
 
-# The gateway's errors if the store surely did not run a command, and if nobody knows (`kvstore/gateway/store.py`).
+# The gateway's errors if the store surely did not run a command, and if nobody knows (`kvstore/redis/gateway/store.py`).
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
 # While all disks are away, an empty cluster answers in place of ours. The client refuses it, so nothing has run.
 _OTHER_CLUSTER = "[wrong_cluster]"

@@ -11,7 +11,7 @@ from random import Random
 
 from kvstore import Client
 from kvstore.protocol.errors import KvError
-from kvstore.redis.database import REDIS_ROOT
+from kvstore.redis.storage.database import REDIS_ROOT
 from tests.checkers.history import History
 from tests.checkers.redis_records import check_records, leftovers
 from tests.checkers.verdict import Inconsistent

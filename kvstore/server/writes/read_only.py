@@ -20,8 +20,8 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, limits, model
 from kvstore.redis import answers
-from kvstore.redis.database import REDIS_ROOT
 from kvstore.redis.registry import COMMANDS, UPLOAD, UPLOADED
+from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.server.reads.reads import Reads, Waiting
 from kvstore.server.writes.batcher import Batcher
 from kvstore.state.access.keys import NODE

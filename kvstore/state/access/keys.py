@@ -41,7 +41,7 @@ from kvstore.protocol.model import (
     SetAccess,
 )
 from kvstore.protocol.secret import hash_of
-from kvstore.redis.database import REDIS_ROOT
+from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.shares import ADMINS
 from kvstore.state.access.rights import EVERYTHING, Prefixes, Rights
 from kvstore.state.storage import layout

@@ -63,7 +63,7 @@ from kvstore.protocol.model import (
     ends_like_append,
     prefix_end,
 )
-from kvstore.redis.database import REDIS_ROOT
+from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.work import pace
 
 # Requests that every access key may send. Sessions and leases belong to the key that has opened or granted them.

@@ -38,7 +38,7 @@ import msgspec
 from kvstore.protocol import packing
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import AccessKey, Record
-from kvstore.state.redis_time import RedisTime
+from kvstore.redis.node.redis_time import RedisTime
 
 FORMAT = packing.FORMAT
 

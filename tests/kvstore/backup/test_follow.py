@@ -28,7 +28,7 @@ from kvstore.protocol import model, versions
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.raft.snapshot.state_directory import StateDirectory
-from kvstore.redis.database import REDIS_ROOT, Kind
+from kvstore.redis.storage.database import REDIS_ROOT, Kind
 from kvstore.server import offline
 from kvstore.server.reads import backup_followers
 from kvstore.state import machine

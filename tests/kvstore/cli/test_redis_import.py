@@ -13,8 +13,8 @@ import pytest
 import redis
 
 from kvstore.cli.main import run
-from kvstore.cli.redis_pages import Command
-from kvstore.cli.redis_transfer import Server, Transfer
+from kvstore.redis.importer.pages import Command
+from kvstore.redis.importer.transfer import Server, Transfer
 from tests.fakes.gateway import OwnGateway
 from tests.kvstore.redis.real import needs_redis, redis_server
 from tests.stores import embedded_store

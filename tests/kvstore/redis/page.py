@@ -15,7 +15,6 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from kvstore.gateway.requests import ARGUMENT_BYTES_MAX
 from kvstore.protocol.model import (
     BLOCK_ARGUMENTS_MAX,
     BLOCK_BYTES_MAX,
@@ -25,8 +24,9 @@ from kvstore.protocol.model import (
     SCANNED_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from kvstore.redis.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
+from kvstore.redis.gateway.requests import ARGUMENT_BYTES_MAX
 from kvstore.redis.reply import REPLY_BYTES_MAX
+from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
 from kvstore.work import WORK_US_MAX
 from tests.cluster.harness import ROOT
 from tests.fakes.gateway import OwnGateway, RedisClient

@@ -9,7 +9,7 @@ import pytest
 from kvstore import work
 from kvstore.protocol import model
 from kvstore.redis import answers
-from kvstore.redis.view import STEP_US
+from kvstore.redis.storage.view import STEP_US
 from tests.kvstore.redis.test_state import ROOT, Node, block
 
 LARGE = "x" * 1_000_000

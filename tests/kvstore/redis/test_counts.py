@@ -10,11 +10,11 @@ import pytest
 
 from kvstore.protocol import model as limits
 from kvstore.protocol import versions
-from kvstore.redis import counts, elements, table
-from kvstore.redis.database import GARBAGE, Shared, decode_record
 from kvstore.redis.reply import encode
 from kvstore.redis.run import run_all
-from kvstore.redis.table import NAME_BYTES_MAX, Large
+from kvstore.redis.storage import counts, elements, table
+from kvstore.redis.storage.database import GARBAGE, Shared, decode_record
+from kvstore.redis.storage.table import NAME_BYTES_MAX, Large
 from tests.checkers.redis_records import check_records
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 from tests.kvstore.redis.test_state import Node, block

@@ -10,9 +10,12 @@ import pytest
 
 from kvstore import work
 from kvstore.protocol import model, versions
-from kvstore.redis import counts, cuts, elements, expiry, sorted_sets, stream_blocks, stream_groups, table
-from kvstore.redis.database import decode_record
-from kvstore.redis.table import Large
+from kvstore.redis.commands import sorted_sets
+from kvstore.redis.commands.streams import stream_groups
+from kvstore.redis.internal import expiry
+from kvstore.redis.storage import counts, cuts, elements, stream_blocks, table
+from kvstore.redis.storage.database import decode_record
+from kvstore.redis.storage.table import Large
 from tests.checkers.redis_records import check_records
 from tests.kvstore.redis.alike import both, random_commands
 from tests.kvstore.redis.fakes import ROOT, Store

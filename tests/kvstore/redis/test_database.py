@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.redis.counts import Allowance
-from kvstore.redis.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX, Database, Kind, Shared
-from kvstore.redis.table import NAME_BYTES_MAX, SMALL_MEMBERS_MAX
-from kvstore.redis.view import TimeNotCommitted
+from kvstore.redis.storage.counts import Allowance
+from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX, Database, Kind, Shared
+from kvstore.redis.storage.table import NAME_BYTES_MAX, SMALL_MEMBERS_MAX
+from kvstore.redis.storage.view import TimeNotCommitted
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 
 

@@ -8,16 +8,17 @@ import hiredis
 import pytest
 from msgspec import Raw, msgpack
 
-from kvstore.gateway.mirror import Mirror
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import ANYBODY, EFFECTS, INT64_MAX, Block, Put, RunCommands, SetAccess
-from kvstore.redis import answers, effects
-from kvstore.redis.copies import decode_changes, decode_raw
+from kvstore.redis import answers
+from kvstore.redis.gateway.scripts.mirror import Mirror
+from kvstore.redis.internal import effects
+from kvstore.redis.internal.copies import decode_changes, decode_raw
+from kvstore.redis.node.commands import NO_PERMISSION
 from kvstore.server.writes.quota import Quota
 from kvstore.state import mvcc
 from kvstore.state.access.keys import NODE
-from kvstore.state.commands import NO_PERMISSION
 from kvstore.state.machine import DATA, Machine
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call, decoded

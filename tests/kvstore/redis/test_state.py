@@ -10,8 +10,8 @@ from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
 from kvstore.redis import answers
-from kvstore.redis.database import STRING_BYTES_MAX
 from kvstore.redis.registry import COMMANDS
+from kvstore.redis.storage.database import STRING_BYTES_MAX
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import SILENCE_MS
 from tests.kvstore.state.model import Call

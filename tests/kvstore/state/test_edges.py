@@ -37,7 +37,7 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
-from kvstore.redis.database import REDIS_ROOT
+from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.keys import Access
 from kvstore.state.access.rights import Rights, could_forge
 from kvstore.state.budget import LARGE_BYTES

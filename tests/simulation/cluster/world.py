@@ -26,7 +26,6 @@ from typing import Any, NoReturn
 from kvstore.client import watch as client_watch
 from kvstore.client.client import Client
 from kvstore.client.transport.url import Credentials
-from kvstore.gateway import mirror
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member
@@ -36,9 +35,10 @@ from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.storage_failure import StorageFailure
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
-from kvstore.redis import counts as redis_counts
-from kvstore.redis import elements as redis_elements
-from kvstore.redis import table as redis_table
+from kvstore.redis.gateway.scripts import mirror
+from kvstore.redis.storage import counts as redis_counts
+from kvstore.redis.storage import elements as redis_elements
+from kvstore.redis.storage import table as redis_table
 from kvstore.server import identity
 from kvstore.server.reads import watch as watch_hub
 from kvstore.server.writes import batcher

@@ -8,9 +8,9 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
+from kvstore.redis.node.redis_clock import RedisClock
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.reads.backup_followers import BackupFollowers
-from kvstore.server.redis_clock import RedisClock
 from kvstore.server.slow_requests import SlowRequests
 from kvstore.server.writes import batcher as batcher_module
 from kvstore.server.writes.batcher import Batcher, operations_in

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvstore.gateway.copy import Copy
-from kvstore.gateway.mirror import Mirror
-from kvstore.gateway.watches import Watches
 from kvstore.raft.clocks import Clocks
-from kvstore.redis import copies
-from kvstore.redis.database import Database
-from kvstore.state import commands
+from kvstore.redis.gateway.scripts.copy import Copy
+from kvstore.redis.gateway.scripts.mirror import Mirror
+from kvstore.redis.gateway.watches import Watches
+from kvstore.redis.internal import copies
+from kvstore.redis.node import commands
+from kvstore.redis.storage.database import Database
 from tests.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()

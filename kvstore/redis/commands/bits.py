@@ -1,0 +1,217 @@
+"""The commands that use a string as a row of bits. Bit 0 is the highest bit of the first byte."""
+
+from __future__ import annotations
+
+import operator
+import re
+from functools import reduce
+from itertools import islice
+
+from msgspec import Struct
+
+from kvstore.redis.commands.keys import delete
+from kvstore.redis.commands.strings import span, value_of
+from kvstore.redis.errors import CommandError, syntax_error
+from kvstore.redis.numbers import integer, natural
+from kvstore.redis.registry import Args, Keys, command
+from kvstore.redis.reply import Reply
+from kvstore.redis.storage.database import STRING_BYTES_MAX, Database, Kind, value_too_long
+from kvstore.work import paced
+
+# Redis's limit. A program may read that far, but a string here ends after `STRING_BYTES_MAX`.
+_OFFSET_END = 1 << 32
+_BAD_OFFSET = "ERR bit offset is not an integer or out of range"
+# Turning this many bytes into a number is one step of work (`View.spend`).
+_BYTES_PER_STEP = 4096
+_SHIFTED_BYTES_PER_US = 256  # further work (`View.work`)
+_OPERATORS = {b"AND": operator.and_, b"OR": operator.or_, b"XOR": operator.xor}
+
+
+def _offset(text: bytes, unit_bits: int = 1) -> int:
+    offset = natural(text, _BAD_OFFSET) * unit_bits
+    if offset >= _OFFSET_END:
+        raise CommandError(_BAD_OFFSET)
+    return offset
+
+
+def _read(value: bytes | bytearray, start: int, end: int) -> int:
+    """Return the bits in `[start, end)` as a number. The bits after the end of the value are 0."""
+    first, stop = start // 8, (end + 7) // 8
+    return int.from_bytes(value[first:stop].ljust(stop - first, b"\0")) >> -end % 8 & (1 << end - start) - 1
+
+
+def _write(value: bytearray, start: int, end: int, number: int) -> None:
+    """Set the bits in `[start, end)` to the lowest bits of a number."""
+    first, stop = start // 8, (end + 7) // 8
+    changed = _read(value, start, end) ^ number % (1 << end - start)
+    value[first:stop] = (int.from_bytes(value[first:stop]) ^ changed << -end % 8).to_bytes(stop - first)
+
+
+# --- single bits, and numbers of a few bits ---------------------------------------------------------------------------
+
+
+class _Field(Struct, frozen=True):
+    """One action (GET, SET or INCRBY) on the number in the bits `[start, end)`."""
+
+    action: bytes
+    start: int
+    end: int
+    operand: int
+    is_signed: bool = False
+    overflow: bytes = b"WRAP"
+
+    def run(self, value: bytearray) -> int | None:
+        """Return the sum for INCRBY, otherwise the old number. Returns None if an overflow makes the action fail."""
+        size = 1 << self.end - self.start
+        low = -size // 2 if self.is_signed else 0
+        old = (_read(value, self.start, self.end) - low) % size + low
+        if self.action == b"GET":
+            return old
+        if self.action == b"INCRBY":
+            new = old + self.operand
+        else:
+            new = self.operand if self.is_signed else self.operand % (1 << 64)  # for Redis, -1 is then very large
+        if not low <= new < low + size:
+            if self.overflow == b"FAIL":
+                return None
+            new = max(low, min(new, low + size - 1)) if self.overflow == b"SAT" else (new - low) % size + low
+        _write(value, self.start, self.end, new)
+        return new if self.action == b"INCRBY" else old
+
+
+def _fields(args: Args) -> list[_Field]:
+    """Return the actions that the arguments of BITFIELD name. Raises `CommandError`."""
+    fields, overflow, words = [], b"WRAP", iter(args)
+    for action in map(bytes.upper, words):
+        count = {b"OVERFLOW": 1, b"GET": 2, b"SET": 3, b"INCRBY": 3}.get(action, 0)
+        values = list(islice(words, count))
+        if not count or len(values) < count:
+            raise syntax_error()
+        if action == b"OVERFLOW":
+            overflow = values[0].upper()
+            if overflow not in (b"WRAP", b"SAT", b"FAIL"):
+                raise CommandError("ERR Invalid OVERFLOW type specified")
+            continue
+        kind, place = values[:2]
+        if not re.fullmatch(rb"[iu][1-9]\d?", kind) or int(kind[1:]) > 64 or kind == b"u64":
+            raise CommandError(
+                "ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is."
+            )
+        width = int(kind[1:])
+        start = _offset(place[1:], width) if place.startswith(b"#") else _offset(place)
+        operand = 0 if action == b"GET" else integer(values[2])
+        fields.append(_Field(action, start, start + width, operand, kind.startswith(b"i"), overflow))
+    return fields
+
+
+def _run(db: Database, name: bytes, fields: list[_Field]) -> list[int | None]:
+    """Run the actions on a key, and return their results. First the string grows as far as they may write."""
+    old = value_of(db, name) or b""
+    size_bytes = max([(field.end + 7) // 8 for field in fields if field.action != b"GET"], default=0)
+    if size_bytes > STRING_BYTES_MAX:
+        raise value_too_long()
+    value = bytearray(old.ljust(size_bytes, b"\0"))
+    results = [field.run(value) for field in db.shared.view.work.each(fields, 5)]
+    if value != old:
+        db.make(name, Kind.STRING).set_value(bytes(value))
+        db.notify("$", "setbit", name)
+    return results
+
+
+@command("GETBIT", 3)
+def getbit(db: Database, args: Args) -> Reply:
+    at = _offset(args[1])
+    return _read(value_of(db, args[0]) or b"", at, at + 1)
+
+
+@command("SETBIT", 4, writes=True)
+def setbit(db: Database, args: Args) -> Reply:
+    at = _offset(args[1])
+    if args[2] not in (b"0", b"1"):
+        raise CommandError("ERR bit is not an integer or out of range")
+    return _run(db, args[0], [_Field(b"SET", at, at + 1, int(args[2]))])[0]
+
+
+@command("BITFIELD", -2, writes=True)
+def bitfield(db: Database, args: Args) -> Reply:
+    return _run(db, args[0], _fields(args[1:]))
+
+
+@command("BITFIELD_RO", -2)
+def bitfield_ro(db: Database, args: Args) -> Reply:
+    fields = _fields(args[1:])
+    if any(field.action != b"GET" for field in fields):
+        raise CommandError("ERR BITFIELD_RO only supports the GET subcommand")
+    return _run(db, args[0], fields)
+
+
+# --- ranges of bits ---------------------------------------------------------------------------------------------------
+
+
+def _unit_bits(args: Args) -> int:
+    """Return the number of bits in the unit that a range is given in. `args` has BIT, BYTE or nothing."""
+    unit = args[0].upper() if args else b"BYTE"
+    if unit not in (b"BIT", b"BYTE"):
+        raise syntax_error()
+    return 1 if unit == b"BIT" else 8
+
+
+def _range(db: Database, value: bytes, first: int, last: int, unit_bits: int) -> tuple[int, int]:
+    """Return the bits of the units from `first` to `last` as `[start, end)`, and count the work to read them."""
+    start, end = (place * unit_bits for place in span(first, last, len(value) * 8 // unit_bits))
+    db.shared.view.spend((end - start) // 8 // _BYTES_PER_STEP)
+    db.shared.view.work.spend((end - start) // 8 // _SHIFTED_BYTES_PER_US)
+    return start, end
+
+
+@command("BITCOUNT", -2)
+def bitcount(db: Database, args: Args) -> Reply:
+    value = value_of(db, args[0])
+    if value is None:
+        return 0
+    if len(args) not in (1, 3, 4):
+        raise syntax_error()
+    first, last = map(integer, args[1:3] or (b"0", b"-1"))
+    if last < first < 0:
+        return 0
+    return _read(value, *_range(db, value, first, last, _unit_bits(args[3:]))).bit_count()
+
+
+@command("BITPOS", -3)
+def bitpos(db: Database, args: Args) -> Reply:
+    wanted = integer(args[1])
+    if wanted not in (0, 1):
+        raise CommandError("ERR The bit argument must be 1 or 0.")
+    value = value_of(db, args[0])
+    if value is None:
+        return -1 if wanted else 0
+    if len(args) > 5:
+        raise syntax_error()
+    first, unit_bits, has_last = integer(args[2]) if len(args) > 2 else 0, _unit_bits(args[4:]), len(args) > 3
+    start, end = _range(db, value, first, integer(args[3]) if has_last else -1, unit_bits)
+    found = _read(value, start, end) ^ (0 if wanted else (1 << end - start) - 1)
+    if found:
+        return end - found.bit_length()
+    return -1 if wanted or has_last or start == end else end  # the first bit after a string is 0
+
+
+@command("BITOP", -4, Keys(2, -1), writes=True)
+def bitop(db: Database, args: Args) -> Reply:
+    action, target = args[0].upper(), args[1]
+    if action != b"NOT" and action not in _OPERATORS:
+        raise syntax_error()
+    if action == b"NOT" and len(args) > 3:
+        raise CommandError("ERR BITOP NOT must be called with a single source key.")
+    values = [value_of(db, name) or b"" for name in args[2:]]
+    size_bytes = max(map(len, values))
+    if not size_bytes:
+        delete(db, (target,))
+        return 0
+    if action == b"NOT":
+        action, values = b"XOR", [*values, b"\xff" * size_bytes]
+    db.shared.view.spend((len(values) + 1) * size_bytes // _BYTES_PER_STEP)
+    numbers = (int.from_bytes(value, "little") for value in paced(values, 1 + size_bytes // 256))
+    result = reduce(_OPERATORS[action], numbers)
+    db.set_string(target, result.to_bytes(size_bytes, "little"))
+    db.notify("$", "set", target)
+    return size_bytes

@@ -1,0 +1,217 @@
+"""HyperLogLogs: strings that estimate how many different elements were added. The standard error is 0.81 %.
+
+The hash of an element chooses one of 16,384 registers. The register keeps the longest run of zero bits that the rest of
+such a hash had, plus one. Hash and format are those of Redis, so a value can be copied from Redis and back.
+
+A value has a header of 16 bytes: `HYLL`, its form, three unused bytes, and a cached count that is not used here.
+
+| form | after the header |
+|---|---|
+| 0, dense | 6 bits for each register, the lowest bits first |
+| 1, sparse | runs of equal registers. `00nnnnnn` and `01nnnnnn nnnnnnnn`: n + 1 zeros. `1vvvvvnn`: n + 1 times v + 1 |
+
+The estimate is from Otmar Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017), algorithm 6.
+It needs only operations that all machines round alike.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import string
+import struct
+from base64 import b64decode, b64encode
+from collections.abc import Iterator
+
+from kvstore.protocol.model import INT64_MAX
+from kvstore.redis.commands.strings import value_of
+from kvstore.redis.errors import CommandError
+from kvstore.redis.registry import ALL, Args, command
+from kvstore.redis.reply import Reply
+from kvstore.redis.storage.database import Database, Kind
+from kvstore.work import pace
+
+_INDEX_BITS, _REST_BITS = 14, 50  # of a hash
+_REGISTERS = 1 << _INDEX_BITS
+_DENSE, _SPARSE = b"HYLL\0", b"HYLL\1"
+_NOTHING_CACHED = bytes(10) + b"\x80"
+_HEADER_BYTES = 16
+_DENSE_BYTES = _HEADER_BYTES + _REGISTERS * 6 // 8
+# With more registers in use, reading and writing the runs takes longer than the 12 KiB of the dense form.
+_SPARSE_REGISTERS_MAX = 100
+_SPARSE_VALUE_MAX = 32
+_RUNS = re.compile(rb"\0+|(.)\1{0,3}", re.DOTALL)
+# Base64 also cuts bytes into pieces of 6 bits, and is much faster than a loop.
+_LETTERS = (string.ascii_uppercase + string.ascii_lowercase + string.digits + "+/").encode()
+_FROM_LETTERS, _TO_LETTERS = bytes.maketrans(_LETTERS, bytes(range(64))), bytes.maketrans(bytes(range(64)), _LETTERS)
+_HIGH_BITS = int.from_bytes(b"\x80" * _REGISTERS)
+# Steps of work (`View.spend`).
+_STEPS_TO_READ, _STEPS_TO_UNITE, _STEPS_TO_ESTIMATE, _RUNS_PER_STEP = 9, 10, 30, 32
+# Further work (`View.work`).
+_HASHED_BYTES_PER_US, _STORED_US = 16, 80
+
+
+@command("PFADD", -2, writes=True)
+def pfadd(db: Database, args: Args) -> Reply:
+    value = value_of(db, args[0])
+    if value is not None and _stays_dense(value):
+        return _add_to_dense(db, args, value)
+    old = _registers(db, value)
+    registers = bytearray(old or _REGISTERS)
+    for index, run in _runs_of(db, args[1:]):
+        registers[index] = max(registers[index], run)
+    if bytes(registers) == old:
+        return 0
+    _store(db, args[0], bytes(registers))
+    return 1
+
+
+def _runs_of(db: Database, elements: Args) -> Iterator[tuple[int, int]]:
+    """Yield for each element its register, and the least value that this must have."""
+    for element in elements:
+        db.shared.view.work.spend(3 + len(element) // _HASHED_BYTES_PER_US)
+        rest, index = divmod(_hash(element), _REGISTERS)
+        yield index, (rest & -rest).bit_length() or _REST_BITS + 1
+
+
+def _stays_dense(value: bytes) -> bool:
+    """Return True if a value surely uses too many registers for the sparse form. A register is in two bytes at most."""
+    if not value.startswith(_DENSE) or len(value) != _DENSE_BYTES:
+        return False
+    return _DENSE_BYTES - _HEADER_BYTES - value.count(0, _HEADER_BYTES) > 2 * _SPARSE_REGISTERS_MAX
+
+
+def _add_to_dense(db: Database, args: Args, value: bytes) -> int:
+    """Run PFADD without unpacking all registers. That would take ten times as long."""
+    db.shared.view.spend(_STEPS_TO_READ)
+    body, is_changed = bytearray(value[_HEADER_BYTES:]), False
+    for index, run in _runs_of(db, args[1:]):
+        at, shift = index // 4 * 3, index % 4 * 6  # three bytes have four registers
+        four = int.from_bytes(body[at : at + 3], "little")
+        if (more := run - (four >> shift & 0x3F)) > 0:
+            body[at : at + 3], is_changed = (four + (more << shift)).to_bytes(3, "little"), True
+    if is_changed:
+        _set(db, args[0], _DENSE + _NOTHING_CACHED + body)
+    return int(is_changed)
+
+
+@command("PFCOUNT", -2, ALL)
+def pfcount(db: Database, args: Args) -> Reply:
+    db.shared.view.spend(_STEPS_TO_ESTIMATE)
+    return _estimate(_union(db, args))
+
+
+@command("PFMERGE", -2, ALL, writes=True)
+def pfmerge(db: Database, args: Args) -> Reply:
+    _store(db, args[0], _union(db, args))
+    return "OK"
+
+
+# --- the format -------------------------------------------------------------------------------------------------------
+
+
+def _registers(db: Database, value: bytes | None) -> bytes | None:
+    """Return one byte for each register, or None if there is no value. Raises `CommandError`."""
+    if value is None:
+        return None
+    db.shared.view.spend(_STEPS_TO_READ)
+    body = value[_HEADER_BYTES:]
+    if value.startswith(_DENSE) and len(value) == _DENSE_BYTES:
+        return b64encode(body[::-1])[::-1].translate(_FROM_LETTERS)
+    if not value.startswith(_SPARSE) or len(value) < _HEADER_BYTES:
+        raise CommandError("WRONGTYPE Key is not a valid HyperLogLog string value.")
+    db.shared.view.spend(len(body) // _RUNS_PER_STEP)
+    registers, codes = bytearray(), iter(body)
+    for code in codes:
+        if code & 0x80:
+            registers += bytes([(code >> 2 & 0x1F) + 1]) * ((code & 3) + 1)
+        else:
+            registers += bytes(((code & 0x3F) << 8 | next(codes, 0) if code & 0x40 else code) + 1)
+        if len(registers) > _REGISTERS:
+            break
+    if len(registers) != _REGISTERS:
+        raise CommandError("INVALIDOBJ Corrupted HLL object detected")
+    return bytes(registers)
+
+
+def _store(db: Database, name: bytes, registers: bytes) -> None:
+    used = registers.translate(None, b"\0")
+    db.shared.view.work.spend(_STORED_US + 3 * min(len(used), _SPARSE_REGISTERS_MAX))
+    if len(used) > _SPARSE_REGISTERS_MAX or max(used, default=0) > _SPARSE_VALUE_MAX:
+        value = _DENSE + _NOTHING_CACHED + b64decode(registers.translate(_TO_LETTERS)[::-1])[::-1]
+    else:
+        value = _SPARSE + _NOTHING_CACHED + b"".join([_code(run[0]) for run in _RUNS.finditer(registers)])
+    _set(db, name, value)
+
+
+def _set(db: Database, name: bytes, value: bytes) -> None:
+    db.make(name, Kind.STRING).set_value(value)
+    db.notify("$", "pfadd", name)
+
+
+def _code(run: bytes) -> bytes:
+    """Return the sparse form of a run of equal registers."""
+    repeats = len(run) - 1
+    if run[0]:
+        return bytes([0x80 | run[0] - 1 << 2 | repeats])
+    return bytes([repeats]) if repeats < 0x40 else (0x4000 | repeats).to_bytes(2)
+
+
+# --- arithmetic -------------------------------------------------------------------------------------------------------
+
+
+def _hash(element: bytes) -> int:
+    """Return MurmurHash64A of an element, with Redis's seed."""
+    factor, mask = 0xC6A4A7935BD1E995, (1 << 64) - 1
+    state, whole = 0xADC83B19 ^ len(element) * factor & mask, len(element) // 8 * 8
+    for (word,) in struct.iter_unpack("<Q", element[:whole]):
+        pace(1)
+        mixed = word * factor & mask
+        state = (state ^ (mixed ^ mixed >> 47) * factor) * factor & mask
+    if whole < len(element):
+        state = (state ^ int.from_bytes(element[whole:], "little")) * factor & mask
+    state = (state ^ state >> 47) * factor & mask
+    return state ^ state >> 47
+
+
+def _union(db: Database, names: Args) -> bytes:
+    """Return the greatest value of each register in these keys. Raises `CommandError`."""
+    union = 0
+    for registers in filter(None, (_registers(db, value_of(db, name)) for name in names)):
+        db.shared.view.spend(_STEPS_TO_UNITE)
+        # One subtraction compares all registers. The high bit of a byte stays set where the other one is not smaller.
+        other = int.from_bytes(registers)
+        chosen = (((other | _HIGH_BITS) - union & _HIGH_BITS) >> 7) * 0xFF
+        union ^= (union ^ other) & chosen
+    return union.to_bytes(_REGISTERS)
+
+
+def _estimate(registers: bytes) -> int:
+    """Return about how many different elements have led to these registers."""
+    used = registers.translate(None, b"\0")
+    if not used:
+        return 0
+    total = _REGISTERS * _tau(1 - used.count(_REST_BITS + 1) / _REGISTERS)
+    for value in range(_REST_BITS, 0, -1):
+        total = (total + (used.count(value) if value in used else 0)) / 2
+    total += _REGISTERS * _sigma(1 - len(used) / _REGISTERS)
+    alpha = 0.7213475204444817  # 1 / (2 ln 2)
+    return min(INT64_MAX, round(alpha * _REGISTERS * _REGISTERS / total)) if total else INT64_MAX
+
+
+def _sigma(share: float) -> float:
+    """Return the correction for the share of registers that are 0. It must be below 1."""
+    total, weight = share, 1.0
+    while share := share * share:  # at most 24 times
+        total += share * weight
+        weight *= 2
+    return total
+
+
+def _tau(share: float) -> float:
+    """Return the correction for full registers. `share` is that of the other registers."""
+    total, weight = 1 - share, 1.0
+    for _ in range(64):  # after that, a term is too small to change a double
+        share, weight = math.sqrt(share), weight / 2
+        total -= (1 - share) * (1 - share) * weight
+    return total / 3

@@ -1,0 +1,316 @@
+"""The commands of lists. `elements.py` describes the layout.
+
+The blocking commands never wait here. If there is nothing to take, they return null, and the gateway runs them again
+when one of their keys has changed.
+"""
+
+from __future__ import annotations
+
+from kvstore.redis.errors import CommandError, no_such_key, syntax_error, wrong_count
+from kvstore.redis.numbers import integer, natural
+from kvstore.redis.registry import ALL_BUT_LAST, TWO, Args, Keys, command
+from kvstore.redis.reply import NO_LIST, Reply
+from kvstore.redis.storage.database import Database, Key, Kind
+from kvstore.redis.storage.elements import insert, keep, members, names, pop, push, remove, scan
+from kvstore.redis.times import last_timeout, timeout
+
+
+def _is_left(side: bytes) -> bool:
+    """Return whether an argument says LEFT. Raises `CommandError` unless it says LEFT or RIGHT."""
+    side = side.upper()
+    if side not in (b"LEFT", b"RIGHT"):
+        raise syntax_error()
+    return side == b"LEFT"
+
+
+def _span(key: Key, first: int, last: int) -> tuple[int, int]:
+    """Return the indexes from `first` to `last` as `[start, stop)`. Negative numbers count from the end."""
+    count = key.table.count
+    start = max(0, first + count if first < 0 else first)
+    return start, min(count, (last + count if last < 0 else last) + 1)
+
+
+# --- pushing ----------------------------------------------------------------------------------------------------------
+
+
+def _push(db: Database, key: Key, elements: Args, *, is_left: bool) -> int:
+    push(key, elements, is_left=is_left)
+    db.notify("l", "lpush" if is_left else "rpush", key.name)
+    return key.table.count
+
+
+@command("LPUSH", -3, writes=True)
+def lpush(db: Database, args: Args) -> Reply:
+    return _push(db, db.make(args[0], Kind.LIST), args[1:], is_left=True)
+
+
+@command("RPUSH", -3, writes=True)
+def rpush(db: Database, args: Args) -> Reply:
+    return _push(db, db.make(args[0], Kind.LIST), args[1:], is_left=False)
+
+
+@command("LPUSHX", -3, writes=True)
+def lpushx(db: Database, args: Args) -> Reply:
+    key = db.find(args[0], Kind.LIST)
+    return 0 if key is None else _push(db, key, args[1:], is_left=True)
+
+
+@command("RPUSHX", -3, writes=True)
+def rpushx(db: Database, args: Args) -> Reply:
+    key = db.find(args[0], Kind.LIST)
+    return 0 if key is None else _push(db, key, args[1:], is_left=False)
+
+
+# --- popping ----------------------------------------------------------------------------------------------------------
+
+
+def _pop(db: Database, key: Key, *, is_left: bool) -> bytes:
+    element = pop(key, is_left=is_left)
+    db.notify("l", "lpop" if is_left else "rpop", key.name)
+    return element
+
+
+def _pop_many(db: Database, key: Key, count: int, *, is_left: bool) -> list[bytes]:
+    """Remove and return up to `count` elements, the outermost first."""
+    if count == 0:
+        return []
+    if count == 1:
+        return [_pop(db, key, is_left=is_left)]
+    size = key.table.count
+    count = min(count, size)
+    taken, kept = ((0, count), (count, size)) if is_left else ((size - count, size), (0, size - count))
+    elements = [element for _, element in members(key, *taken)]
+    db.notify("l", "lpop" if is_left else "rpop", key.name)
+    keep(db, key, *kept)
+    return elements if is_left else elements[::-1]
+
+
+def _pop_command(db: Database, args: Args, *, is_left: bool) -> Reply:
+    if len(args) > 2:
+        raise wrong_count("lpop" if is_left else "rpop")
+    if len(args) == 1:
+        key = db.find(args[0], Kind.LIST)
+        return None if key is None else _pop(db, key, is_left=is_left)
+    count = natural(args[1], "ERR value is out of range, must be positive")
+    key = db.find(args[0], Kind.LIST)
+    return NO_LIST if key is None else _pop_many(db, key, count, is_left=is_left)
+
+
+@command("LPOP", -2, writes=True)
+def lpop(db: Database, args: Args) -> Reply:
+    return _pop_command(db, args, is_left=True)
+
+
+@command("RPOP", -2, writes=True)
+def rpop(db: Database, args: Args) -> Reply:
+    return _pop_command(db, args, is_left=False)
+
+
+def _pop_first_found(db: Database, args: Args, *, is_left: bool) -> Reply:
+    timeout(args[-1])
+    for name in args[:-1]:
+        key = db.find(name, Kind.LIST)
+        if key is not None:
+            return [name, _pop(db, key, is_left=is_left)]
+    return NO_LIST
+
+
+@command("BLPOP", -3, ALL_BUT_LAST, writes=True, waits=last_timeout)
+def blpop(db: Database, args: Args) -> Reply:
+    return _pop_first_found(db, args, is_left=True)
+
+
+@command("BRPOP", -3, ALL_BUT_LAST, writes=True, waits=last_timeout)
+def brpop(db: Database, args: Args) -> Reply:
+    return _pop_first_found(db, args, is_left=False)
+
+
+def _pop_from_several(db: Database, args: Args, wait: bytes = b"0") -> Reply:
+    names = natural(args[0], "ERR numkeys should be greater than 0", 1)
+    if len(args) < names + 2:
+        raise syntax_error()
+    is_left = _is_left(args[names + 1])
+    count, options = 1, args[names + 2 :]
+    if len(options) > 1 and options[0].upper() == b"COUNT":
+        count, options = natural(options[1], "ERR count should be greater than 0", 1), options[2:]
+    if options:
+        raise syntax_error()
+    timeout(wait)
+    for name in args[1 : names + 1]:
+        key = db.find(name, Kind.LIST)
+        if key is not None:
+            return [name, _pop_many(db, key, count, is_left=is_left)]
+    return NO_LIST
+
+
+@command("LMPOP", -4, Keys(counted_at=1), writes=True)
+def lmpop(db: Database, args: Args) -> Reply:
+    return _pop_from_several(db, args)
+
+
+@command("BLMPOP", -5, Keys(counted_at=2), writes=True, waits=lambda args: timeout(args[1]))
+def blmpop(db: Database, args: Args) -> Reply:
+    return _pop_from_several(db, args[1:], args[0])
+
+
+# --- moving -----------------------------------------------------------------------------------------------------------
+
+
+def _move(db: Database, source: bytes, target: bytes, *, from_left: bool, to_left: bool) -> bytes | None:
+    key = db.find(source, Kind.LIST)
+    if key is None:
+        return None
+    other = db.make(target, Kind.LIST)
+    element = pop(key, is_left=from_left)
+    _push(db, other, [element], is_left=to_left)
+    db.notify("l", "lpop" if from_left else "rpop", source)  # Redis sends it after the push
+    return element
+
+
+@command("LMOVE", 5, TWO, writes=True)
+def lmove(db: Database, args: Args) -> Reply:
+    return _move(db, args[0], args[1], from_left=_is_left(args[2]), to_left=_is_left(args[3]))
+
+
+@command("RPOPLPUSH", 3, TWO, writes=True)
+def rpoplpush(db: Database, args: Args) -> Reply:
+    return _move(db, args[0], args[1], from_left=False, to_left=True)
+
+
+@command("BLMOVE", 6, TWO, writes=True, waits=last_timeout)
+def blmove(db: Database, args: Args) -> Reply:
+    from_left, to_left = _is_left(args[2]), _is_left(args[3])
+    timeout(args[4])
+    return _move(db, args[0], args[1], from_left=from_left, to_left=to_left)
+
+
+@command("BRPOPLPUSH", 4, TWO, writes=True, waits=last_timeout)
+def brpoplpush(db: Database, args: Args) -> Reply:
+    timeout(args[2])
+    return _move(db, args[0], args[1], from_left=False, to_left=True)
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+@command("LLEN", 2)
+def llen(db: Database, args: Args) -> Reply:
+    key = db.find(args[0], Kind.LIST)
+    return 0 if key is None else key.table.count
+
+
+@command("LRANGE", 4)
+def lrange(db: Database, args: Args) -> Reply:
+    first, last = integer(args[1]), integer(args[2])
+    key = db.find(args[0], Kind.LIST)
+    return [] if key is None else [element for _, element in members(key, *_span(key, first, last))]
+
+
+def _name_at(key: Key, text: bytes) -> bytes | None:
+    """Return the name of the member with this index, or None if the list has no such index."""
+    index = integer(text)
+    count = key.table.count
+    if index < 0:
+        index += count
+    return names(key, index, index + 1)[0] if 0 <= index < count else None
+
+
+@command("LINDEX", 3)
+def lindex(db: Database, args: Args) -> Reply:
+    key = db.find(args[0], Kind.LIST)
+    name = None if key is None else _name_at(key, args[1])
+    return None if key is None or name is None else key.table.get(name)
+
+
+@command("LPOS", -3)
+def lpos(db: Database, args: Args) -> Reply:
+    rank, count, length = 1, -1, 0
+    options = iter(args[2:])
+    for argument in options:
+        option, value = argument.upper(), next(options, None)
+        if option == b"RANK" and value is not None:
+            rank = integer(value)
+            if not rank:
+                raise CommandError(
+                    "ERR RANK can't be zero: use 1 to start from the first match, 2 from the second ... or use "
+                    "negative to start from the end of the list"
+                )
+        elif option == b"COUNT" and value is not None:
+            count = natural(value, "ERR COUNT can't be negative")
+        elif option == b"MAXLEN" and value is not None:
+            length = natural(value, "ERR MAXLEN can't be negative")
+        else:
+            raise syntax_error()
+    key = db.find(args[0], Kind.LIST)
+    found = [] if key is None else _indexes(key, args[1], rank, abs(count), length)
+    if count < 0:
+        return found[0] if found else None
+    return found
+
+
+def _indexes(key: Key, wanted: bytes, rank: int, count: int, length: int) -> list[int]:
+    """Return the indexes of up to `count` elements that equal `wanted`, from the one with this rank on. If the rank is
+    negative, search from the end. Compare only `length` elements. For both numbers, 0 means all."""
+    size, found, skipped = key.table.count, [], abs(rank) - 1
+    for at, (_, element) in enumerate(scan(key, reverse=rank < 0)):
+        if length and at >= length:
+            break
+        if element != wanted:
+            continue
+        if skipped:
+            skipped -= 1
+            continue
+        found.append(at if rank > 0 else size - 1 - at)
+        if len(found) == count:
+            break
+    return found
+
+
+# --- changing ---------------------------------------------------------------------------------------------------------
+
+
+@command("LSET", 4, writes=True)
+def lset(db: Database, args: Args) -> Reply:
+    key = db.find(args[0], Kind.LIST)
+    if key is None:
+        raise no_such_key()
+    name = _name_at(key, args[1])
+    if name is None:
+        raise CommandError("ERR index out of range")
+    key.table.put(name, args[2])
+    db.notify("l", "lset", args[0])
+    return "OK"
+
+
+@command("LINSERT", 5, writes=True)
+def linsert(db: Database, args: Args) -> Reply:
+    side = args[1].upper()
+    if side not in (b"BEFORE", b"AFTER"):
+        raise syntax_error()
+    key = db.find(args[0], Kind.LIST)
+    if key is None:
+        return 0
+    if not insert(db, key, args[2], args[3], is_before=side == b"BEFORE"):
+        return -1
+    db.notify("l", "linsert", args[0])
+    return key.table.count
+
+
+@command("LREM", 4, writes=True)
+def lrem(db: Database, args: Args) -> Reply:
+    count = integer(args[1])
+    key = db.find(args[0], Kind.LIST)
+    removed = 0 if key is None else remove(db, key, args[2], count)
+    if removed:
+        db.notify("l", "lrem", args[0])
+    return removed
+
+
+@command("LTRIM", 4, writes=True)
+def ltrim(db: Database, args: Args) -> Reply:
+    first, last = integer(args[1]), integer(args[2])
+    key = db.find(args[0], Kind.LIST)
+    if key is not None:
+        db.notify("l", "ltrim", args[0])
+        keep(db, key, *_span(key, first, last))
+    return "OK"

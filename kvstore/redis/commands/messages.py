@@ -1,0 +1,39 @@
+"""Messages: PUBLISH, the settings of keyspace events, PING and ECHO."""
+
+from __future__ import annotations
+
+from kvstore.redis.errors import wrong_count
+from kvstore.redis.registry import NO_KEYS, Args, command
+from kvstore.redis.reply import Reply
+from kvstore.redis.storage.database import Database
+
+
+@command("PUBLISH", 3, NO_KEYS, writes=True)
+def publish(db: Database, args: Args) -> Reply:
+    """Returns 0: the gateway knows how many clients have subscribed there."""
+    db.shared.publish(args[0], args[1])
+    return 0
+
+
+@command("_SET_EVENTS", 2, NO_KEYS, writes=True)
+def set_events(db: Database, args: Args) -> Reply:
+    """Set `notify-keyspace-events`. The gateway has checked the letters."""
+    db.shared.set_events(args[0].decode())
+    return "OK"
+
+
+@command("PING", -1, NO_KEYS)
+def ping(db: Database, args: Args) -> Reply:
+    if len(args) > 1:
+        raise wrong_count("ping")
+    return args[0] if args else "PONG"
+
+
+@command("ECHO", 2, NO_KEYS)
+def echo(db: Database, args: Args) -> Reply:
+    return args[0]
+
+
+@command("_GET_EVENTS", 1, NO_KEYS)
+def get_events(db: Database, args: Args) -> Reply:
+    return db.shared.events.encode()

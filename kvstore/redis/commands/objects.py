@@ -1,0 +1,90 @@
+"""The commands that tell how a key is kept: OBJECT and MEMORY."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import islice
+
+from kvstore.redis.errors import CommandError, syntax_error
+from kvstore.redis.numbers import integer
+from kvstore.redis.registry import Args, Keys, Run, command, subcommand
+from kvstore.redis.reply import Reply
+from kvstore.redis.storage.database import Database, Key, Kind
+
+# About what the store needs for a record besides the name and the value.
+_RECORD_BYTES = 64
+# The number of members that are measured, unless the client asks for another one.
+_SAMPLES = 5
+
+
+def _frequency(key: Key) -> Reply:
+    raise CommandError(
+        "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching "
+        "between policies at runtime LRU and LFU data will take some time to adjust."
+    )
+
+
+def _encoding(key: Key) -> bytes:
+    """Return the name that Redis has for the form in which it would hold the key. Some programs look at it."""
+    if key.kind == Kind.STRING:
+        try:
+            integer(key.value)
+        except CommandError:
+            return b"embstr" if len(key.value) <= 44 else b"raw"
+        return b"int"
+    if key.kind == Kind.STREAM:
+        return b"stream"
+    if key.kind == Kind.LIST:
+        return b"quicklist"
+    if key.table.is_small:
+        return b"listpack"
+    return b"skiplist" if key.kind == Kind.SORTED_SET else b"hashtable"
+
+
+def _of_key(about: Callable[[Key], Reply]) -> tuple[int, Run]:
+    """Return a subcommand that gets one key. Without it, its reply is null."""
+
+    def run(db: Database, args: Args) -> Reply:
+        key = db.find(args[1])
+        return None if key is None else about(key)
+
+    return 3, run
+
+
+_OBJECT = {
+    b"ENCODING": _of_key(_encoding),
+    b"FREQ": _of_key(_frequency),
+    b"IDLETIME": _of_key(lambda key: 0),
+    b"REFCOUNT": _of_key(lambda key: 1),
+}
+
+
+@command("OBJECT", -2, Keys(2, 2))
+def object_(db: Database, args: Args) -> Reply:
+    return subcommand("OBJECT", args, _OBJECT)(db, args)
+
+
+@command("MEMORY", -2, Keys(2, 2))
+def memory(db: Database, args: Args) -> Reply:
+    return subcommand("MEMORY", args, {b"USAGE": (-3, _usage)})(db, args)
+
+
+def _usage(db: Database, args: Args) -> Reply:
+    """Return about how many bytes the key takes on each node."""
+    samples, options = _SAMPLES, args[2:]
+    if options:
+        if len(options) != 2 or options[0].upper() != b"SAMPLES":
+            raise syntax_error()
+        samples = integer(options[1])
+        if samples < 0:
+            raise syntax_error()
+    key = db.find(args[1])
+    if key is None:
+        return None
+    size_bytes = _RECORD_BYTES + len(key.name) + len(key.value)
+    count = key.table.count
+    if count:
+        record_bytes = 0 if key.table.is_small else _RECORD_BYTES
+        sizes = [record_bytes + len(name) + len(value) for name, value in islice(key.table.scan(), samples or None)]
+        size_bytes += sum(sizes) * count // len(sizes)
+    return size_bytes

@@ -1,0 +1,178 @@
+"""SORT: the elements of a list, a set or a sorted set in another order, or values of other keys that they name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from operator import itemgetter
+
+from msgspec import Struct
+
+from kvstore.redis.commands.keys import delete
+from kvstore.redis.errors import CommandError, syntax_error, wrong_type
+from kvstore.redis.numbers import integer
+from kvstore.redis.registry import Args, Keys, command
+from kvstore.redis.reply import Reply
+from kvstore.redis.storage import scores
+from kvstore.redis.storage.database import Database, Key, Kind
+from kvstore.redis.storage.elements import members, push
+from kvstore.work import paced
+
+# How many values follow each option.
+_VALUES = {b"ASC": 0, b"DESC": 0, b"ALPHA": 0, b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1}
+# One step of work (`View.spend`).
+_GETS_PER_STEP = 2
+# Many elements may have the same long weight. Each of them reads or compares it.
+_DIGITS_PER_US = 128
+
+
+class _Query(Struct):
+    """The arguments of SORT.
+
+    - `keeps_order`: the elements stay in the order of the key, because a BY names no other keys.
+    - `limit`: negative if there is none.
+    - `by`, `gets`: patterns, as in `_values_of`.
+    """
+
+    is_reverse: bool = False
+    is_alpha: bool = False
+    skipped: int = 0
+    limit: int = -1
+    keeps_order: bool = False
+    by: bytes = b"#"
+    gets: list[bytes] = []
+    target: bytes | None = None
+
+
+def _read(options: Args, *, may_store: bool = True) -> _Query:
+    """Return what the options ask for. Raises `CommandError`."""
+    query, at = _Query(), 0
+    while at < len(options):
+        option = options[at].upper()
+        if option not in _VALUES or (option == b"STORE" and not may_store):
+            raise syntax_error()
+        size = _VALUES[option]
+        values = options[at + 1 : at + 1 + size]
+        if len(values) < size:
+            raise syntax_error()
+        at += 1 + size
+        if option == b"ALPHA":
+            query.is_alpha = True
+        elif option == b"LIMIT":
+            query.skipped, query.limit = max(0, integer(values[0])), integer(values[1])
+        elif option == b"BY":
+            query.by = values[0]
+            query.keeps_order |= b"*" not in query.by
+        elif option == b"GET":
+            query.gets.append(values[0])
+        elif option == b"STORE":
+            query.target = values[0]
+        else:
+            query.is_reverse = option == b"DESC"
+    return query
+
+
+def _keys(args: Args) -> Args:
+    """Return the keys of a SORT, or none if a pattern can name any key. Then it needs access to the whole database."""
+    try:
+        query = _read(args[2:])
+    except CommandError:
+        return args[1:2]
+    if any(b"*" in pattern for pattern in (query.by, *query.gets)):
+        return []
+    return [args[1]] if query.target is None else [args[1], query.target]
+
+
+@command("SORT", -2, Keys(other=_keys), writes=True)
+def sort(db: Database, args: Args) -> Reply:
+    query = _read(args[1:])
+    found = _find(db, args[0], query)
+    if query.target is None:
+        return found
+    if found:
+        push(db.replace(query.target, Kind.LIST), [value or b"" for value in found], is_left=False)
+        db.notify("l", "sortstore", query.target)
+    else:
+        delete(db, (query.target,))
+    return len(found)
+
+
+@command("SORT_RO", -2, Keys(other=_keys))
+def sort_ro(db: Database, args: Args) -> Reply:
+    return _find(db, args[0], _read(args[1:], may_store=False))
+
+
+def _find(db: Database, name: bytes, query: _Query) -> Sequence[bytes | None]:
+    """Return the elements that the query asks for, or the values that it gets for them."""
+    key = db.find(name)
+    if key is None:
+        return []
+    if key.kind not in (Kind.LIST, Kind.SET, Kind.SORTED_SET):
+        raise wrong_type()
+    size = scores.count(key) if key.kind == Kind.SORTED_SET else key.table.count
+    start = min(query.skipped, size)
+    stop = size if query.limit < 0 else min(start + query.limit, size)
+    if not query.keeps_order:
+        elements = _sorted(db, _elements(key, 0, size), query)[start:stop]
+    elif key.kind == Kind.SET:  # it has no order
+        elements = db.shared.view.work.sorted(_elements(key, 0, size), reverse=query.is_reverse)[start:stop]
+    elif query.is_reverse:
+        elements = list(_elements(key, size - stop, size - start))[::-1]
+    else:
+        elements = list(_elements(key, start, stop))
+    if not query.gets:
+        return elements
+    db.shared.view.spend(len(elements) * len(query.gets) // _GETS_PER_STEP)
+    getters = [_values_of(db, pattern) for pattern in query.gets]
+    return [get(element) for element in elements for get in paced(getters, 1)]
+
+
+def _elements(key: Key, start: int, stop: int) -> Iterable[bytes]:
+    """Return the elements with an index in `[start, stop)`. A set has no indexes: return all."""
+    if key.kind == Kind.LIST:
+        return [element for _, element in members(key, start, stop)]
+    if key.kind == Kind.SORTED_SET:
+        return [member for member, _ in scores.ranked(key, start, stop)]
+    return [member for member, _ in key.table.items()]
+
+
+def _sorted(db: Database, elements: Iterable[bytes], query: _Query) -> list[bytes]:
+    """Return the elements by their weights. Raises `CommandError` if a weight is not a number, but has to be one."""
+    weight_of = _values_of(db, query.by)
+
+    def text(element: bytes) -> tuple[bool, bytes]:
+        weight = weight_of(element)
+        work.spend(len(weight or b"") // _DIGITS_PER_US)
+        return weight is not None, weight or b""
+
+    def number(element: bytes) -> tuple[float, bytes]:
+        weight = weight_of(element) or b"0"
+        work.spend(len(weight) // _DIGITS_PER_US)
+        # As in Redis, there may be spaces before the number, but not after it.
+        score = scores.read_score(weight.lstrip(), "ERR One or more scores can't be converted into double")
+        return score, element
+
+    work, weigh = db.shared.view.work, text if query.is_alpha else number
+    weighed = [(weigh(element), element) for element in work.each(list(elements), 2)]
+    return [element for _, element in work.sorted(weighed, itemgetter(0), query.is_reverse)]
+
+
+def _values_of(db: Database, pattern: bytes) -> Callable[[bytes], bytes | None]:
+    """Return a function that finds the value for an element, or None.
+
+    `#` is the element itself. Otherwise, the element takes the place of the star, and this is the name of a string. If
+    `->` and a field follow, it is the name of a hash.
+    """
+    if pattern == b"#":
+        return lambda element: element
+    start, star, end = pattern.partition(b"*")
+    if not star:
+        return lambda element: None
+    middle, _, field = end.partition(b"->")
+
+    def value_of(element: bytes) -> bytes | None:
+        key = db.find(start + element + (middle if field else end))
+        if key is None or key.kind != (Kind.HASH if field else Kind.STRING):
+            return None
+        return key.table.get(field) if field else key.value
+
+    return value_of

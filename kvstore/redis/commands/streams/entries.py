@@ -1,0 +1,276 @@
+"""The commands that work on the entries of a stream. `stream_records.py` shows how a stream is stored.
+
+| module | commands |
+|---|---|
+| `entries.py` | XADD, XTRIM, XDEL, XSETID, XLEN, XRANGE, XREVRANGE |
+| `stream_reads.py` | XREAD, XREADGROUP |
+| `stream_groups.py` | XGROUP, XACK, XPENDING, XCLAIM, XAUTOCLAIM |
+| `stream_info.py` | XINFO |
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from msgspec import Struct
+
+from kvstore.redis.errors import CommandError, no_such_key, syntax_error, wrong_count
+from kvstore.redis.numbers import integer
+from kvstore.redis.registry import Args, command
+from kvstore.redis.reply import NO_LIST, Reply
+from kvstore.redis.storage import stream_blocks, stream_ids
+from kvstore.redis.storage.database import Database
+from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
+from kvstore.redis.storage.stream_records import ENTRIES_BYTES_MAX, Stream, encode, reply_bytes, shown
+
+# With `~`, whole blocks of entries are removed. Redis's blocks have up to 100 entries, or 4 KiB.
+BLOCK_ENTRIES = 100
+_ROUGH_LIMIT = 100 * BLOCK_ENTRIES
+
+
+# --- trimming ---------------------------------------------------------------------------------------------------------
+
+
+class _Trim(Struct):
+    """Says which of the oldest entries to remove: those up to the id `last`, until `length` entries are left.
+
+    With `~`, `is_rough` is true. Then fewer may go, in blocks, and at most `limit` (0: any number).
+    """
+
+    length: int
+    last: bytes
+    is_rough: bool
+    limit: int = 0
+
+
+def _trim(stream: Stream, wanted: _Trim) -> int:
+    """Remove entries, and return how many. The caller saves the stream."""
+    entries = stream.entries
+    count = entries.front.count
+    excess = max(0, count - wanted.length)
+    if wanted.is_rough:
+        excess = _in_blocks(min(excess, wanted.limit or excess), count)
+    if not excess:
+        return 0
+    members = islice(entries.scan(last=wanted.last), excess)
+    run = stream.table.few(members) if stream.may_cut else members
+    if run is None:
+        if wanted.last != HIGHEST:
+            excess = min(excess, stream_blocks.count_up_to(stream, wanted.last))
+        if excess := _in_blocks(excess, count) if wanted.is_rough else excess:
+            stream_blocks.cut(stream, excess)
+        return excess
+    found = [entry_id for entry_id, _ in run]
+    if wanted.is_rough:
+        del found[_in_blocks(len(found), count) :]
+    entries.delete_first(found)
+    return len(found)
+
+
+def _in_blocks(excess: int, count: int) -> int:
+    return excess if excess == count else excess - excess % BLOCK_ENTRIES
+
+
+def _trim_option(args: Args, at: int) -> tuple[_Trim, int]:
+    """Return what MAXLEN or MINID at this place asks for, and the place after it. Raises `CommandError`."""
+    name, mark = args[at].upper(), b""
+    if len(args) > at + 2 and args[at + 1] in (b"~", b"="):
+        at, mark = at + 1, args[at + 1]
+    value = args[at + 1]
+    if name == b"MINID":
+        first = stream_ids.read(value)
+        return _Trim(0, stream_ids.before(first) if first != LOWEST else LOWEST, mark == b"~"), at + 2
+    length = integer(value)
+    if length < 0:
+        raise CommandError("ERR The MAXLEN argument must be >= 0.")
+    return _Trim(length, HIGHEST, mark == b"~"), at + 2
+
+
+class _Options(Struct):
+    """The options of XADD and XTRIM. `id_at` is the place of the id, and `new_id` what `read_new` returns for it, or
+    nothing for `*`."""
+
+    trim: _Trim | None = None
+    makes: bool = True
+    id_at: int = 0
+    new_id: bytes = b""
+
+
+def _options(args: Args, *, adds: bool) -> _Options:
+    found, at, limit = _Options(), 1, -1
+    while at < len(args):
+        option, has_value = args[at].upper(), at + 1 < len(args)
+        if adds and option == b"*":
+            break
+        if option in (b"MAXLEN", b"MINID") and has_value:
+            if found.trim is not None:
+                raise CommandError("ERR syntax error, MAXLEN and MINID options at the same time are not compatible")
+            found.trim, at = _trim_option(args, at)
+        elif option == b"LIMIT" and has_value:
+            limit = integer(args[at + 1])
+            if limit < 0:
+                raise CommandError("ERR The LIMIT argument must be >= 0.")
+            at += 2
+        elif not adds:
+            raise syntax_error()
+        elif option == b"NOMKSTREAM":
+            found.makes = False
+            at += 1
+        else:
+            found.new_id = stream_ids.read_new(args[at])
+            break
+    found.id_at = at
+    if limit > 0 and found.trim is None:
+        raise CommandError("ERR syntax error, LIMIT cannot be used without specifying a trimming strategy")
+    if not adds and found.trim is None:
+        raise CommandError("ERR syntax error, XTRIM must be called with a trimming strategy")
+    if limit >= 0 and (found.trim is None or not found.trim.is_rough):
+        raise CommandError("ERR syntax error, LIMIT cannot be used without the special ~ option")
+    if found.trim is not None:
+        found.trim.limit = limit if limit >= 0 else _ROUGH_LIMIT
+    return found
+
+
+@command("XTRIM", -4, writes=True)
+def xtrim(db: Database, args: Args) -> Reply:
+    trim = _options(args, adds=False).trim
+    assert trim is not None, "XTRIM without it is an error"
+    stream = Stream.find(db, args[0])
+    count = 0 if stream is None else _trim(stream, trim)
+    if stream is not None and count:
+        stream.save()
+        stream.notify("xtrim")
+    return count
+
+
+# --- adding and deleting ----------------------------------------------------------------------------------------------
+
+
+def _next_id(stream: Stream, given: bytes) -> bytes:
+    """Return the id of a new entry. `given` is what the client gives of it. Raises `CommandError`."""
+    last_id = stream.state.last_id
+    if last_id == HIGHEST:
+        raise CommandError("ERR The stream has exhausted the last possible ID, unable to add more items")
+    new_id = given
+    if len(given) < len(last_id):
+        earliest = given + bytes(8) if given else stream_ids.of_time(stream.now_ms)
+        new_id = max(earliest, stream_ids.after(last_id))
+    if new_id <= last_id or not new_id.startswith(given):
+        raise CommandError("ERR The ID specified in XADD is equal or smaller than the target stream top item")
+    return new_id
+
+
+@command("XADD", -5, writes=True)
+def xadd(db: Database, args: Args) -> Reply:
+    options = _options(args, adds=True)
+    fields = args[options.id_at + 1 :]
+    if not fields or len(fields) % 2:
+        raise wrong_count("xadd")
+    if options.new_id == LOWEST:
+        raise CommandError("ERR The ID specified in XADD must be greater than 0-0")
+    if reply_bytes(fields) > ENTRIES_BYTES_MAX:
+        raise CommandError("ERR Elements are too large to be stored")
+    if not options.makes and Stream.find(db, args[0]) is None:
+        return None
+    stream = Stream.make(db, args[0])
+    state = stream.state
+    new_id = _next_id(stream, options.new_id)
+    value = encode(tuple(fields))
+    stream.entries.put(new_id, value)
+    if stream.may_cut:
+        stream_blocks.note_added(stream, new_id, len(value))
+    state.last_id = new_id
+    state.added += 1
+    trim, trimmed = options.trim, 0
+    # To look for old ids costs a search. With `~`, it is enough to do this when a block is full.
+    if trim is not None and not (trim.is_rough and trim.last != HIGHEST and state.added % BLOCK_ENTRIES):
+        trimmed = _trim(stream, trim)
+    stream.save()
+    stream.notify("xadd")
+    if trimmed:
+        stream.notify("xtrim")
+    return stream_ids.written(new_id)
+
+
+@command("XDEL", -3, writes=True)
+def xdel(db: Database, args: Args) -> Reply:
+    stream = Stream.find(db, args[0])
+    if stream is None:
+        return 0
+    entry_ids = [stream_ids.read(text) for text in args[1:]]
+    deleted = [entry_id for entry_id in entry_ids if stream.entries.delete(entry_id)]
+    for entry_id in deleted:
+        stream_blocks.note_deleted(stream, entry_id)
+    if deleted:
+        stream.state.deleted_id = max(stream.state.deleted_id, *deleted)
+        stream.save()
+        stream.notify("xdel")
+    return len(deleted)
+
+
+@command("XSETID", -3, writes=True)
+def xsetid(db: Database, args: Args) -> Reply:
+    last_id, deleted_id, added = stream_ids.read(args[1]), LOWEST, -1
+    options = iter(args[2:])
+    for argument in options:
+        option, value = argument.upper(), next(options, None)
+        if option == b"ENTRIESADDED" and value is not None:
+            added = integer(value)
+            if added < 0:
+                raise CommandError("ERR entries_added must be positive")
+        elif option == b"MAXDELETEDID" and value is not None:
+            deleted_id = stream_ids.read(value)
+            if last_id < deleted_id:
+                raise CommandError("ERR The ID specified in XSETID is smaller than the provided max_deleted_entry_id")
+        else:
+            raise syntax_error()
+    stream = Stream.find(db, args[0])
+    if stream is None:
+        raise no_such_key()
+    count = stream.entries.front.count
+    if count and last_id < next(stream.entries.scan(reverse=True))[0]:
+        raise CommandError("ERR The ID specified in XSETID is smaller than the target stream top item")
+    if -1 < added < count:
+        raise CommandError("ERR The entries_added specified in XSETID is smaller than the target stream length")
+    state = stream.state
+    if last_id < state.last_id:  # new entries could get ids in the middle of old blocks
+        stream_blocks.forget_all(stream)
+    state.last_id = last_id
+    state.added = state.added if added < 0 else added
+    state.deleted_id = state.deleted_id if deleted_id == LOWEST else deleted_id
+    stream.save()
+    stream.notify("xsetid")
+    return "OK"
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+@command("XLEN", 2)
+def xlen(db: Database, args: Args) -> Reply:
+    stream = Stream.find(db, args[0])
+    return 0 if stream is None else stream.entries.front.count
+
+
+def _range(db: Database, name: bytes, first: bytes, last: bytes, options: Args, *, reverse: bool) -> Reply:
+    first_id, last_id, count = stream_ids.read_first(first), stream_ids.read_last(last), None
+    for at in range(0, len(options), 2):
+        if options[at].upper() != b"COUNT" or at + 1 == len(options):
+            raise syntax_error()
+        count = max(0, integer(options[at + 1]))
+    stream = Stream.find(db, name)
+    if stream is None:
+        return []
+    if count == 0:
+        return NO_LIST
+    return [shown(entry) for entry in islice(stream.range(first_id, last_id, reverse=reverse), count)]
+
+
+@command("XRANGE", -4)
+def xrange(db: Database, args: Args) -> Reply:
+    return _range(db, args[0], args[1], args[2], args[3:], reverse=False)
+
+
+@command("XREVRANGE", -4)
+def xrevrange(db: Database, args: Args) -> Reply:
+    return _range(db, args[0], args[2], args[1], args[3:], reverse=True)

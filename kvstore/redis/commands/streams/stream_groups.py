@@ -1,0 +1,652 @@
+"""Groups of consumers that share the entries of a stream, and the entries that are pending.
+
+A group delivers each entry to one of its consumers. The entry is then pending until the consumer acknowledges it.
+`stream_records.py` shows how all this is stored.
+
+If a group or a consumer with many pending entries is deleted, the sweep deletes their records later. Numbers are never
+used again, so nobody looks for these records. The exception is the row of a group that stays: there, the entries of a
+deleted consumer are *orphans*. All methods of `Group` hide them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from heapq import merge
+from itertools import islice
+from operator import itemgetter
+
+import msgspec
+from msgspec import Struct, field
+
+from kvstore.protocol.model import INT64_MAX, prefix_end
+from kvstore.redis.errors import CommandError, syntax_error
+from kvstore.redis.numbers import integer, natural
+from kvstore.redis.registry import Args, Keys, command, misused, subcommand
+from kvstore.redis.reply import NO_LIST, Reply
+from kvstore.redis.storage import stream_blocks, stream_ids
+from kvstore.redis.storage.cuts import Linked
+from kvstore.redis.storage.database import Database, Key
+from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
+from kvstore.redis.storage.stream_records import (
+    ENTRIES,
+    ENTRIES_BYTES_MAX,
+    Entry,
+    Front,
+    Row,
+    Stream,
+    encode,
+    reply_bytes,
+    shown,
+)
+
+_GROUPS, _CONSUMERS, _PENDING, _OWNED = b"g", b"c", b"p", b"o"
+UNKNOWN = -1
+# A scan of a group passes this many orphans. Then it goes on in the rows of the consumers, with a search for each.
+_ORPHANS_MAX = 100
+
+
+class GroupState(Struct, array_like=True, gc=False):
+    """The stored state of a group.
+
+    - `last_id`: the last entry that was delivered. The next one has a higher id.
+    - `entries_read`: how many entries were ever added up to `last_id`, or `UNKNOWN`.
+    """
+
+    number: bytes
+    last_id: bytes = LOWEST
+    entries_read: int = UNKNOWN
+    pending: Front = field(default_factory=Front)
+
+
+class ConsumerState(Struct, array_like=True, gc=False):
+    """The stored state of a consumer. `seen_ms` is when it last asked for entries."""
+
+    number: bytes
+    seen_ms: int
+    pending: Front = field(default_factory=Front)
+
+
+class Pending(Struct, array_like=True, gc=False):
+    """An entry that a consumer has got and not yet acknowledged.
+
+    `owner` is the number of the consumer. It is empty if the record is older than the first cut of the stream's table.
+    """
+
+    consumer: bytes
+    delivered_ms: int
+    deliveries: int
+    owner: bytes = b""
+
+    def encoded(self) -> bytes:
+        """Return the value of the member. Without an owner, it is the same as before version 10."""
+        return encode(self if self.owner else (self.consumer, self.delivered_ms, self.deliveries))
+
+
+_decode_group = msgspec.msgpack.Decoder(GroupState).decode
+_decode_consumer = msgspec.msgpack.Decoder(ConsumerState).decode
+_decode_pending = msgspec.msgpack.Decoder(Pending).decode
+
+
+class Consumer:
+    """A consumer, while a command uses it. `pending` has the ids of its pending entries."""
+
+    __slots__ = ("name", "pending", "state")
+
+    def __init__(self, stream: Stream, name: bytes, state: ConsumerState) -> None:
+        self.name = name
+        self.state = state
+        self.pending = Row(stream.table, _OWNED + state.number, state.pending)
+
+
+class Group:
+    """A group, while a command uses it. Call `save` after all changes."""
+
+    __slots__ = ("_consumers", "_pending", "name", "state", "stream")
+
+    def __init__(self, stream: Stream, name: bytes, state: GroupState) -> None:
+        self.stream = stream
+        self.name = name
+        self.state = state
+        self._pending = Row(stream.table, _PENDING + state.number, state.pending)
+        self._consumers: dict[bytes, Consumer] = {}  # that the command uses
+
+    @classmethod
+    def find(cls, stream: Stream, name: bytes) -> Group | None:
+        value = stream.table.get(_GROUPS + name)
+        return None if value is None else cls(stream, name, _decode_group(value))
+
+    @classmethod
+    def all(cls, stream: Stream) -> list[Group]:
+        """Return all groups of a stream, in the order of their names."""
+        found = stream.table.scan(_GROUPS, prefix_end(_GROUPS))
+        return [cls(stream, name[len(_GROUPS) :], _decode_group(value)) for name, value in found]
+
+    @classmethod
+    def create(cls, stream: Stream, name: bytes, last_id: bytes, entries_read: int) -> None:
+        cls(stream, name, GroupState(stream.new_number(), last_id, entries_read)).save()
+
+    def save(self) -> None:
+        """Store the group, and the consumers that the command has used."""
+        table = self.stream.table
+        for consumer in self._consumers.values():
+            consumer.pending.tidy()
+            table.put(self._consumer_prefix + consumer.name, encode(consumer.state))
+        self._pending.tidy(self.scan)
+        table.put(_GROUPS + self.name, encode(self.state))
+
+    def destroy(self) -> None:
+        """Delete the group with its consumers. This reads all consumers, but not their pending entries."""
+        table, consumers, prefix = self.stream.table, self.consumers(), self._consumer_prefix
+        if self._are_many(len(consumers) + self.state.pending.count):
+            for consumer in consumers:
+                consumer.pending.discard()
+            self._pending.discard()
+            table.discard(prefix, prefix_end(prefix), len(consumers))
+        else:
+            for consumer in consumers:
+                self.delete_consumer(consumer)
+        table.delete(_GROUPS + self.name)
+        self.stream.new_number()  # clients that wait for the group notice this: see `news_of`
+
+    def _are_many(self, count: int) -> bool:
+        return self.stream.may_cut and self.stream.table.are_many(count)
+
+    def members(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the names and values of all that the stream's table has of this group."""
+        yield _GROUPS + self.name, encode(self.state)
+        for consumer in self.consumers():
+            yield self._consumer_prefix + consumer.name, encode(consumer.state)
+            for entry_id, pending in self.owned(consumer):
+                yield _OWNED + consumer.state.number + entry_id, b""
+                yield _PENDING + self.state.number + entry_id, pending.encoded()
+
+    # --- consumers ----------------------------------------------------------------------------------------------------
+
+    @property
+    def _consumer_prefix(self) -> bytes:
+        return _CONSUMERS + self.state.number
+
+    def consumer(self, name: bytes) -> Consumer | None:
+        consumer = self._consumers.get(name)
+        if consumer is None and (consumer := self._stored_consumer(name)) is not None:
+            self._consumers[name] = consumer
+        return consumer
+
+    def _stored_consumer(self, name: bytes) -> Consumer | None:
+        value = self.stream.table.get(self._consumer_prefix + name)
+        return None if value is None else Consumer(self.stream, name, _decode_consumer(value))
+
+    def consumers(self) -> list[Consumer]:
+        """Return all consumers as they are stored, in the order of their names."""
+        prefix = self._consumer_prefix
+        found = self.stream.table.scan(prefix, prefix_end(prefix))
+        return [Consumer(self.stream, name[len(prefix) :], _decode_consumer(value)) for name, value in found]
+
+    def create_consumer(self, name: bytes) -> Consumer:
+        state = ConsumerState(self.stream.new_number(), self.stream.now_ms)
+        consumer = self._consumers[name] = Consumer(self.stream, name, state)
+        self.stream.notify("xgroup-createconsumer")
+        return consumer
+
+    def seen(self, name: bytes) -> Consumer:
+        """Return the consumer that asks for entries now. If there is none with this name, create it."""
+        consumer = self.consumer(name)
+        if consumer is None:
+            return self.create_consumer(name)
+        consumer.state.seen_ms = self.stream.now_ms
+        return consumer
+
+    def delete_consumer(self, consumer: Consumer) -> None:
+        """Delete a consumer with its pending entries. Nobody will get these entries from this group again."""
+        table, front, count = self.stream.table, self.state.pending, consumer.state.pending.count
+        table.delete(self._consumer_prefix + consumer.name)
+        self._consumers.pop(consumer.name, None)
+        if self._are_many(count):
+            consumer.pending.discard(Linked.PENDING, _PENDING + self.state.number)
+            front.count -= count
+            front.low, front.gone = next(self.scan(), (LOWEST,))[0], 0
+        else:
+            for entry_id in [entry_id for entry_id, _ in consumer.pending.scan()]:
+                self._pending.delete(entry_id)
+                consumer.pending.delete(entry_id)
+
+    # --- pending entries ----------------------------------------------------------------------------------------------
+
+    def pending(self, entry_id: bytes) -> Pending | None:
+        value = self._pending.get(entry_id)
+        pending = None if value is None else _decode_pending(value)
+        return None if pending is None or self._is_orphan(entry_id, pending) else pending
+
+    def _is_orphan(self, entry_id: bytes, pending: Pending) -> bool:
+        if not self.stream.table.was_cut:
+            return False
+        consumer = self._consumers.get(pending.consumer) or self._stored_consumer(pending.consumer)
+        if consumer is None:
+            return True
+        return pending.owner != consumer.state.number if pending.owner else consumer.pending.get(entry_id) is None
+
+    def scan(
+        self, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, Pending]]:
+        """Yield the pending entries from `first` to `last`, in order. Do not change the stream meanwhile."""
+        orphans = 0
+        for entry_id, value in self._pending.scan(first, last, reverse=reverse):
+            pending = _decode_pending(value)
+            if not self._is_orphan(entry_id, pending):
+                yield entry_id, pending
+            elif (orphans := orphans + 1) == _ORPHANS_MAX:
+                first, last = (first, entry_id) if reverse else (entry_id, last)
+                rows = [self.owned(consumer, first, last, reverse=reverse) for consumer in self.consumers()]
+                yield from merge(*rows, key=itemgetter(0), reverse=reverse)
+                return
+
+    def owned(
+        self, consumer: Consumer, first: bytes = LOWEST, last: bytes = HIGHEST, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, Pending]]:
+        """Yield only those of a consumer."""
+        for entry_id, _ in consumer.pending.scan(first, last, reverse=reverse):
+            value = self._pending.get(entry_id)
+            assert value is not None, "the group has the pending entries of all its consumers"
+            yield entry_id, _decode_pending(value)
+
+    def assign(self, entry_id: bytes, old: Pending | None, new: Pending) -> None:
+        """Make an entry pending. `old` is what `pending` returns for it."""
+        if old is None or old.consumer != new.consumer:
+            if old is not None:
+                self._owned_by(old).delete(entry_id)
+            self._owned_by(new).put(entry_id, b"")
+        if self.stream.table.was_cut:
+            new.owner = self._consumers[new.consumer].state.number
+            if old is None:
+                self.stream.table.drop(_PENDING + self.state.number + entry_id)  # an orphan
+        self._pending.put(entry_id, new.encoded())
+
+    def release(self, entry_id: bytes) -> bool:
+        """End that an entry is pending. Returns False if it is not."""
+        pending = self.pending(entry_id)
+        if pending is None:
+            return False
+        self._pending.delete(entry_id)
+        self._owned_by(pending).delete(entry_id)
+        return True
+
+    def _owned_by(self, pending: Pending) -> Row:
+        consumer = self.consumer(pending.consumer)
+        assert consumer is not None, "a deleted consumer has no pending entries"
+        return consumer.pending
+
+    # --- entries ------------------------------------------------------------------------------------------------------
+
+    def pass_entry(self, entry_id: bytes) -> None:
+        """Note that an entry after `last_id` was delivered."""
+        state, stream = self.state, self.stream
+        if state.entries_read != UNKNOWN and not stream.has_gap_after(entry_id):
+            state.entries_read += 1
+        else:
+            state.entries_read = stream.position(entry_id)
+        state.last_id = entry_id
+
+    def lag(self) -> int | None:
+        """Return how many entries are not yet delivered, or None if this is not known."""
+        state, stream = self.state, self.stream
+        read = state.entries_read
+        if not stream.state.added:
+            return 0
+        if read == UNKNOWN or stream.has_gap_after(state.last_id):
+            read = stream.position(state.last_id)
+        return None if read == UNKNOWN else stream.state.added - read
+
+
+def members(db: Database, key: Key) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the members of a stream's table, without those that wait for the sweep."""
+    for prefix in (ENTRIES, stream_blocks.BLOCKS):
+        yield from key.table.scan(prefix, prefix_end(prefix))
+    for group in Group.all(Stream(db, key)):
+        yield from group.members()
+
+
+def orphan_of(owned: bytes) -> tuple[bytes, Callable[[bytes], bool]]:
+    """Return the id in a name of a deleted consumer's row, and a function that tells whether a `Pending` with this id
+    still is that consumer's."""
+    number, entry_id = owned[len(_OWNED) : -len(LOWEST)], owned[-len(LOWEST) :]
+    return entry_id, lambda value: _decode_pending(value).owner in (b"", number)
+
+
+def find_group(db: Database, key_name: bytes, name: bytes, where: str = "") -> Group:
+    """Return the group. Raises `CommandError` if there is no such key or group. `where` ends the error's text."""
+    stream = Stream.find(db, key_name)
+    group = None if stream is None else Group.find(stream, name)
+    if group is None:
+        raise CommandError(f"NOGROUP No such key '{_text(key_name)}' or consumer group '{_text(name)}'{where}")
+    return group
+
+
+def no_group(key_name: bytes, name: bytes) -> CommandError:
+    """Return the error for a stream that has no such group."""
+    return CommandError(f"NOGROUP No such consumer group '{_text(name)}' for key name '{_text(key_name)}'")
+
+
+def _text(name: bytes) -> str:
+    return name.decode(errors="surrogateescape")
+
+
+# --- XGROUP, which makes, changes and deletes groups and their consumers ----------------------------------------------
+
+
+def _options(args: Args, *, creates: bool) -> tuple[bool, int]:
+    """Return whether to make the stream, and how many entries the group has read."""
+    makes, entries_read = False, UNKNOWN
+    options = iter(args[4:])
+    for argument in options:
+        option = argument.upper()
+        if creates and option == b"MKSTREAM":
+            makes = True
+        elif option == b"ENTRIESREAD" and (value := next(options, None)) is not None:
+            entries_read = integer(value)
+            if entries_read < UNKNOWN:
+                raise CommandError("ERR value for ENTRIESREAD must be positive or -1")
+        else:
+            raise misused("XGROUP", args)
+    return makes, entries_read
+
+
+def _stream(db: Database, name: bytes) -> Stream:
+    stream = Stream.find(db, name)
+    if stream is None:
+        raise CommandError(
+            "ERR The XGROUP subcommand requires the key to exist. Note that for CREATE you may want to use the "
+            "MKSTREAM option to create an empty stream automatically."
+        )
+    return stream
+
+
+def _group(db: Database, args: Args) -> Group:
+    group = Group.find(_stream(db, args[1]), args[2])
+    if group is None:
+        raise no_group(args[1], args[2])
+    return group
+
+
+def _create(db: Database, args: Args) -> Reply:
+    makes, entries_read = _options(args, creates=True)
+    stream = Stream.find(db, args[1]) if makes else _stream(db, args[1])
+    if len(args) > 7:
+        raise misused("XGROUP", args)
+    if args[3] != b"$":
+        last_id = stream_ids.read(args[3])
+    else:
+        last_id = LOWEST if stream is None else stream.state.last_id
+    if stream is None:
+        stream = Stream.make(db, args[1])
+    elif Group.find(stream, args[2]) is not None:
+        raise CommandError("BUSYGROUP Consumer Group name already exists")
+    Group.create(stream, args[2], last_id, entries_read)
+    stream.notify("xgroup-create")
+    return "OK"
+
+
+def _set_id(db: Database, args: Args) -> Reply:
+    _, entries_read = _options(args, creates=False)
+    group = _group(db, args)
+    if len(args) not in (4, 6):
+        raise misused("XGROUP", args)
+    group.state.last_id = group.stream.state.last_id if args[3] == b"$" else stream_ids.read_any(args[3])
+    group.state.entries_read = entries_read
+    group.save()
+    group.stream.notify("xgroup-setid")
+    return "OK"
+
+
+def _destroy(db: Database, args: Args) -> Reply:
+    stream = _stream(db, args[1])
+    group = Group.find(stream, args[2])
+    if group is None:
+        return 0
+    group.destroy()
+    stream.notify("xgroup-destroy")
+    return 1
+
+
+def _create_consumer(db: Database, args: Args) -> Reply:
+    group = _group(db, args)
+    if group.consumer(args[3]) is not None:
+        return 0
+    group.create_consumer(args[3])
+    group.save()
+    return 1
+
+
+def _delete_consumer(db: Database, args: Args) -> Reply:
+    group = _group(db, args)
+    consumer = group.consumer(args[3])
+    if consumer is None:
+        return 0
+    count = consumer.state.pending.count
+    group.delete_consumer(consumer)
+    group.save()
+    group.stream.notify("xgroup-delconsumer")
+    return count
+
+
+_SUBCOMMANDS = {
+    b"CREATE": (-5, _create),
+    b"SETID": (-5, _set_id),
+    b"DESTROY": (4, _destroy),
+    b"CREATECONSUMER": (5, _create_consumer),
+    b"DELCONSUMER": (5, _delete_consumer),
+}
+
+
+@command("XGROUP", -2, Keys(2, 2), writes=True)
+def xgroup(db: Database, args: Args) -> Reply:
+    return subcommand("XGROUP", args, _SUBCOMMANDS)(db, args)
+
+
+# --- the commands for pending entries: XACK, XPENDING, XCLAIM, XAUTOCLAIM ---------------------------------------------
+
+# XAUTOCLAIM looks at this many pending entries for each one that it may claim.
+_SEEN_PER_CLAIM = 10
+_CLAIMED, _CLAIMED_MAX = 100, INT64_MAX // 16
+
+
+@command("XACK", -4, writes=True)
+def xack(db: Database, args: Args) -> Reply:
+    stream = Stream.find(db, args[0])
+    group = None if stream is None else Group.find(stream, args[1])
+    if group is None:
+        return 0
+    entry_ids = [stream_ids.read(text) for text in args[2:]]
+    count = sum([group.release(entry_id) for entry_id in entry_ids])
+    if count:
+        group.save()
+    return count
+
+
+# --- XPENDING ---------------------------------------------------------------------------------------------------------
+
+
+@command("XPENDING", -3)
+def xpending(db: Database, args: Args) -> Reply:
+    if len(args) == 2:
+        return _summary(find_group(db, args[0], args[1]))
+    if not 5 <= len(args) <= 8:
+        raise syntax_error()
+    least_idle_ms, range_ = 0, args[2:]
+    if range_[0].upper() == b"IDLE":
+        least_idle_ms, range_ = integer(range_[1]), range_[2:]
+        if len(range_) < 3:
+            raise syntax_error()
+    count = max(0, integer(range_[2]))
+    first, last = stream_ids.read_first(range_[0]), stream_ids.read_last(range_[1])
+    group = find_group(db, args[0], args[1])
+    if len(range_) < 4:
+        found = group.scan(first, last)
+    else:
+        consumer = group.consumer(range_[3])
+        found = iter(()) if consumer is None else group.owned(consumer, first, last)
+    idle = (one for one in found if _is_idle(db, one[1], least_idle_ms))
+    return [
+        [stream_ids.written(entry_id), pending.consumer, max(0, db.now_ms - pending.delivered_ms), pending.deliveries]
+        for entry_id, pending in islice(idle, count)
+    ]
+
+
+def _summary(group: Group) -> Reply:
+    """Return how many entries are pending, the first and the last of them, and how many each consumer has."""
+    count = group.state.pending.count
+    if not count:
+        return [0, None, None, NO_LIST]
+    first, last = next(group.scan())[0], next(group.scan(reverse=True))[0]
+    consumers = [(one.name, one.state.pending.count) for one in group.consumers()]
+    return [
+        count,
+        stream_ids.written(first),
+        stream_ids.written(last),
+        [[name, b"%d" % owned] for name, owned in consumers if owned],
+    ]
+
+
+# --- claiming ---------------------------------------------------------------------------------------------------------
+
+
+def _number(text: bytes, argument: str) -> int:
+    """Return a number. `argument` says in the error's text what it is for."""
+    try:
+        return integer(text)
+    except CommandError:
+        raise CommandError(f"ERR Invalid {argument}") from None
+
+
+def _is_idle(db: Database, pending: Pending, least_idle_ms: int) -> bool:
+    return least_idle_ms <= 0 or db.now_ms - pending.delivered_ms >= least_idle_ms
+
+
+class _Claim(Struct):
+    """The options of XCLAIM. If `deliveries` is negative, the number of deliveries grows by one."""
+
+    delivered_ms: int
+    deliveries: int = -1
+    last_id: bytes = LOWEST
+    is_forced: bool = False
+    only_ids: bool = False
+
+
+def _claim(db: Database, args: Args) -> _Claim:
+    found = _Claim(db.now_ms)
+    options = iter(args)
+    for argument in options:
+        option = argument.upper()
+        if option == b"FORCE":
+            found.is_forced = True
+        elif option == b"JUSTID":
+            found.only_ids = True
+        elif option in (b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID") and (value := next(options, None)) is not None:
+            if option == b"LASTID":
+                found.last_id = stream_ids.read(value)
+                continue
+            number = _number(value, f"{option.decode()} option argument for XCLAIM")
+            if option == b"RETRYCOUNT":
+                found.deliveries = number
+            else:
+                found.delivered_ms = db.now_ms - number if option == b"IDLE" else number
+        else:
+            raise CommandError(f"ERR Unrecognized XCLAIM option '{argument.decode(errors='surrogateescape')}'")
+    if not 0 <= found.delivered_ms <= db.now_ms:
+        found.delivered_ms = db.now_ms
+    return found
+
+
+def _leading_ids(args: Args) -> list[bytes]:
+    """Return the ids before the first argument that is not one."""
+    found = []
+    for text in args:
+        try:
+            found.append(stream_ids.read(text))
+        except CommandError:
+            break
+    return found
+
+
+@command("XCLAIM", -6, writes=True)
+def xclaim(db: Database, args: Args) -> Reply:
+    group = find_group(db, args[0], args[1])
+    consumer, least_idle_ms = args[2], _number(args[3], "min-idle-time argument for XCLAIM")
+    entry_ids = _leading_ids(args[4:])
+    wanted = _claim(db, args[4 + len(entry_ids) :])
+    claimed: list[object] = []
+    is_changed = wanted.last_id > group.state.last_id
+    if is_changed:
+        group.state.last_id = wanted.last_id
+    for entry_id in entry_ids:
+        entry, old = group.stream.get(entry_id), group.pending(entry_id)
+        if entry is None:
+            is_changed |= group.release(entry_id)
+        elif wanted.is_forced if old is None else _is_idle(db, old, least_idle_ms):
+            deliveries = (1 if old is None else old.deliveries) + (not wanted.only_ids)
+            if wanted.deliveries >= 0:
+                deliveries = wanted.deliveries
+            group.seen(consumer)
+            group.assign(entry_id, old, Pending(consumer, wanted.delivered_ms, deliveries))
+            claimed.append(stream_ids.written(entry_id) if wanted.only_ids else shown(entry))
+    if claimed or is_changed:
+        group.save()
+    return claimed
+
+
+@command("XAUTOCLAIM", -6, writes=True)
+def xautoclaim(db: Database, args: Args) -> Reply:
+    consumer, least_idle_ms = args[2], _number(args[3], "min-idle-time argument for XAUTOCLAIM")
+    first_id, count, only_ids = stream_ids.read_first(args[4]), _CLAIMED, False
+    options = iter(args[5:])
+    for argument in options:
+        option = argument.upper()
+        if option == b"JUSTID":
+            only_ids = True
+        elif option == b"COUNT" and (value := next(options, None)) is not None:
+            count = _count(value)
+        else:
+            raise syntax_error()
+    group = find_group(db, args[0], args[1])
+    claimed, deleted, next_id = _claimable(db, group, first_id, least_idle_ms, count)
+    for entry_id in deleted:
+        group.release(entry_id)
+    for (entry_id, _), old in claimed:
+        group.seen(consumer)
+        group.assign(entry_id, old, Pending(consumer, db.now_ms, old.deliveries + (not only_ids)))
+    if claimed or deleted:
+        group.save()
+    return [
+        stream_ids.written(next_id),
+        [stream_ids.written(entry[0]) if only_ids else shown(entry) for entry, _ in claimed],
+        [stream_ids.written(entry_id) for entry_id in deleted],
+    ]
+
+
+def _count(text: bytes) -> int:
+    error = "ERR COUNT must be > 0"
+    count = natural(text, error)
+    if not 0 < count <= _CLAIMED_MAX:
+        raise CommandError(error)
+    return count
+
+
+def _claimable(
+    db: Database, group: Group, first_id: bytes, least_idle_ms: int, count: int
+) -> tuple[list[tuple[Entry, Pending]], list[bytes], bytes]:
+    """Return the pending entries that XAUTOCLAIM claims, the ids of those that were deleted from the stream, and the id
+    with which the next call begins."""
+    claimed: list[tuple[Entry, Pending]] = []
+    deleted: list[bytes] = []
+    room_bytes = ENTRIES_BYTES_MAX
+    for seen, (entry_id, pending) in enumerate(group.scan(first_id)):
+        if len(claimed) + len(deleted) == count or seen == _SEEN_PER_CLAIM * count:
+            return claimed, deleted, entry_id
+        entry = group.stream.get(entry_id)
+        if entry is None:
+            deleted.append(entry_id)
+        elif _is_idle(db, pending, least_idle_ms):
+            room_bytes -= reply_bytes(entry[1])
+            if room_bytes < 0:
+                return claimed, deleted, entry_id
+            claimed.append((entry, pending))
+    return claimed, deleted, LOWEST

@@ -1,0 +1,137 @@
+"""XINFO, which describes a stream, its groups and their consumers."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from kvstore.redis.commands.streams.entries import BLOCK_ENTRIES
+from kvstore.redis.commands.streams.stream_groups import UNKNOWN, Consumer, Group, no_group
+from kvstore.redis.errors import no_such_key
+from kvstore.redis.numbers import integer
+from kvstore.redis.registry import Args, Keys, command, misused, subcommand
+from kvstore.redis.reply import Reply
+from kvstore.redis.storage import stream_ids
+from kvstore.redis.storage.database import Database
+from kvstore.redis.storage.stream_records import Stream, shown
+
+# How many entries XINFO STREAM FULL shows in each list.
+_SHOWN = 10
+
+_Info = dict[bytes, object]
+
+
+def _stream(db: Database, name: bytes) -> Stream:
+    stream = Stream.find(db, name)
+    if stream is None:
+        raise no_such_key()
+    return stream
+
+
+def _about_stream(stream: Stream) -> _Info:
+    state = stream.state
+    blocks = -(-state.entries.count // BLOCK_ENTRIES)
+    return {
+        b"length": state.entries.count,
+        b"radix-tree-keys": blocks,  # of a fresh stream with small entries. There is no such tree here
+        b"radix-tree-nodes": blocks + 1,
+        b"last-generated-id": stream_ids.written(state.last_id),
+        b"max-deleted-entry-id": stream_ids.written(state.deleted_id),
+        b"entries-added": state.added,
+        b"recorded-first-entry-id": stream_ids.written(stream.entries.first()),
+    }
+
+
+def _about_group(group: Group) -> _Info:
+    read = group.state.entries_read
+    return {
+        b"last-delivered-id": stream_ids.written(group.state.last_id),
+        b"entries-read": None if read == UNKNOWN else read,
+        b"lag": group.lag(),
+    }
+
+
+# --- XINFO STREAM with FULL -------------------------------------------------------------------------------------------
+
+
+def _all_of_group(group: Group, count: int | None) -> _Info:
+    return {
+        b"name": group.name,
+        **_about_group(group),
+        b"pel-count": group.state.pending.count,
+        b"pending": [
+            [stream_ids.written(entry_id), pending.consumer, pending.delivered_ms, pending.deliveries]
+            for entry_id, pending in islice(group.scan(), count)
+        ],
+        b"consumers": [_all_of_consumer(group, consumer, count) for consumer in group.consumers()],
+    }
+
+
+def _all_of_consumer(group: Group, consumer: Consumer, count: int | None) -> _Info:
+    return {
+        b"name": consumer.name,
+        b"seen-time": consumer.state.seen_ms,
+        b"pel-count": consumer.state.pending.count,
+        b"pending": [
+            [stream_ids.written(entry_id), pending.delivered_ms, pending.deliveries]
+            for entry_id, pending in islice(group.owned(consumer), count)
+        ],
+    }
+
+
+# --- the subcommands --------------------------------------------------------------------------------------------------
+
+
+def _info_stream(db: Database, args: Args) -> Reply:
+    stream, options = _stream(db, args[1]), args[2:]
+    if not options:
+        first, last = next(stream.range(), None), next(stream.range(reverse=True), None)
+        return {
+            **_about_stream(stream),
+            b"groups": len(Group.all(stream)),
+            b"first-entry": None if first is None else shown(first),
+            b"last-entry": None if last is None else shown(last),
+        }
+    names = [option.upper() for option in options[:2]]
+    if len(options) == 2 or len(options) > 3 or names not in ([b"FULL"], [b"FULL", b"COUNT"]):
+        raise misused("XINFO", args)
+    count = integer(options[2]) if len(options) == 3 else _SHOWN
+    limit = (count if count > 0 else _SHOWN) if count else None
+    return {
+        **_about_stream(stream),
+        b"entries": [shown(entry) for entry in islice(stream.range(), limit)],
+        b"groups": [_all_of_group(group, limit) for group in Group.all(stream)],
+    }
+
+
+def _info_groups(db: Database, args: Args) -> Reply:
+    return [
+        {
+            b"name": group.name,
+            b"consumers": len(group.consumers()),
+            b"pending": group.state.pending.count,
+            **_about_group(group),
+        }
+        for group in Group.all(_stream(db, args[1]))
+    ]
+
+
+def _info_consumers(db: Database, args: Args) -> Reply:
+    group = Group.find(_stream(db, args[1]), args[2])
+    if group is None:
+        raise no_group(args[1], args[2])
+    return [
+        {
+            b"name": consumer.name,
+            b"pending": consumer.state.pending.count,
+            b"idle": max(0, db.now_ms - consumer.state.seen_ms),
+        }
+        for consumer in group.consumers()
+    ]
+
+
+_SUBCOMMANDS = {b"STREAM": (-3, _info_stream), b"GROUPS": (3, _info_groups), b"CONSUMERS": (4, _info_consumers)}
+
+
+@command("XINFO", -2, Keys(2, 2))
+def xinfo(db: Database, args: Args) -> Reply:
+    return subcommand("XINFO", args, _SUBCOMMANDS)(db, args)

@@ -1,0 +1,335 @@
+"""The commands of strings, which are also numbers."""
+
+from __future__ import annotations
+
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
+from kvstore.redis.errors import CommandError, syntax_error, wrong_count
+from kvstore.redis.numbers import decimal_sum, integer
+from kvstore.redis.registry import ALL, TWO, Args, Keys, command
+from kvstore.redis.reply import Reply
+from kvstore.redis.storage.database import (
+    KEY_NAME_BYTES_MAX,
+    STRING_BYTES_MAX,
+    Database,
+    Kind,
+    key_too_long,
+    value_too_long,
+)
+from kvstore.redis.times import deadline, is_time_option
+from kvstore.work import Work, pace, paced
+
+_PAIRS = Keys(1, -1, 2)
+_DIGITS_PER_STEP = 512  # of work (`View.spend`)
+
+
+def value_of(db: Database, name: bytes) -> bytes | None:
+    """Return the value of a string, or None if there is no such key. Raises `CommandError(WRONGTYPE)`."""
+    key = db.find(name, Kind.STRING)
+    return None if key is None else key.value
+
+
+def span(first: int, last: int, size: int) -> tuple[int, int]:
+    """Return the places from `first` to `last` in a string as `[start, end)`. Negative numbers count from its end."""
+    start, last = (max(0, place + size if place < 0 else place) for place in (first, last))
+    end = min(size, last + 1)
+    return min(start, end), end
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+@command("GET", 2)
+def get(db: Database, args: Args) -> Reply:
+    return value_of(db, args[0])
+
+
+@command("MGET", -2, ALL)
+def mget(db: Database, args: Args) -> Reply:
+    found = [db.find(name) for name in args]
+    return [key.value if key is not None and key.kind == Kind.STRING else None for key in found]
+
+
+@command("STRLEN", 2)
+def strlen(db: Database, args: Args) -> Reply:
+    return len(value_of(db, args[0]) or b"")
+
+
+@command("GETRANGE", 4)
+@command("SUBSTR", 4)
+def getrange(db: Database, args: Args) -> Reply:
+    first, last = integer(args[1]), integer(args[2])
+    value = value_of(db, args[0]) or b""
+    if first < 0 and last < 0 and first > last:
+        return b""
+    return value[slice(*span(first, last, len(value)))]
+
+
+# --- writing ----------------------------------------------------------------------------------------------------------
+
+
+def _set(db: Database, name: bytes, value: bytes, deadline_ms: int = 0) -> None:
+    db.set_string(name, value, deadline_ms)
+    db.notify("$", "set", name)
+    if deadline_ms:
+        db.notify("g", "expire", name)
+
+
+@command("SET", -3, writes=True)
+def set_(db: Database, args: Args) -> Reply:
+    name, value = args[0], args[1]
+    condition = time_option = time = b""
+    keeps_ttl = returns_old = False
+    options = iter(args[2:])
+    for argument in options:
+        option = argument.upper()
+        if option in (b"NX", b"XX") and condition in (b"", option):
+            condition = option
+        elif option == b"GET":
+            returns_old = True
+        elif option == b"KEEPTTL" and not time_option:
+            keeps_ttl = True
+        elif is_time_option(option) and not time_option and not keeps_ttl:
+            time_option, time = option, next(options, b"")
+            if not time:
+                raise syntax_error()
+        else:
+            raise syntax_error()
+    deadline_ms = deadline(db, "set", time_option, time) if time_option else 0
+    old = db.find(name, Kind.STRING if returns_old else 0)
+    old_value = old.value if old is not None and returns_old else None
+    if (condition == b"NX" and old is not None) or (condition == b"XX" and old is None):
+        return old_value
+    if keeps_ttl and old is not None:
+        deadline_ms = old.deadline_ms
+    _set(db, name, value, deadline_ms)
+    return old_value if returns_old else "OK"
+
+
+@command("SETNX", 3, writes=True)
+def setnx(db: Database, args: Args) -> Reply:
+    if db.find(args[0]) is not None:
+        return 0
+    _set(db, args[0], args[1])
+    return 1
+
+
+@command("SETEX", 4, writes=True)
+def setex(db: Database, args: Args) -> Reply:
+    _set(db, args[0], args[2], deadline(db, "setex", b"EX", args[1]))
+    return "OK"
+
+
+@command("PSETEX", 4, writes=True)
+def psetex(db: Database, args: Args) -> Reply:
+    _set(db, args[0], args[2], deadline(db, "psetex", b"PX", args[1]))
+    return "OK"
+
+
+@command("GETSET", 3, writes=True)
+def getset(db: Database, args: Args) -> Reply:
+    old = value_of(db, args[0])
+    _set(db, args[0], args[1])
+    return old
+
+
+@command("GETDEL", 2, writes=True)
+def getdel(db: Database, args: Args) -> Reply:
+    key = db.find(args[0], Kind.STRING)
+    if key is None:
+        return None
+    db.remove(key)
+    db.notify("g", "del", args[0])
+    return key.value
+
+
+@command("GETEX", -2, writes=True)
+def getex(db: Database, args: Args) -> Reply:
+    option = args[1].upper() if len(args) > 1 else b""
+    deadline_ms = 0
+    if len(args) == 3 and is_time_option(option):
+        deadline_ms = deadline(db, "getex", option, args[2])
+    elif len(args) > 2 or option not in (b"", b"PERSIST"):
+        raise syntax_error()
+    key = db.find(args[0], Kind.STRING)
+    if key is None:
+        return None
+    if deadline_ms and deadline_ms <= db.now_ms:
+        db.remove(key)
+        db.notify("g", "del", args[0])
+    elif option and deadline_ms != key.deadline_ms:
+        key.expire_at(deadline_ms)
+        db.notify("g", "expire" if deadline_ms else "persist", args[0])
+    elif option:
+        key.deadline_ms = deadline_ms  # it is equal, but `Database.prolong` knows a new deadline by its identity
+    return key.value
+
+
+@command("MSET", -3, _PAIRS, writes=True)
+def mset(db: Database, args: Args) -> Reply:
+    _check_pairs("mset", args)
+    for name, value in zip(args[::2], args[1::2], strict=True):
+        _set(db, name, value)
+    return "OK"
+
+
+@command("MSETNX", -3, _PAIRS, writes=True)
+def msetnx(db: Database, args: Args) -> Reply:
+    _check_pairs("msetnx", args)
+    if any(db.find(name) is not None for name in args[::2]):
+        return 0
+    mset(db, args)
+    return 1
+
+
+def _check_pairs(name: str, args: Args) -> None:
+    if len(args) % 2:
+        raise wrong_count(name)
+    if max(map(len, args[::2])) > KEY_NAME_BYTES_MAX:
+        raise key_too_long()
+    if max(map(len, args[1::2])) > STRING_BYTES_MAX:
+        raise value_too_long()
+
+
+@command("APPEND", 3, writes=True)
+def append(db: Database, args: Args) -> Reply:
+    value = (value_of(db, args[0]) or b"") + args[1]
+    if len(value) > STRING_BYTES_MAX:
+        raise value_too_long()
+    db.make(args[0], Kind.STRING).set_value(value)
+    db.notify("$", "append", args[0])
+    return len(value)
+
+
+@command("SETRANGE", 4, writes=True)
+def setrange(db: Database, args: Args) -> Reply:
+    at, part = integer(args[1]), args[2]
+    if at < 0:
+        raise CommandError("ERR offset is out of range")
+    old = value_of(db, args[0]) or b""
+    if not part:
+        return len(old)
+    if at + len(part) > STRING_BYTES_MAX:
+        raise value_too_long()
+    value = old[:at].ljust(at, b"\0") + part + old[at + len(part) :]
+    db.make(args[0], Kind.STRING).set_value(value)
+    db.notify("$", "setrange", args[0])
+    return len(value)
+
+
+# --- numbers ----------------------------------------------------------------------------------------------------------
+
+
+def _number(db: Database, name: bytes) -> bytes:
+    """Return the text of a number, which is 0 if there is no such key. Count the work to read a long one."""
+    text = value_of(db, name)
+    if text is not None and len(text) >= _DIGITS_PER_STEP:
+        db.shared.view.spend(len(text) // _DIGITS_PER_STEP)
+    return b"0" if text is None else text
+
+
+def _add(db: Database, name: bytes, increment: int) -> int:
+    total = integer(_number(db, name)) + increment
+    if not INT64_MIN <= total <= INT64_MAX:
+        raise CommandError("ERR increment or decrement would overflow")
+    db.make(name, Kind.STRING).set_value(b"%d" % total)
+    db.notify("$", "incrby", name)
+    return total
+
+
+@command("INCR", 2, writes=True)
+def incr(db: Database, args: Args) -> Reply:
+    return _add(db, args[0], 1)
+
+
+@command("DECR", 2, writes=True)
+def decr(db: Database, args: Args) -> Reply:
+    return _add(db, args[0], -1)
+
+
+@command("INCRBY", 3, writes=True)
+def incrby(db: Database, args: Args) -> Reply:
+    return _add(db, args[0], integer(args[1]))
+
+
+@command("DECRBY", 3, writes=True)
+def decrby(db: Database, args: Args) -> Reply:
+    decrement = integer(args[1])
+    if decrement == INT64_MIN:
+        raise CommandError("ERR decrement would overflow")
+    return _add(db, args[0], -decrement)
+
+
+@command("INCRBYFLOAT", 3, writes=True)
+def incrbyfloat(db: Database, args: Args) -> Reply:
+    total = decimal_sum(_number(db, args[0]), args[1])
+    db.make(args[0], Kind.STRING).set_value(total)
+    db.notify("$", "incrbyfloat", args[0])
+    return total
+
+
+# --- LCS: the longest common subsequence of two strings ---------------------------------------------------------------
+# The usual table has the length for each pair of prefixes. Here a row of it is one number, with a 0 bit where the
+# length rises. The method is from Heikki Hyyrö, "Bit-parallel LCS-length computation revisited" (2004).
+
+# Redis's limit. The table then has 16 MiB here.
+_CELLS_MAX = 1 << 27
+# One step of work (`View.spend`).
+_BYTES_PER_STEP, _CELLS_PER_STEP = 8, 10_000
+
+
+@command("LCS", -3, TWO)
+def lcs(db: Database, args: Args) -> Reply:
+    keys = [db.find(name) for name in args[:2]]
+    if any(key is not None and key.kind != Kind.STRING for key in keys):
+        raise CommandError("ERR The specified keys must contain string values")
+    left, right = (b"" if key is None else key.value for key in keys)
+    options, size_min, words = set(), 0, iter(args[2:])
+    for option in map(bytes.upper, words):
+        if option in (b"IDX", b"LEN", b"WITHMATCHLEN"):
+            options.add(option)
+        elif option == b"MINMATCHLEN" and (number := next(words, None)) is not None:
+            size_min = integer(number)
+        else:
+            raise syntax_error()
+    if options >= {b"IDX", b"LEN"}:
+        raise CommandError("ERR If you want both the length and indexes, please just use IDX.")
+    cells = (len(left) + 1) * (len(right) + 1)
+    if cells > _CELLS_MAX:
+        raise CommandError("ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
+    db.shared.view.spend((len(left) + len(right)) // _BYTES_PER_STEP + cells // _CELLS_PER_STEP)
+    runs = _common_runs(left, right, db.shared.view.work)
+    common = b"".join([left[start : start + size] for start, _, size in reversed(runs)])
+    if b"IDX" not in options:
+        return len(common) if b"LEN" in options else common
+    shown = 3 if b"WITHMATCHLEN" in options else 2
+    matches = [
+        [(in_left, in_left + size - 1), (in_right, in_right + size - 1), size][:shown]
+        for in_left, in_right, size in runs
+        if size >= size_min
+    ]
+    return {b"matches": matches, b"len": len(common)}
+
+
+def _common_runs(left: bytes, right: bytes, work: Work) -> list[tuple[int, int, int]]:
+    """Return the pieces of the subsequence, the last one first: where each begins in both strings, and its size."""
+    common = work.each(set(left) & set(right), 1 + len(right) // 128)
+    places = {byte: int(right.translate(b"0" * byte + b"1" + b"0" * (255 - byte))[::-1], 2) for byte in common}
+    row = ones = (1 << len(right)) - 1
+    table, row_bytes = bytearray(), (len(right) + 7) // 8
+    for byte in paced(left, 1 + row_bytes // 128):
+        matching = row & places.get(byte, 0)
+        row = (row + matching | row - matching) & ones
+        table += row.to_bytes(row_bytes, "little")
+    runs: list[tuple[int, int, int]] = []
+    in_left, in_right = len(left) - 1, len(right) - 1
+    while in_left >= 0 and in_right >= 0:
+        pace(1)
+        if left[in_left] == right[in_right]:
+            size = runs.pop()[2] if runs and runs[-1][:2] == (in_left + 1, in_right + 1) else 0
+            runs.append((in_left, in_right, size + 1))
+            in_left, in_right = in_left - 1, in_right - 1
+        elif table[in_left * row_bytes + in_right // 8] >> in_right % 8 & 1:
+            in_right -= 1
+        else:
+            in_left -= 1
+    return runs

@@ -1,0 +1,210 @@
+"""Commands that wait until there is something to return, such as BLPOP and XREAD with BLOCK.
+
+The command runs on the store as if it did not wait. If it returns null, the client waits here for a change of one of
+its keys, and the command runs again. Clients that wait for the same key get their turn in the order in which they came.
+
+A client may give up while the store takes something for it, or get `ERR outcome unknown` because the store is slow. As
+it can never get what was taken, that goes back to where it was.
+
+If a client has closed its connection, its blocking command does not run, and neither do the commands after it. In
+Redis, they would wait behind it until the client is dropped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+import hiredis
+
+from kvstore.protocol.model import Block
+from kvstore.redis.gateway.connection import Connection, handler
+from kvstore.redis.gateway.replies import split
+from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.store import LOADING, NO_REVISION, NOT_RUN, TIMEOUT_S, Store
+from kvstore.redis.internal.waiting import awaited
+from kvstore.redis.registry import COMMANDS
+from kvstore.redis.reply import NO_LIST, error
+from kvstore.redis.run import find
+
+_NULLS = frozenset({b"_\r\n", b"$-1\r\n", b"*-1\r\n"})
+# A client that waits no longer than this gives up soon after. So the last attempt gets only the time that is left.
+_SHORT_S = TIMEOUT_S - 1
+_GIVE_BACK_EVERY_S = 1.0
+# The memory for a key that a client waits for, with its task and its watch.
+_WATCH_BYTES = 8 * 1024
+_TAKES = frozenset({b"BLPOP", b"BRPOP", b"BLMPOP", b"BZPOPMIN", b"BZPOPMAX", b"BZMPOP"})
+
+
+class _Wait:
+    """A client that waits."""
+
+    def __init__(self, connection: Connection, args: Command, timeout_s: float, *, has_begun: bool = False) -> None:
+        """`has_begun` is true if the keys had the right type when the client began to wait."""
+        self._connection = connection
+        self._waits = connection.backend.waits_of(connection.store)
+        self._store, self._database = connection.store, connection.database
+        self._args = args
+        self._writes = find(args).writes
+        database = connection.store.root + b"%d/" % connection.database
+        self.records = tuple(dict.fromkeys(database + key for key in awaited(args)))
+        """The keys of the records that it waits for."""
+        self.reads_streams = args[0][:1] in b"Xx"
+        self._is_short = 0 < timeout_s <= _SHORT_S
+        self._has_begun = has_begun
+        self._is_trying = False
+        self._is_woken = False
+        self._end: bytes | None = None  # the reply, if the client should wait no longer
+        self._null = b""
+        self._timer = asyncio.get_running_loop().call_later(timeout_s, self._cancel, "timeout") if timeout_s else None
+        connection.cancel_wait = self._cancel
+
+    def wake(self) -> None:
+        """Run the command again, because there may be something now."""
+        if self._is_trying:
+            self._is_woken = True
+            return
+        self._is_trying, self._is_woken = True, False
+        self._connection.began_at = self._connection.backend.now()
+        if self._has_begun and not self._is_short:
+            self._connection.renew()  # the client may have waited for hours
+        again = [b"_WRITE_AGAIN" if self._writes else b"_READ_AGAIN"] if self._has_begun else []
+        on_late = self._give_back if self._args[0].upper() in _TAKES else None
+        self._connection.run([*again, *self._args], self._tried, writes=self._writes, on_late=on_late)
+
+    def _tried(self, reply: bytes, revision: int) -> bytes | None:
+        self._is_trying = False
+        if reply in _NULLS:
+            self._has_begun = True
+            self._null = self._connection.encode(NO_LIST)  # whatever the command returns if it may not wait
+            if self._end is not None:
+                return self._over(self._end or self._null)
+            if self._is_woken:
+                self.wake()
+            else:
+                self._waits.add(self, revision)
+            return None
+        if self._connection.is_closing:
+            self._give_back(reply)
+        return self._over(reply)
+
+    def _give_back(self, reply: bytes | None) -> None:
+        """Put back what an attempt has taken, because the client will never get it."""
+        if reply is not None and (command := _opposite(self._args, reply)):
+            _put_back(self._store, Block(self._database, 2, (tuple(command),)))
+
+    def _over(self, reply: bytes) -> bytes:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._connection.cancel_wait = None
+        self._waits.remove(self)
+        return reply
+
+    def _cancel(self, why: str) -> None:
+        """End the waiting. `why` is `timeout`, `error`, or empty if the client is gone."""
+        self._end = error("UNBLOCKED client unblocked via CLIENT UNBLOCK") if why == "error" else b""
+        if not self._is_trying:  # otherwise it may still get something, which must not be lost
+            self._connection.began_at = self._connection.backend.now()
+            self._connection.answer(self._over(self._end or self._null))
+
+
+def _put_back(store: Store, block: Block) -> None:
+    """Run the block that undoes an attempt. Repeat it as long as it surely has not run."""
+    loop = asyncio.get_running_loop()
+
+    def done(reply: bytes | None, _revision: int = NO_REVISION) -> None:
+        if reply is None or reply.startswith((LOADING, NOT_RUN)):
+            loop.call_later(_GIVE_BACK_EVERY_S, _put_back, store, block)
+
+    size_bytes = sum(map(len, block.commands[0]))
+    store.run(block, done, writes=True, size_bytes=size_bytes, until=loop.time() + TIMEOUT_S, on_late=done)
+
+
+def _opposite(args: Command, reply: bytes) -> Command:
+    """Return the command that puts back what a command has taken, by its reply. It is empty if nothing is lost: what
+    moved is in another list, and entries of a stream are pending."""
+    name = args[0].upper()
+    if reply[:1] != b"*" or name not in _TAKES:
+        return []
+    reader = hiredis.Reader()
+    reader.feed(reply)
+    key, *taken = reader.gets()
+    if name in (b"BLPOP", b"BRPOP"):
+        return [b"LPUSH" if name == b"BLPOP" else b"RPUSH", key, *taken]
+    if name == b"BLMPOP":
+        is_left = args[3 + int(args[2])].upper() == b"LEFT"
+        return [b"LPUSH" if is_left else b"RPUSH", key, *reversed(taken[0])]
+    pairs = taken[0] if name == b"BZMPOP" else [taken]
+    scores = [part for member, score in pairs for part in (b"%r" % score if type(score) is float else score, member)]
+    return [b"ZADD", key, b"NX", *scores]  # a newer score stays
+
+
+def run_blocking(connection: Connection, args: Command) -> bytes | None:
+    """Run a command that may wait."""
+    waits = find(args).waits
+    assert waits is not None, "only such commands come here"
+    timeout_s = waits(args)
+    if timeout_s is not None:
+        if connection.has_sent_all:
+            connection.end()
+            return b""
+        size_bytes = _WATCH_BYTES * len(awaited(args))
+        connection.check_memory(size_bytes)
+        connection.running_bytes += size_bytes
+    if timeout_s is None:
+        connection.run(args, lambda reply, _: reply, writes=find(args).writes)
+    elif args[0].upper() == b"XREAD" and b"$" in _ids(args):
+        _Since(connection, args, timeout_s).look()
+    else:
+        _Wait(connection, args, timeout_s).wake()
+    return None
+
+
+class _Since:
+    """Replaces each `$` of an XREAD by the last id that its stream has now. Otherwise, a later attempt would miss what
+    came in the meantime."""
+
+    def __init__(self, connection: Connection, args: Command, timeout_s: float) -> None:
+        self._connection = connection
+        self._args = list(args)
+        self._timeout_s = timeout_s
+
+    def look(self) -> None:
+        args = self._args
+        if b"$" not in _ids(args):
+            if self._connection.has_sent_all or self._connection.is_closing:
+                self._connection.close()
+            else:
+                _Wait(self._connection, args, self._timeout_s, has_begun=True).wake()
+            return
+        count = len(_ids(args))
+        place = args.index(b"$", len(args) - count)
+        key = args[place - count]
+
+        def found(reply: bytes, revision: int) -> bytes | None:
+            if revision == NO_REVISION or reply.startswith(b"-WRONGTYPE"):
+                return reply
+            args[place] = _last_id(reply)
+            self.look()
+            return None
+
+        self._connection.run([b"XINFO", b"STREAM", key], found, writes=False)
+
+
+def _ids(args: Command) -> Command:
+    """Return the ids of an XREAD: one for each key, at its end."""
+    return args[len(args) - len(awaited(args)) :]
+
+
+def _last_id(reply: bytes) -> bytes:
+    """Return the last id in the reply to XINFO STREAM, or 0-0 if there is no such stream."""
+    if reply[:1] not in b"*%":
+        return b"0-0"
+    parts = split(reply[reply.index(b"\n") + 1 :])
+    found = parts[parts.index(b"$17\r\nlast-generated-id\r\n") + 1]
+    return found[found.index(b"\n") + 1 : -2]
+
+
+for _name, _command in COMMANDS.items():
+    if _command.waits is not None:
+        handler(_name.decode(), _command.count, Right.KEYS)(run_blocking)

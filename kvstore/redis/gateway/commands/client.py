@@ -1,0 +1,300 @@
+"""Commands about the connection itself: HELLO, AUTH, CLIENT, SELECT, QUIT, RESET and ACL WHOAMI.
+
+A client proves who it is with the name and the secret of an access key. Without AUTH, a client on the same machine has
+the rights of the gateway's own access key, and any other client may do nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from kvstore.protocol.errors import Refused
+from kvstore.redis.errors import CommandError, not_an_integer, syntax_error, wrong_count
+from kvstore.redis.gateway.connection import Connection, handler
+from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.rights import Right
+from kvstore.redis.numbers import integer, natural
+
+VERSION = "7.0.15"
+"""The version of Redis that this gateway behaves like. Some libraries use it to decide what they may send."""
+_DEFAULT_USER = b"default"
+_OK = b"+OK\r\n"
+# The beginnings of the codes with which a node and the gateway refuse each other.
+_NOT_THE_PASSWORD = ("tls_", "certificate_", "wrong_cluster", "version_mismatch")
+
+
+async def _log_in(connection: Connection, name: bytes, secret: bytes) -> None:
+    """Use the rights of an access key from now on. Raises `CommandError(WRONGPASS)` or `KvError`."""
+    try:
+        store = await connection.backend.authenticate(name.decode(), secret.decode(), connection.host)
+    except (ValueError, Refused) as failure:
+        if isinstance(failure, Refused) and failure.code.startswith(_NOT_THE_PASSWORD):
+            why = "the gateway cannot connect to its cluster; correct its KVSTORE_URL or its certificates"
+            raise CommandError(f"ERR the password was not checked: {why} [{failure.code}]") from None
+        raise CommandError("WRONGPASS invalid username-password pair or user is disabled.") from None
+    if not connection.connections.has_place(connection, store):
+        raise CommandError("ERR max number of clients reached")
+    connection.admit(store, name.decode())
+
+
+@handler("AUTH", -2, Right.NONE)
+def auth(connection: Connection, args: Command) -> None:
+    if len(args) > 3:
+        raise syntax_error()
+    name, secret = (args[1], args[2]) if len(args) == 3 else (_DEFAULT_USER, args[1])
+
+    async def run() -> bytes:
+        await _log_in(connection, name, secret)
+        return _OK
+
+    connection.work(run())
+
+
+@handler("HELLO", -1, Right.NONE)
+def hello(connection: Connection, args: Command) -> bytes | None:
+    protocol = connection.protocol
+    if len(args) > 1:
+        try:
+            protocol = integer(args[1])
+        except CommandError:
+            raise CommandError("ERR Protocol version is not an integer or out of range") from None
+        if protocol not in (2, 3):
+            raise CommandError("NOPROTO unsupported protocol version")
+    name, user = connection.name, None
+    options = args[2:]
+    while options:
+        option = options[0].upper()
+        if option == b"AUTH" and len(options) > 2:
+            user, options = (options[1], options[2]), options[3:]
+        elif option == b"SETNAME" and len(options) > 1:
+            name, options = _checked_name(options[1]), options[2:]
+        else:
+            raise CommandError(f"ERR Syntax error in HELLO option '{options[0].decode(errors='replace')}'")
+
+    def done() -> bytes:
+        if not connection.is_admitted:
+            raise CommandError(
+                "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH "
+                "<user> <pass> option can be used to authenticate the client and select the RESP protocol version at "
+                "the same time"
+            )
+        connection.protocol, connection.name = protocol, name
+        return connection.encode(
+            {
+                b"server": b"redis",
+                b"version": VERSION.encode(),
+                b"proto": protocol,
+                b"id": connection.id,
+                b"mode": b"standalone",
+                b"role": b"master",
+                b"modules": [],
+            }
+        )
+
+    if user is None:
+        return done()
+
+    async def run() -> bytes:
+        await _log_in(connection, *user)
+        return done()
+
+    connection.work(run())
+    return None
+
+
+@handler("SELECT", 2, Right.LOGIN)
+def select(connection: Connection, args: Command) -> bytes:
+    connection.select(args[1])
+    return _OK
+
+
+@handler("QUIT", -1, Right.NONE)
+def quit_(connection: Connection, args: Command) -> bytes:
+    connection.end()
+    return _OK
+
+
+@handler("RESET", 1, Right.NONE)
+def reset(connection: Connection, args: Command) -> bytes:
+    connection.reset()
+    return b"+RESET\r\n"
+
+
+@handler(
+    "ACL",
+    -2,
+    {b"WHOAMI": Right.LOGIN},
+    advice="Use `kvstore access` to manage access keys; here is only ACL WHOAMI.",
+    is_local=True,
+)
+def acl(connection: Connection, args: Command) -> bytes:
+    return connection.encode(connection.user.encode())
+
+
+# --- CLIENT -----------------------------------------------------------------------------------------------------------
+
+
+def _checked_name(name: bytes) -> bytes:
+    if any(not 33 <= byte <= 126 for byte in name):
+        raise CommandError("ERR Client names cannot contain spaces, newlines or special characters.")
+    return name
+
+
+def _described(connection: Connection) -> str:
+    now = connection.backend.now()
+    fields = {
+        "id": connection.id,
+        "addr": connection.peer,
+        "laddr": connection.local_address,
+        "name": connection.name.decode(),
+        "age": int(now - connection.opened_at),
+        "idle": int(now - connection.used_at),
+        "flags": connection.flags,
+        "db": connection.database,
+        "sub": len(connection.channels),
+        "psub": len(connection.patterns),
+        "multi": -1 if connection.transaction is None else len(connection.transaction.commands),
+        "cmd": connection.last_command.decode(errors="replace").lower() or "NULL",
+        "user": connection.user,
+        "resp": connection.protocol,
+    }
+    return " ".join(f"{name}={value}" for name, value in fields.items())
+
+
+@handler(
+    "CLIENT",
+    -2,
+    # LIST, KILL and UNBLOCK reach only the connections of the same access key.
+    dict.fromkeys(b"GETNAME GETREDIR ID INFO KILL LIST NO-EVICT REPLY SETINFO SETNAME UNBLOCK".split(), Right.LOGIN),
+    is_local=True,
+)
+def client(connection: Connection, args: Command) -> bytes:
+    what, rest = args[1].upper().decode(), args[2:]
+    least, most, function = _CLIENT[what]
+    if not least <= len(rest) <= most:
+        raise wrong_count(f"client|{what.lower()}")
+    return connection.encode(function(connection, rest))
+
+
+def _set_name(connection: Connection, args: Command) -> str:
+    connection.name = _checked_name(args[0])
+    return "OK"
+
+
+def _fits(option: bytes, value: bytes) -> Callable[[Connection], bool]:
+    """Return which connections an option chooses, such as `ID 7` or `TYPE pubsub`. Raises `CommandError`."""
+    name, text = option.upper(), value.decode(errors="replace")
+    if name == b"ID":
+        number = natural(value, "ERR client-id should be greater than 0", 1)
+        return lambda one: one.id == number
+    if name == b"TYPE":
+        if value.upper() not in _HAS_SUBSCRIBED:
+            raise CommandError(f"ERR Unknown client type '{text}'")
+        return lambda one: one.is_subscribed is _HAS_SUBSCRIBED[value.upper()]
+    if name == b"ADDR":
+        return lambda one: one.peer == text
+    if name == b"LADDR":
+        return lambda one: one.local_address == text
+    if name == b"USER":
+        return lambda one: one.user == text
+    raise syntax_error()
+
+
+# A gateway has no replicas.
+_HAS_SUBSCRIBED = {b"NORMAL": False, b"PUBSUB": True, b"MASTER": None, b"REPLICA": None, b"SLAVE": None}
+
+
+def _reached(connection: Connection) -> list[Connection]:
+    """Return the open connections that a client may see and end: those with the same access key. A client with the
+    rights of the gateway itself reaches all."""
+    own = connection.backend.own
+    found = [one for one in connection.connections.by_id.values() if not one.is_closing]
+    if connection.store is own:
+        return found
+    return [one for one in found if one.is_admitted and one.store is not own and one.user == connection.user]
+
+
+def _list(connection: Connection, args: Command) -> bytes:
+    connections = _reached(connection)
+    if len(args) > 1 and args[0].upper() == b"ID":
+        wanted = {natural(number, "ERR Invalid client ID") for number in args[1:]}
+        connections = [one for one in connections if one.id in wanted]
+    elif len(args) == 2 and args[0].upper() == b"TYPE":
+        connections = list(filter(_fits(*args), connections))
+    elif args:
+        raise syntax_error()
+    return "".join(_described(one) + "\n" for one in connections).encode()
+
+
+def _kill(connection: Connection, args: Command) -> str | int:
+    """End connections: `CLIENT KILL ip:port`, or `CLIENT KILL ID id ADDR ip:port USER name SKIPME yes`."""
+    connections = _reached(connection)
+    if len(args) == 1:
+        found = list(filter(_fits(b"ADDR", args[0]), connections))
+        if not found:
+            raise CommandError("ERR No such client")
+        found[0].end()
+        return "OK"
+    if len(args) % 2:
+        raise syntax_error()
+    skips_me = True
+    for option, value in zip(args[::2], args[1::2], strict=True):
+        if option.upper() == b"SKIPME" and value.lower() in (b"yes", b"no"):
+            skips_me = value.lower() == b"yes"
+        else:
+            connections = list(filter(_fits(option, value), connections))
+    if skips_me:
+        connections = [one for one in connections if one is not connection]
+    for one in connections:
+        one.end()
+    return len(connections)
+
+
+def _unblock(connection: Connection, args: Command) -> int:
+    try:
+        number = integer(args[0])
+    except CommandError:
+        raise not_an_integer() from None
+    why = args[1].upper() if len(args) > 1 else b"TIMEOUT"
+    if why not in (b"TIMEOUT", b"ERROR"):
+        raise CommandError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+    for other in _reached(connection):
+        if other.id == number and other.cancel_wait is not None:
+            other.cancel_wait(why.decode().lower())
+            return 1
+    return 0
+
+
+def _set_replies(connection: Connection, args: Command) -> str:
+    if args[0].upper() not in (b"ON", b"OFF", b"SKIP"):
+        raise syntax_error()
+    connection.set_replies(args[0].upper())
+    return "OK"
+
+
+def _set_info(connection: Connection, args: Command) -> str:
+    """Do nothing: a client only tells its name and version."""
+    return "OK"
+
+
+def _set_no_evict(connection: Connection, args: Command) -> str:
+    """Do nothing: a client cannot keep more than its share of the memory."""
+    if args[0].upper() not in (b"ON", b"OFF"):
+        raise syntax_error()
+    return "OK"
+
+
+# Subcommand -> the least and the largest number of arguments, and the function.
+_CLIENT: dict[str, tuple[int, int, Callable[[Connection, Command], object]]] = {
+    "ID": (0, 0, lambda connection, _: connection.id),
+    "GETNAME": (0, 0, lambda connection, _: connection.name or None),
+    "SETNAME": (1, 1, _set_name),
+    "SETINFO": (2, 2, _set_info),
+    "NO-EVICT": (1, 1, _set_no_evict),
+    "REPLY": (1, 1, _set_replies),
+    "INFO": (0, 0, lambda connection, _: (_described(connection) + "\n").encode()),
+    "LIST": (0, 1000, _list),
+    "KILL": (1, 20, _kill),
+    "UNBLOCK": (1, 2, _unblock),
+    "GETREDIR": (0, 0, lambda connection, _: -1),
+}

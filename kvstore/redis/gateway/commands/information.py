@@ -1,0 +1,360 @@
+"""Commands about the server: INFO, CONFIG, COMMAND, SENTINEL and others. Programs ask them when they start."""
+
+from __future__ import annotations
+
+import hiredis
+
+from kvstore.protocol.model import Block
+from kvstore.redis import answers
+from kvstore.redis.errors import CommandError, syntax_error, wrong_count
+from kvstore.redis.gateway.commands.client import VERSION
+from kvstore.redis.gateway.connection import HANDLERS, Connection, handler
+from kvstore.redis.gateway.matching import check_patterns, fitting
+from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.statistics import Calls
+from kvstore.redis.gateway.store import NO_REVISION, NOAUTH, Counts
+from kvstore.redis.registry import COMMANDS
+from kvstore.redis.storage.database import STRING_BYTES_MAX
+from kvstore.shares import ADMINS
+from kvstore.system.descriptors import current_limit, shares_of
+
+_OK = b"+OK\r\n"
+# The sections of INFO that need the store. All but `Keyspace` and `Memory` need it only to learn the client's rights.
+_WITH_COUNTS = frozenset({"clients", "memory", "stats", "commandstats", "errorstats", "keyspace"})
+_DEFAULT = frozenset({"server", "persistence", "replication", "cluster", *_WITH_COUNTS} - {"commandstats"})
+
+
+@handler("INFO", -1, Right.LOGIN, is_local=True)
+def info(connection: Connection, args: Command) -> bytes | None:
+    """Never fails: libraries send it when they connect, and some give up after an error."""
+
+    async def run() -> bytes:
+        await read_counts(connection)
+        return info_text(connection, args)
+
+    if _WITH_COUNTS.isdisjoint(_sections(args)):
+        return info_text(connection, args)
+    connection.work(run())
+    return None
+
+
+async def read_counts(connection: Connection) -> None:
+    """Ask the store for `Store.counts`. If it cannot answer, the last ones stay, and INFO shows their age."""
+    store = connection.store
+    answer, revision = await store.ask(Block(0, 2, answers.STATISTICS), writes=False, until=connection.until)
+    if answer[:1] == b"*":
+        reader = hiredis.Reader()
+        reader.feed(answer)
+        size_bytes, databases = reader.gets()
+        store.counts = Counts(size_bytes, databases, connection.backend.now())
+    elif revision != NO_REVISION or answer.startswith(NOAUTH):  # no right to Redis keys, or a node of an older version
+        store.counts = None
+
+
+def info_text(connection: Connection, args: Command) -> bytes:
+    """Return the reply to INFO, with the counts that `read_counts` has got. Unknown and hidden fields are left out.
+
+    A client sees the statistics of the whole gateway if it may read all Redis keys, or if it controls the gateway.
+    Otherwise it sees only those of its own access key.
+    """
+    backend, connections, counts = connection.backend, connection.connections, connection.store.counts
+    size_bytes = None if counts is None else counts.size_bytes
+    sees_all = size_bytes is not None or connection.store.caller == ADMINS
+    counted = connections.all_statistics() if sees_all else connection.statistics
+    clients = [one for one in connections.by_id.values() if sees_all or one.statistics is counted]
+    uptime_s = int(backend.now() - backend.started_at)
+    sections: dict[str, dict[str, object]] = {
+        "Server": {
+            "redis_version": VERSION,
+            "redis_mode": "standalone",
+            "arch_bits": 64,
+            "run_id": backend.run_id,
+            "tcp_port": backend.address.rpartition(":")[2],
+            "uptime_in_seconds": uptime_s,
+            "uptime_in_days": uptime_s // 86_400,
+        },
+        "Clients": {
+            "connected_clients": len(clients),
+            "blocked_clients": sum(one.cancel_wait is not None for one in clients),
+            "maxclients": shares_of(current_limit()).clients,
+        },
+        "Memory": {
+            "used_memory": size_bytes,
+            "used_memory_human": None if size_bytes is None else _for_people(size_bytes),
+            "maxmemory": 0,
+            "maxmemory_policy": "noeviction",
+            "number_of_cached_scripts": backend.texts.count if sees_all else None,
+        },
+        "Persistence": {
+            "loading": 0,
+            "rdb_bgsave_in_progress": 0,
+            "aof_enabled": 1,
+            "aof_rewrite_in_progress": 0,
+            "aof_last_write_status": "ok",
+        },
+        "Stats": {
+            "total_connections_received": counted.log_ins,
+            "total_commands_processed": sum(calls.run for calls in counted.calls.values()),
+            "total_net_input_bytes": counted.received_bytes,
+            "total_net_output_bytes": counted.sent_bytes,
+            "evicted_keys": 0,
+            "pubsub_channels": len(backend.channels.channels) if sees_all else None,
+            "total_error_replies": counted.errors.total(),
+            "keyspace_age_seconds": -1 if counts is None else int(backend.now() - counts.at),
+        },
+        "Replication": {"role": "master", "connected_slaves": 0},
+        "Commandstats": {f"cmdstat_{name.decode().lower()}": _calls_text(one) for name, one in counted.calls.items()},
+        "Errorstats": {f"errorstat_{code.decode()}": f"count={count}" for code, count in counted.errors.items()},
+        "Cluster": {"cluster_enabled": 0},
+        "Keyspace": {
+            f"db{number}": f"keys={keys},expires={expires},avg_ttl=0"  # 0 is Redis's way to say that it is unknown
+            for number, keys, expires in (() if counts is None else counts.databases)
+        },
+    }
+    wanted, lines = _sections(args), []
+    for title, fields in sections.items():
+        if title.lower() in wanted:
+            lines += [f"# {title}", *[f"{name}:{value}" for name, value in fields.items() if value is not None], ""]
+    return connection.encode("\r\n".join(lines).encode())
+
+
+def _sections(args: Command) -> set[str]:
+    """Return the sections that an INFO asks for, in small letters."""
+    wanted = {name.decode(errors="replace").lower() for name in args[1:]} or {"default"}
+    if wanted & {"all", "everything"}:
+        return {*_DEFAULT, "commandstats"}
+    return wanted | _DEFAULT if "default" in wanted else wanted
+
+
+def _calls_text(calls: Calls) -> str:
+    time_us = calls.time_s * 1e6
+    times = f"usec={time_us:.0f},usec_per_call={time_us / max(1, calls.run):.2f}"
+    return f"calls={calls.run},{times},rejected_calls={calls.rejected},failed_calls={calls.failed}"
+
+
+def _for_people(size_bytes: int) -> str:
+    """Return a size as Redis writes it, such as `1.50M`."""
+    power = min(4, max(0, size_bytes.bit_length() - 1) // 10)
+    return f"{size_bytes / 1024**power:.2f}{'BKMGT'[power]}" if power else f"{size_bytes}B"
+
+
+def _reset_statistics(connection: Connection) -> None:
+    """Reset the statistics of all clients."""
+    connection.connections.accepted = 0
+    for statistics in connection.connections.statistics.values():
+        statistics.reset()
+
+
+# --- CONFIG -----------------------------------------------------------------------------------------------------------
+
+_EVENTS = "notify-keyspace-events"
+_EVENT_CLASSES = "g$lshzxetd"  # those that `A` stands for
+# Settings that programs read. They cannot be changed.
+_FIXED = {
+    "appendfsync": "always",
+    "appendonly": "yes",
+    "databases": "16",
+    "maxmemory": "0",
+    "maxmemory-policy": "noeviction",
+    "proto-max-bulk-len": str(STRING_BYTES_MAX),
+    "save": "",
+    "timeout": "0",
+}
+# Settings of how Redis holds keys in memory. They change nothing, and each access key sees the values that it has set.
+_SETTING_CHARS_MAX = 64  # they are numbers, `yes` or `no`
+_WITHOUT_EFFECT = {
+    "hash-max-listpack-entries",
+    "hash-max-listpack-value",
+    "hash-max-ziplist-entries",
+    "hash-max-ziplist-value",
+    "list-compress-depth",
+    "list-max-listpack-size",
+    "list-max-ziplist-size",
+    "set-max-intset-entries",
+    "set-max-listpack-entries",
+    "set-max-listpack-value",
+    "stream-node-max-bytes",
+    "stream-node-max-entries",
+    "zset-max-listpack-entries",
+    "zset-max-listpack-value",
+    "zset-max-ziplist-entries",
+    "zset-max-ziplist-value",
+    "lua-time-limit",
+    "busy-reply-threshold",
+    "close-on-oom",
+    "latency-tracking",
+    "slowlog-log-slower-than",
+}
+
+
+@handler("CONFIG", -2, {b"GET": Right.REDIS, b"SET": Right.REDIS, b"RESETSTAT": Right.ADMIN})
+def config(connection: Connection, args: Command) -> bytes | None:
+    what = args[1].upper()
+    if what == b"GET" and len(args) > 2:
+        _get_config(connection, args[2:])
+    elif what == b"SET" and len(args) > 3 and len(args) % 2 == 0:
+        return _set_config(connection, args[2:])
+    elif what == b"RESETSTAT" and len(args) == 2:
+        _reset_statistics(connection)
+        return _OK
+    else:
+        raise wrong_count(f"config|{what.decode().lower()}")
+    return None
+
+
+def _get_config(connection: Connection, patterns: Command) -> None:
+    check_patterns(patterns)
+
+    def found(reply: bytes, _revision: int) -> bytes:
+        if reply[:1] == b"-":
+            return reply
+        settings = {**_FIXED, **connection.store.settings, _EVENTS: reply[reply.index(b"\n") + 1 : -2].decode()}
+        names = fitting([text.lower() for text in patterns], [name.encode() for name in settings])
+        chosen = {name: value for name, value in sorted(settings.items()) if name.encode() in names}
+        return connection.encode({name.encode(): value.encode() for name, value in chosen.items()})
+
+    connection.run([b"_GET_EVENTS"], found, writes=False)
+
+
+def _set_config(connection: Connection, args: Command) -> bytes | None:
+    given = {
+        name.decode(errors="replace").lower(): value.decode(errors="replace")
+        for name, value in zip(args[::2], args[1::2], strict=True)
+    }
+    for name in [name for name, value in given.items() if _FIXED.get(name) == value]:
+        del given[name]
+    for name in given:
+        if name != _EVENTS and name not in _WITHOUT_EFFECT:
+            if name in _FIXED:
+                raise CommandError(f"ERR CONFIG SET failed (possibly related to argument '{name}') - it is fixed here")
+            raise CommandError(f"ERR Unknown option or number of arguments for CONFIG SET - '{name}'")
+    events = given.pop(_EVENTS, None)
+    letters = None if events is None else _event_letters(events)
+    if any(len(value) > _SETTING_CHARS_MAX for value in given.values()):
+        raise CommandError(f"ERR CONFIG SET failed - a value may have {_SETTING_CHARS_MAX} characters")
+    connection.store.settings.update(given)
+    if letters is None:
+        return _OK
+    connection.run([b"_SET_EVENTS", letters.encode()], lambda reply, _: reply, writes=True)
+    return None
+
+
+def _event_letters(text: str) -> str:
+    """Return the letters in the order in which Redis shows them. Raises `CommandError` for an unknown one."""
+    if set(text) - set("A" + _EVENT_CLASSES + "KEmn"):
+        raise CommandError(
+            f"ERR CONFIG SET failed (possibly related to argument '{_EVENTS}') - Invalid event class character. Use "
+            "'Ag$lshzxeKEtmdn'."
+        )
+    classes = _EVENT_CLASSES if "A" in text else "".join(one for one in _EVENT_CLASSES if one in text)
+    return ("A" if classes == _EVENT_CLASSES else classes) + "".join(one for one in "KEmn" if one in text)
+
+
+# --- COMMAND ----------------------------------------------------------------------------------------------------------
+
+
+def _description(name: bytes) -> list[object] | None:
+    command, here = COMMANDS.get(name), HANDLERS.get(name)
+    if command is not None and not name.startswith(b"_"):
+        flags = ["write" if command.writes else "readonly"]
+        if command.waits is not None:
+            flags.append("blocking")
+        keys = command.keys
+        return [name.lower(), command.count, flags, keys.first, keys.last, keys.step if keys.first else 0]
+    return None if here is None else [name.lower(), here.count, ["noscript"], 0, 0, 0]
+
+
+def _names() -> list[bytes]:
+    return sorted({name for name in (*COMMANDS, *HANDLERS) if not name.startswith(b"_")})
+
+
+@handler(
+    "COMMAND", -1, dict.fromkeys([b"", b"COUNT", b"DOCS", b"GETKEYS", b"INFO", b"LIST"], Right.LOGIN), is_local=True
+)
+def command(connection: Connection, args: Command) -> bytes:
+    what, rest = args[1].upper() if len(args) > 1 else b"INFO", args[2:]
+    if what == b"COUNT" and not rest:
+        return connection.encode(len(_names()))
+    if what == b"LIST":
+        return connection.encode([name.lower() for name in _names()])
+    if what == b"DOCS":
+        return connection.encode({})
+    if what == b"INFO":
+        return connection.encode([_description(name.upper()) for name in (rest or _names())])
+    if what == b"GETKEYS" and rest:
+        found = COMMANDS.get(rest[0].upper())
+        if found is None or not found.takes(rest):
+            raise CommandError("ERR Invalid command specified")
+        keys = found.keys.of(rest)
+        if not keys:
+            raise CommandError("ERR The command has no key arguments")
+        return connection.encode(keys)
+    raise wrong_count(f"command|{what.decode().lower()}")
+
+
+# --- replication and persistence: the cluster does both by itself -----------------------------------------------------
+
+
+@handler("WAIT", 3, Right.LOGIN, is_local=True)
+def wait(connection: Connection, args: Command) -> bytes:
+    """Returns how many other nodes surely have all writes of the client: a write is answered when a majority has it."""
+    return connection.encode(connection.backend.replicas)
+
+
+@handler("ROLE", 1, Right.LOGIN, is_local=True)
+def role(connection: Connection, args: Command) -> bytes:
+    return connection.encode([b"master", 0, []])
+
+
+@handler("SAVE", 1, Right.REDIS)
+@handler("BGREWRITEAOF", 1, Right.REDIS, is_local=True)
+def save(connection: Connection, args: Command) -> bytes:
+    return _OK
+
+
+@handler("BGSAVE", -1, Right.REDIS, is_local=True)
+def bgsave(connection: Connection, args: Command) -> bytes:
+    if [argument.upper() for argument in args[1:]] not in ([], [b"SCHEDULE"]):
+        raise syntax_error()
+    return b"+Background saving started\r\n"
+
+
+@handler("LASTSAVE", 1, Right.LOGIN, is_local=True)
+def lastsave(connection: Connection, args: Command) -> bytes:
+    return connection.encode(connection.backend.wall_s())
+
+
+@handler(
+    "SENTINEL",
+    -2,
+    dict.fromkeys(b"GET-MASTER-ADDR-BY-NAME MASTER MASTERS REPLICAS SENTINELS SLAVES".split(), Right.LOGIN),
+    is_local=True,
+)
+def sentinel(connection: Connection, args: Command) -> bytes:
+    """Answer as a Sentinel whose only master is this gateway. So a client can name the active gateway and the standby
+    as its Sentinels, and uses the first one that answers."""
+    what = args[1].upper()
+    host, _, port = connection.local_address.rpartition(":")
+    host = host.strip("[]")
+    if what == b"GET-MASTER-ADDR-BY-NAME" and len(args) == 3:
+        return connection.encode([host.encode(), port.encode()])
+    name = args[2] if len(args) > 2 else b"kvstore"
+    described = {
+        "name": name.decode(errors="replace"),
+        "ip": host,
+        "port": port,
+        "runid": connection.backend.run_id,
+        "flags": "master",
+        "num-slaves": "0",
+        "num-other-sentinels": "2",
+        "quorum": "2",
+    }
+    master = {key.encode(): value.encode() for key, value in described.items()}
+    if what == b"MASTERS" and len(args) == 2:
+        return connection.encode([master])
+    if what == b"MASTER" and len(args) == 3:
+        return connection.encode(master)
+    if what in (b"SLAVES", b"REPLICAS", b"SENTINELS") and len(args) == 3:
+        return connection.encode([])
+    raise wrong_count(f"sentinel|{what.decode().lower()}")

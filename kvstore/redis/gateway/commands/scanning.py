@@ -1,0 +1,53 @@
+"""Commands that look at all keys or members, and may take several requests: SCAN and its like, and FLUSHDB."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from kvstore.redis.errors import CommandError, syntax_error
+from kvstore.redis.gateway.connection import Connection, handler
+from kvstore.redis.gateway.cursors import COMMANDS as WITH_CURSOR
+from kvstore.redis.gateway.cursors import UNKNOWN_CURSOR
+from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.scripts.lua_values import decoded
+from kvstore.redis.reply import error
+
+
+@handler("SCAN", -2, Right.KEYS)
+@handler("HSCAN", -3, Right.KEYS)
+@handler("SSCAN", -3, Right.KEYS)
+@handler("ZSCAN", -3, Right.KEYS)
+def scan(connection: Connection, args: Command) -> None:
+    cursors, place = connection.backend.cursors, WITH_CURSOR[args[0].upper()]
+    caller = connection.store.caller
+    args[place] = cursors.to_name(caller, args[place])
+    if not args[place]:
+        raise CommandError(UNKNOWN_CURSOR)
+    connection.run(args, lambda reply, _: cursors.in_reply(caller, reply), writes=False)
+
+
+@handler("FLUSHDB", -1, Right.KEYS)
+@handler("FLUSHALL", -1, Right.KEYS)
+def flush(connection: Connection, args: Command) -> None:
+    if len(args) > 2 or (len(args) == 2 and args[1].upper() not in (b"ASYNC", b"SYNC")):
+        raise syntax_error()
+    command = [b"_" + args[0].upper()]
+
+    def flushed(reply: bytes, _revision: int, *, is_first: bool = False) -> bytes | None:
+        if reply == b":0\r\n":
+            return b"+OK\r\n"
+        if reply == b":1\r\n":
+            # A client that has given up may write new keys already. They must stay.
+            if connection.is_closing or connection.has_given_up:
+                return error("ERR partly done: some keys are deleted, and the client has closed its connection")
+            connection.has_run = True
+            connection.renew()
+            connection.run(command, flushed, writes=True)
+            return None
+        if is_first:
+            return reply
+        why = decoded(reply[1:].rstrip())
+        return error(f"ERR partly done: some keys are deleted, so send the command again. Its last step got: {why}")
+
+    connection.run(command, partial(flushed, is_first=True), writes=True)

@@ -1,0 +1,114 @@
+"""EVAL, EVALSHA and SCRIPT."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvstore.redis.errors import CommandError, wrong_count
+from kvstore.redis.gateway.connection import Connection, handler
+from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.scripts.contention import ScriptRun
+from kvstore.redis.gateway.scripts.runs import NO_SCRIPT, Part, keys_of
+from kvstore.redis.gateway.scripts.texts import RUN_LUA, with_texts
+from kvstore.redis.gateway.store import NO_REVISION
+from kvstore.redis.reply import error
+
+
+@handler("EVAL", -3, Right.REDIS)
+@handler("EVAL_RO", -3, Right.REDIS)
+@handler("EVALSHA", -3, Right.REDIS)
+@handler("EVALSHA_RO", -3, Right.REDIS)
+def run_script(connection: Connection, args: Command) -> bytes | None:
+    keys, texts = keys_of(args), connection.backend.texts
+    if (command := texts.with_known_text(args)) is not None:
+        run_code(connection, command, keys)
+        return None
+
+    async def find() -> None:
+        (command,) = await with_texts(texts, [args])
+        if command == args:
+            raise CommandError(NO_SCRIPT)
+        run_code(connection, command, keys)
+
+    connection.work(find())
+    return None
+
+
+def run_code(connection: Connection, command: Command, keys: Sequence[bytes]) -> None:
+    """Run a script or function, together with those that follow it in the client's pipeline, and answer."""
+    pipeline = _Pipeline(connection)
+    connection.run_in_sandbox(
+        ScriptRun(
+            connection.database,
+            connection.protocol,
+            [command],
+            keys,
+            pipeline.answered,
+            connection.until,
+            pipeline=pipeline,
+        )
+    )
+
+
+class _Pipeline:
+    """A `Pipeline` (`contention.py`): the scripts and functions that follow the one that a connection runs now."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self.parts: list[Part] = []
+
+    def join(self, most: int) -> None:
+        self.parts += self._connection.join(most, self._part_of)
+
+    def put_back(self) -> None:
+        self._connection.put_back()
+        self.parts = []
+
+    def answered(self, answer: bytes, revision: int) -> None:
+        if revision == NO_REVISION:  # the same error for each of them
+            self._connection.answer(self._connection.told(answer) * (1 + len(self.parts)))
+        else:
+            self._connection.answer_at(answer, revision)
+
+    def _part_of(self, args: Command) -> Part | None:
+        """Return a command as a sandbox gets it, or None if it has to run by itself."""
+        connection = self._connection
+        if args[0].upper() not in RUN_LUA:
+            return None
+        try:
+            keys = keys_of(args)
+        except CommandError:
+            return None
+        command = connection.backend.texts.with_known_text(args)
+        return None if command is None else Part(connection.database, connection.protocol, [command], keys)
+
+
+@handler("SCRIPT", -2, dict.fromkeys(b"EXISTS FLUSH KILL LOAD".split(), Right.REDIS))
+def script(connection: Connection, args: Command) -> bytes | None:
+    texts, what = connection.backend.texts, args[1].upper()
+
+    async def load() -> bytes:
+        await connection.backend.runner_of(connection.store).check(args[2], connection.until, is_library=False)
+        return connection.encode(await texts.load(args[2]))
+
+    async def exist() -> bytes:
+        return connection.encode([int(await texts.find(sha) is not None) for sha in args[2:]])
+
+    async def flush() -> bytes:
+        await texts.forget_all(connection.store.client)
+        return connection.encode("OK")
+
+    if what == b"LOAD" and len(args) == 3:
+        connection.work(load())
+    elif what == b"EXISTS" and len(args) > 2:
+        connection.work(exist())
+    elif what == b"FLUSH" and (len(args) == 2 or (len(args) == 3 and args[2].upper() in (b"ASYNC", b"SYNC"))):
+        connection.work(flush())
+    elif what == b"KILL" and len(args) == 2:
+        return error("NOTBUSY No scripts in execution right now.")
+    elif what == b"FLUSH":
+        raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+    else:
+        raise wrong_count(f"script|{what.decode().lower()}")
+    return None

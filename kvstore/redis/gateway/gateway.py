@@ -1,0 +1,194 @@
+"""The gateway: a process that speaks Redis's protocol, and keeps everything in the cluster.
+
+It holds no data, so one that ends loses nothing but its connections and cursors. Usually one gateway is active, and
+another one is its standby. Several active ones are correct too, but their scripts compete.
+
+If the cluster refuses an access key, because the key or its secret has ended, the connections that use it end too.
+
+Each access key has a share of the connections, of their memory, of the sandboxes, and of the time
+(`kvstore/shares.py`). Clients that have not logged in have small pools of their own, with a share for each address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable
+
+from msgspec.structs import replace
+
+from kvstore.client.client import Client
+from kvstore.client.transport.tls import tls_of
+from kvstore.client.transport.url import Cluster, Credentials
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import KvError, Refused
+from kvstore.protocol.model import Block
+from kvstore.redis.gateway.backend import LOG_IN_S, Backend, Connect
+from kvstore.redis.gateway.commands import (  # noqa: F401
+    blocking,
+    client,
+    functions,
+    information,
+    pubsub,
+    scanning,
+    scripts,
+    transactions,
+)
+from kvstore.redis.gateway.connection import Connection, Connections
+from kvstore.redis.gateway.probes import Probes
+from kvstore.redis.gateway.scripts.sandbox import Sandboxes
+from kvstore.redis.gateway.store import NO_REVISION, TIMEOUT_S, Store
+from kvstore.system.sockets import keep_alive
+
+# How long a key may stay after it has expired. It is hidden in any case.
+_CLEAN_UP_S = 1.0
+# While a step of the sweep finds much to delete, the next follows at once. After some, expired keys get their turn.
+_SWEEPS_MAX, _SWEPT_FEW = 8, 1000
+# How long a connection may stay open after its access key has ended. The cluster gives it nothing meanwhile.
+_CHECK_KEYS_S = 1.0
+# A gateway is ready for this long after an answer of its cluster. An election must not take all gateways out of use.
+_READY_S = 15.0
+# A gateway that stops gives the commands of closed connections this long. systemd and Docker wait 10 s or more.
+_DRAIN_S, _POLL_S = 5.0, 0.01
+
+_log = logging.getLogger("kvstore")
+
+
+def connect_to(cluster: Cluster) -> Connect:
+    """Return a function that connects to a cluster, with other access keys than the one in its URL."""
+
+    def connect(credentials: Credentials | None) -> Client:
+        if credentials is not None and not cluster.ca:
+            credentials = replace(credentials, stays_here=True)  # the connections are not encrypted
+        return Client(
+            cluster.addresses,
+            cluster_file=cluster.cluster_file,
+            credentials=credentials,
+            tls=tls_of(cluster),
+            timeout_s=TIMEOUT_S,
+        )
+
+    return connect
+
+
+class Gateway:
+    def __init__(
+        self, connect: Connect, own: Credentials | None, *, needs_auth: bool = False, sandboxes: Sandboxes | None = None
+    ) -> None:
+        """`own` is the access key of the gateway itself. With `needs_auth`, clients on this machine also have to show
+        one."""
+        self.backend = Backend(connect, own, sandboxes or Sandboxes(), lambda: self.connections.stores())
+        self.connections: Connections = Connections(self.backend, needs_auth=needs_auth)
+        self._server: asyncio.Server | None = None
+        self._probe_server: asyncio.Server | None = None
+        self._answered_at = -math.inf
+        self._probes = Probes(lambda: self.backend.now() - self._answered_at < _READY_S, self.backend.time)
+
+    @property
+    def address(self) -> str:
+        return self.backend.address
+
+    async def start(
+        self,
+        address: str,
+        encrypt: Callable[[Callable[[], asyncio.Protocol]], Callable[[], asyncio.Protocol]] | None = None,
+    ) -> None:
+        """Listen at `address`. `encrypt` makes connections use TLS (`kvstore.accept_tls`). Raises `OSError`."""
+        host, port = split_address(address, port_min=0)
+        loop = asyncio.get_running_loop()
+        accept = self._accept if encrypt is None else encrypt(self._accept)
+        self._server = await loop.create_server(accept, host, port, backlog=1024)
+        for listening in self._server.sockets:
+            keep_alive(listening)
+        bound = self._server.sockets[0].getsockname()
+        self.backend.address = f"{host}:{bound[1]}"
+        self.backend.begin(self._clean_up())
+        self.backend.begin(self._check_keys())
+
+    async def serve_probes(self, address: str) -> int:
+        """Answer probes and `/metrics` at `address`, and return the port. Raises `OSError` and `ValueError`."""
+        host, port = split_address(address, port_min=0)
+        self._probe_server = await asyncio.get_running_loop().create_server(self._probes.accept, host, port)
+        return int(self._probe_server.sockets[0].getsockname()[1])
+
+    async def stop(self) -> None:
+        """Close all connections. Commands on their way may still take effect."""
+        for server in (self._server, self._probe_server):
+            if server is not None:
+                server.close()
+        for transport in tuple(self._probes.open):
+            transport.abort()
+        connections = tuple(self.connections.by_id.values())
+        # A client that has closed cannot notice that its commands are dropped, and will not send them again.
+        for _ in range(round(_DRAIN_S / _POLL_S)):
+            for connection in connections:
+                if not (connection.is_closing or connection.may_have_closed):
+                    connection.close()
+            if all(connection.is_closing for connection in connections):
+                break
+            await asyncio.sleep(_POLL_S)
+        for connection in [one for one in connections if not one.is_closing]:
+            self.connections.warn(f"the gateway stops, and drops commands of the connection {connection.peer}")
+            connection.close()
+        await self.backend.close()
+
+    def _accept(self) -> asyncio.Protocol:
+        return Connection(self.connections)
+
+    async def _check_keys(self) -> None:
+        """End the connections whose access key has ended. Otherwise they could still use the gateway itself."""
+        while True:
+            await asyncio.sleep(_CHECK_KEYS_S)
+            used = self.connections.stores() - {self.backend.own}
+            ended = {
+                store for store, has in zip(used, await asyncio.gather(*map(_has_ended, used)), strict=True) if has
+            }
+            for connection in tuple(self.connections.by_id.values()) if ended else ():
+                if connection.is_admitted and connection.store in ended:
+                    connection.abort()
+
+    async def _clean_up(self) -> None:
+        while True:
+            self.backend.sandboxes.trim()
+            try:
+                status = await self.backend.own.client.status()
+                self.backend.replicas = sum(member.voter for member in status.members) // 2
+                if await self.delete_expired():
+                    continue
+            except (KvError, ValueError) as failure:
+                _log.warning("cannot use the cluster of KVSTORE_URL or --endpoints now: %s", failure)
+            # Gateways that were started together do not come together for ever.
+            await asyncio.sleep(_CLEAN_UP_S * (0.5 + self.backend.chance.random()))
+
+    async def delete_expired(self) -> int:
+        """Delete some of what has expired, and of the members of no key. Returns 0 if there was nothing to do.
+
+        Raises `KvError` or `ValueError` if the store cannot do it now.
+        """
+        if int((await self._ask(b"_NEXT_CHORE", writes=False))[1:]):
+            return 0
+        done = int((await self._ask(b"_EXPIRE", writes=True))[1:])
+        for _ in range(_SWEEPS_MAX):
+            swept = int((await self._ask(b"_SWEEP", writes=True))[1:])
+            done += swept
+            if swept < _SWEPT_FEW:
+                break
+        return done
+
+    async def _ask(self, command: bytes, *, writes: bool) -> bytes:
+        until = asyncio.get_running_loop().time() + TIMEOUT_S
+        reply, revision = await self.backend.own.ask(Block(0, 3, ((command,),)), writes=writes, until=until)
+        if revision == NO_REVISION or reply[:1] != b":":
+            raise ValueError(reply.decode(errors="replace").strip())
+        self._answered_at = self.backend.now()
+        return reply
+
+
+async def _has_ended(store: Store) -> bool:
+    """Return whether the cluster refuses the access key of a store. If the cluster is away, nobody knows."""
+    try:
+        await store.client.status(timeout=LOG_IN_S)
+    except KvError as failure:
+        return isinstance(failure, Refused)
+    return False

@@ -1,0 +1,114 @@
+"""The libraries of functions, in the store.
+
+All libraries are in one record, which is only written if it has not changed since it was read. So two clients cannot
+both take the name of a function. The gateway reads it with its own access key, because a function needs no right of
+its own. It writes with the access key of the client, because the code will run with the rights of others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+from msgspec import DecodeError, Struct, msgpack
+
+from kvstore.client.client import Client
+from kvstore.protocol.errors import OutcomeUnknown, Unavailable
+from kvstore.protocol.model import Put, unchanged
+from kvstore.redis.errors import CommandError
+from kvstore.redis.gateway.scripts.lua_values import decoded
+from kvstore.redis.gateway.store import LEFT_MIN_S, GatewayBusy, Store
+from kvstore.system.backoff import backoff_s
+
+# Programs that start together all load their library. Each write takes some milliseconds.
+_BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.005, 0.2
+
+
+class Function(Struct, frozen=True):
+    name: bytes
+    description: bytes | None
+    flags: list[bytes]
+
+
+class Library(Struct, frozen=True):
+    name: bytes
+    code: bytes
+    functions: list[Function]
+
+
+class Libraries:
+    """`until` is when the client has to get its answer, in the time of the loop. All methods raise `KvError`."""
+
+    def __init__(self, client: Client, root: bytes) -> None:
+        self._client = client
+        self._key = root + b"*functions"
+        self._known: tuple[int, list[Library]] = 0, []
+
+    async def read(self, until: float) -> tuple[int, list[Library]]:
+        """Return the revision of the record, and its libraries. Raises `CommandError` if it is damaged."""
+        known = self._known
+        try:
+            found = await self._client.range(self._key, self._key + b"\0", keys_only=True, timeout=_left_s(until))
+            if known[0] != (found.records[0].mod_revision if found.records else 0):
+                record = await self._client.get(self._key, timeout=_left_s(until))
+                known = (0, []) if record is None else (record.mod_revision, unpacked(record.value))
+                self._known = known
+        except OutcomeUnknown as failure:  # a read changes nothing
+            raise Unavailable(failure.message) from None
+        except ValueError:
+            raise CommandError("ERR the libraries are damaged; run FUNCTION FLUSH, and load them again") from None
+        return known
+
+    async def change(self, store: Store, changed: Callable[[list[Library]], list[Library]], until: float) -> None:
+        """Replace the libraries with the result of `changed`, which may run several times. Raises `CommandError`."""
+        attempt = 0
+        while True:
+            revision, before = await self.read(until)
+            put = Put(self._key, packed(changed(before)))
+            if (await store.client.txn([unchanged(self._key, revision)], [put], timeout=_left_s(until))).succeeded:
+                return
+            attempt += 1
+            await asyncio.sleep(backoff_s(attempt, _BACKOFF_MIN_S, _BACKOFF_MAX_S, store.chance.random()))
+
+    async def replace(self, store: Store, libraries: list[Library], until: float) -> None:
+        """Replace all libraries, even if their record is damaged."""
+        if libraries:
+            await store.client.put(self._key, packed(libraries), timeout=_left_s(until))
+        else:  # a full store still deletes
+            await store.client.delete(self._key, timeout=_left_s(until))
+
+
+def packed(libraries: list[Library]) -> bytes:
+    """Return the value of the record. Raises `CommandError` if two functions have the same name."""
+    names = set()
+    for library in libraries:
+        for function in library.functions:
+            if function.name.lower() in names:
+                raise CommandError(f"ERR Function {decoded(function.name)} already exists")
+            names.add(function.name.lower())
+    return msgpack.encode(libraries)
+
+
+def unpacked(value: bytes) -> list[Library]:
+    """Return the libraries that `packed` has got. Raises `ValueError`."""
+    try:
+        return msgpack.decode(value, type=list[Library])
+    except (DecodeError, RecursionError) as failure:
+        raise ValueError(str(failure)) from None
+
+
+def find_function(libraries: Sequence[Library], name: bytes) -> tuple[Library, Function]:
+    """Return a function with its library. Raises `CommandError`."""
+    name = name.lower()
+    for library in libraries:
+        for function in library.functions:
+            if function.name.lower() == name:
+                return library, function
+    raise CommandError("ERR Function not found")
+
+
+def _left_s(until: float) -> float:
+    left_s = until - asyncio.get_running_loop().time()
+    if left_s < LEFT_MIN_S:
+        raise GatewayBusy("its time was used up by loading code, or by others that changed the libraries meanwhile")
+    return left_s

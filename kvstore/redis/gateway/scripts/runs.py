@@ -1,0 +1,496 @@
+"""The work of a sandbox: it runs scripts and commands on a copy of the records, or checks the code of a script.
+
+A sandbox gets a `Task`, may ask the gateway some `Question`s, and returns an `Outcome`. All of these are plain data, so
+they can travel between processes (`sandbox.py`). Nothing here changes the store.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Literal, cast
+
+import hiredis
+from msgspec import DecodeError, Struct
+from msgspec.structs import replace
+
+from kvstore.protocol.model import AT, WatchedKey
+from kvstore.redis import answers
+from kvstore.redis.errors import DAMAGED, CommandError, RequestRefused, wrong_count
+from kvstore.redis.gateway.cursors import COMMANDS as WITH_CURSOR
+from kvstore.redis.gateway.cursors import UNKNOWN_CURSOR
+from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.scripts.copy import Changed, Copy, Denied, Fetched, TooLarge, WrongGuess
+from kvstore.redis.gateway.scripts.hints import LOOP_MIN, Calls, Hints
+from kvstore.redis.gateway.scripts.libraries import Library, find_function, unpacked
+from kvstore.redis.gateway.scripts.lua import Call, Scripts
+from kvstore.redis.gateway.scripts.lua_values import decoded
+from kvstore.redis.gateway.scripts.mirror import Mirror
+from kvstore.redis.gateway.store import INTERNAL_ERROR, refusal
+from kvstore.redis.internal import effects
+from kvstore.redis.internal.listings import LISTING, Listings
+from kvstore.redis.numbers import integer
+from kvstore.redis.registry import COMMANDS
+from kvstore.redis.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
+from kvstore.redis.run import run_one
+from kvstore.redis.storage.database import Shared
+from kvstore.work import TooMuchWork
+
+EVAL = {b"EVAL": False, b"EVAL_RO": True}
+"""The commands that bring the text of a script, and whether they only read."""
+CALL_FUNCTIONS = frozenset({b"FCALL", b"FCALL_RO"})
+_RUN_CODE = frozenset({*EVAL, *CALL_FUNCTIONS})
+_WRITES = frozenset(name for name, command in COMMANDS.items() if command.writes)
+# These commands change at most the members of their one key, and often nothing. Then three nodes need not run them. The
+# first of a kind is always sent, so the store checks the client's rights, and removes the key if it has expired.
+_OFTEN_IDLE = frozenset({b"HDEL", b"LREM", b"SADD", b"SREM", b"XTRIM", b"ZADD", b"ZREM", b"ZREMRANGEBYSCORE"})
+# These commands tell the time, or use idle times. It must not be earlier than what a client has seen before.
+_TELL_TIME = frozenset({b"PTTL", b"TIME", b"TTL", b"XAUTOCLAIM", b"XCLAIM", b"XINFO", b"XPENDING", b"XREADGROUP"})
+NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
+_TOO_LARGE = "ERR the command has run, but its reply is too large; ask for less at a time"
+
+# The first request brings this many members from the end of a queue, and two more for each script.
+_ENDS_MIN = 6
+# Lua tells that it is still busy after about this time.
+_BUSY_US = 10_000
+# The effects of a longer batch might come too late for its times to live.
+_EFFECTS_US_MAX = 100_000
+
+_log = logging.getLogger("kvstore")
+
+
+class Part(Struct, array_like=True):
+    """The commands of one client, as in `ScriptRun` (`contention.py`)."""
+
+    database: int
+    protocol: int
+    commands: Sequence[Command]
+    keys: Sequence[bytes]
+
+
+class Run(Struct, array_like=True, tag=1):
+    """Run the parts one after the other on one copy. The outcome is `Done`, `Stale` or `Failed`.
+
+    With `may_follow`, the records may come from the sandbox's mirror (`mirror.py`). If they do, and with `may_grow`,
+    the sandbox asks for `More` whenever it has run all parts. With `is_snapshot`, all reads are of one moment.
+    """
+
+    root: bytes
+    seed: int
+    parts: list[Part]
+    may_follow: bool = False
+    may_grow: bool = False
+    is_snapshot: bool = False
+
+
+class More(Struct, array_like=True, tag=8):
+    """Parts that have come while the others ran, at most `after_ms` after the start of the `Run`.
+
+    If `parts` is empty, the sandbox does not ask again.
+    """
+
+    parts: list[Part]
+    after_ms: int = 0
+
+
+class Check(Struct, array_like=True, tag=2):
+    """Compile a script, or load a library. The outcome is `Checked` or `Failed`."""
+
+    code: bytes
+    is_library: bool
+
+
+class Question(Struct, array_like=True, tag=3):
+    """A question to the gateway. The answer is bytes, or `More`.
+
+    | `kind` | the answer |
+    |---|---|
+    | `store` | what the store answers to the block of `commands`, which only read, with this `at_ms` |
+    | `more` | `More` |
+    | `libraries` | the packed libraries, or the bytes of an error |
+    | `name`, `number` | the cursor `args[0]`, translated (`cursors.py`). Empty if it is unknown |
+    """
+
+    kind: Literal["store", "more", "libraries", "name", "number"]
+    args: Command = []
+    database: int = 0
+    commands: Sequence[Command] = ()
+    at_ms: int = 0
+
+
+class Done(Struct, array_like=True, tag=4):
+    """The reply to each part, also to those of `More`, and what the store has to do for them.
+
+    - `commands`, `watched`, `now_ms`: the commands that write, the keys that were read, and the time of the run.
+    - `listed`: the commands that check the ranges of keys that were listed (`kvstore/redis/internal/listings.py`).
+    - `effects`: if there are packed effects, they take the place of the commands and the keys.
+    - `is_confirmed`: one answer of the store has confirmed all that was read.
+    - `has_followed`: the records came from the mirror.
+    """
+
+    replies: list[bytes]
+    commands: list[tuple[bytes, ...]]
+    watched: tuple[WatchedKey, ...]
+    now_ms: int
+    effects: bytes | None
+    is_confirmed: bool
+    has_followed: bool
+    listed: list[tuple[bytes, ...]]
+
+    @property
+    def writes(self) -> bool:
+        return bool(self.commands or self.effects)
+
+
+class Stale(Struct, array_like=True, tag=5):
+    """A key has changed while it was read. Run again. `watched` are the keys that were read until then."""
+
+    watched: tuple[WatchedKey, ...]
+
+
+class Checked(Struct, array_like=True, tag=6):
+    library: Library | None
+
+
+class Failed(Struct, array_like=True, tag=7):
+    """`reply` is an error for the client. `is_late` is true if the task was stopped because its time was over."""
+
+    reply: bytes
+    is_late: bool = False
+
+
+Task = Run | Check
+Outcome = Done | Stale | Checked | Failed
+Ask = Callable[[Question], bytes | More]
+
+
+class _TooEarly(Exception):  # it says what has happened
+    """A part of `More` needs something that is older than the part, and that no commit checks: the time, or the
+    libraries."""
+
+
+def keys_of(args: Command) -> Sequence[bytes]:
+    """Return the keys that a call of a script or function names. Raises `CommandError`."""
+    if len(args) < 3:
+        raise wrong_count(args[0].decode(errors="replace"))
+    try:
+        count = integer(args[2])
+    except CommandError:
+        if args[0].upper() in CALL_FUNCTIONS:
+            raise CommandError("ERR Bad number of keys provided") from None
+        raise
+    if count > len(args) - 3:
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    if count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+    return args[3 : 3 + count]
+
+
+def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: Ask) -> Outcome:
+    """Do a task, and return its outcome. Raises `MemoryError`."""
+    try:
+        if isinstance(task, Run):
+            runner = _Runner(task, scripts, hints, mirror, ask)
+            with suppress(_TooEarly):
+                return runner.run()
+            mirror.trim()
+            return _Runner(replace(task, parts=runner.parts, may_grow=False), scripts, hints, mirror, ask).run()
+        if task.is_library:
+            return Checked(scripts.check_library(task.code))
+        scripts.check(task.code)
+        return Checked(None)
+    except (RequestRefused, CommandError, TooMuchWork) as refused:
+        return Failed(error(refused.text))
+    except DecodeError:  # no node has looked into the records of a mirror, or into those of members
+        return Failed(error(DAMAGED))
+    except MemoryError:
+        raise
+    except Exception:
+        _log.exception("a script failed because of a bug")
+        return Failed(INTERNAL_ERROR)
+    finally:
+        scripts.while_busy = None
+        mirror.trim()
+
+
+class _Runner:
+    def __init__(self, task: Run, scripts: Scripts, hints: Hints, mirror: Mirror, ask: Ask) -> None:
+        self._task = task
+        self._scripts = scripts
+        scripts.while_busy = self._while_busy
+        self._hints = hints
+        self._ask = cast("Callable[[Question], bytes]", ask)
+        self._ask_for_more = cast("Callable[[], More]", partial(ask, Question("more")))
+        self._mirror = mirror
+        self._keys: dict[int, list[bytes]] = {}  # the declared ones, by database
+        for part in task.parts:
+            self._keys.setdefault(part.database, []).extend(part.keys)
+        self._ends = _ENDS_MIN + 2 * len(task.parts)
+        self._follows = task.may_follow and self._follow()
+        self._fetched = mirror if self._follows else Fetched(self._ask_store, task.root)
+        self._copy = Copy(self._fetched, task.root)
+        self.parts = list(task.parts)
+        """The parts of the task, and the parts that have joined it."""
+        self._may_grow = task.may_grow and self._follows and not _calls_functions(task.parts)
+        self._after_ms = 0  # when the last part has come
+        self._effects: bytes | None = None
+        self._listings = Listings()
+        self._commands: list[tuple[bytes, ...]] = []
+        self._sent: set[tuple[int, bytes, bytes]] = set()  # the database, name and key of those in `_OFTEN_IDLE`
+        self._selected = 0  # the database that the store will use for the next command
+        self._busy_at_us = -1  # the work that was done when Lua last told that it is busy
+
+    def run(self) -> Done | Stale:
+        """Raises `RequestRefused` and `_TooEarly`."""
+        try:
+            return self._run()
+        except Changed:
+            return Stale(self._copy.watched)
+
+    def _follow(self) -> bool:
+        """Bring the mirror up to date, with the declared keys. Returns False if it cannot be used."""
+        (database, names), *others = self._keys.items()
+        return not others and self._mirror.follow(
+            self._ask_for_mirror, database, list(dict.fromkeys(names)), self._ends
+        )
+
+    def _run(self) -> Done:
+        task, copy, fetched = self._task, self._copy, self._fetched
+        # This asks even without names: the store refuses a client that has no rights.
+        for database, names in () if self._follows else self._keys.items():
+            fetched.load(database, list(dict.fromkeys(names)), self._ends)
+        # Each run reads them. Otherwise a job that has waited, or runs again, could start code that was replaced.
+        libraries = unpacked(_unless_error(self._ask(Question("libraries")))) if _calls_functions(task.parts) else []
+        self._hints.count_run()
+        self._expect(self._begin(may_guess=False), task.parts)
+        while (replies := self._try(libraries)) is None:
+            pass  # `Copy` limits the number of wrong guesses
+        # A batch without the mirror may be one that has lost because of a wrong guess.
+        self._mirror.note_guesses(were_right=self._follows and not copy.runs)
+        read, commands, listed = copy.watched if copy.runs or not self._effects else (), self._commands, []
+        if self._listings and not task.is_snapshot:
+            listed = self._listings.commands(self._begin(may_guess=False))
+        # The first request was before the parts of `More`. So it may lack writes that their clients have seen.
+        is_confirmed = fetched.requests == 1 and not (
+            self._has_grown or (self._follows and self._mirror.has_met_expired)
+        )
+        commands, watched = ([], ()) if self._effects else (commands, read)
+        done = Done(replies, commands, watched, fetched.now_ms, self._effects, is_confirmed, self._follows, listed)
+        if copy.runs:
+            shared = self._begin(may_guess=False)
+            with suppress(Changed):  # then the result is too old as well, and the store will say so
+                for one in _calls_in(self.parts):
+                    self._hints.learn(one, shared.database(one.database), read)
+        return done
+
+    @property
+    def _has_grown(self) -> bool:
+        return len(self.parts) > len(self._task.parts)
+
+    def _expect(self, shared: Shared, parts: list[Part]) -> None:
+        """Name the keys that the next parts will probably read without declaring them."""
+        for one in _calls_in(parts):
+            self._copy.expect(one.database, self._hints.expected(one, shared.database(one.database)))
+
+    def _begin(self, *, may_guess: bool) -> Shared:
+        """Return the records as they are in the store."""
+        task, copy = self._task, self._copy
+        copy.begin(may_guess=may_guess)
+        self._commands, self._sent, self._selected, self._listings = [], set(), 0, Listings()
+        shared = Shared(copy, task.root, self._fetched.now_ms, self._fetched.now_ms, task.seed, writes=True)
+        shared.leapt_ms = self._fetched.leapt_ms
+        shared.lives_from_ms += self._after_ms
+        return shared
+
+    def _try(self, libraries: list[Library]) -> list[bytes] | None:
+        """Run all parts, and return their replies. Returns None if the copy has guessed wrong."""
+        try:
+            try:
+                shared = self._begin(may_guess=True)
+                replies = self._run_parts(shared, libraries)
+                self._effects = self._effects_of(shared) if self._follows and self._commands else None
+            except (WrongGuess, Changed, _TooEarly):
+                raise
+            except Exception:
+                self._copy.check_guesses()  # after a wrong one, a command may fail in any way
+                raise
+            if not (self._effects and self._mirror.is_trusted):
+                self._copy.check_guesses()
+        except WrongGuess:
+            return None
+        return replies
+
+    def _effects_of(self, shared: Shared) -> bytes | None:
+        """Return the packed effects of the commands, or None if the store has to run them."""
+        copy, mirror = self._copy, self._mirror
+        is_large = (
+            max(len(self._commands), len(copy.changes)) > effects.RECORDS_MAX or copy.work.done_us > _EFFECTS_US_MAX
+        )
+        if is_large or self._listings or not mirror.allows_effects(shared.relative_deadlines):
+            return None
+        shared.is_time_sure = True
+        shared.prolong(mirror.late_ms or 0)
+        shared.save()
+        return None if copy.has_new_table else mirror.effects(copy.relied_on(), copy.changes)
+
+    def _while_busy(self) -> None:
+        """Count the time in which a script has called no command as work. It may be in a loop of a wrong guess."""
+        work = self._copy.work
+        if work.done_us == self._busy_at_us:
+            work.spend(_BUSY_US)
+            self._copy.check_old_guesses()
+        self._busy_at_us = work.done_us
+
+    def _all_parts(self, shared: Shared) -> Iterator[Part]:
+        """Yield the parts that are known, and then those that come meanwhile."""
+        yield from self.parts
+        while self._may_grow and (more := self._ask_for_more()).parts:
+            self.parts += more.parts
+            self._after_ms, shared.lives_from_ms = more.after_ms, shared.now_ms + more.after_ms
+            if _calls_functions(more.parts):
+                raise _TooEarly
+            for part in more.parts:
+                self._copy.expect(part.database, part.keys)
+            self._expect(shared, more.parts)
+            yield from more.parts
+        self._may_grow = False
+
+    def _run_parts(self, shared: Shared, libraries: list[Library]) -> list[bytes]:
+        all_replies, room_bytes = [], REPLY_BYTES_MAX
+        for part in self._all_parts(shared):
+            shared.selected = shared.database(part.database)
+            replies = []
+            for command in part.commands:
+                reply = self._run_command(shared, libraries, command)
+                try:
+                    replies.append(encode_all([reply], part.protocol, room_bytes))
+                    room_bytes -= len(replies[-1])
+                except ReplyTooLarge:
+                    if len(self.parts) > 1:
+                        raise RequestRefused(_TOO_LARGE) from None  # alone, it may fit
+                    replies.append(error(_TOO_LARGE))
+            all_replies.append(b"".join(replies))
+        return all_replies
+
+    def _run_command(self, shared: Shared, libraries: list[Library], command: Command) -> Reply:
+        name, selected = command[0].upper(), shared.selected
+        call: Call = partial(self._call, shared)
+        if name in (b"EVALSHA", b"EVALSHA_RO"):
+            return CommandError(NO_SCRIPT)
+        if name not in EVAL and name not in CALL_FUNCTIONS:
+            return call(command)
+        try:
+            found = None if name in EVAL else find_function(libraries, command[1])
+            keys = keys_of(command)
+            args = command[3 + len(keys) :]
+            if len(args) >= LOOP_MIN:
+                self._copy.loops.note(args)
+            if found is None:
+                return self._scripts.run(command[1], keys, args, call, EVAL[name])
+            (library, function), is_read_only = found, name == b"FCALL_RO"
+            return self._scripts.run_function(library.code, function, keys, args, call, is_read_only)
+        except CommandError as wrong:
+            return wrong
+        finally:
+            shared.selected = selected
+
+    def _call(self, shared: Shared, args: Command) -> Reply:
+        """Run a command on the copy. If it writes, note it for the store."""
+        self._copy.check_old_guesses()
+        name, number = args[0].upper(), shared.selected.number
+        writes = name in _WRITES
+        if writes:
+            shared.rewind_random()  # the store does not run the reads, so SPOP would take another member there
+        if name in _TELL_TIME:
+            if self._has_grown:
+                raise _TooEarly
+            self._may_grow = False
+        if name in _OFTEN_IDLE and len(args) > 1 and (number, name, args[1]) in self._sent:
+            reply, writes = _run_and_compare(shared, args)
+        elif name not in WITH_CURSOR or len(args) <= (place := WITH_CURSOR[name]):
+            reply = run_one(shared, args)
+        elif cursor := self._ask(Question("name", [args[place]])):
+            args = [*args[:place], cursor, *args[place + 1 :]]
+            reply = run_one(shared, args)
+        else:
+            reply = CommandError(UNKNOWN_CURSOR)
+        if name in LISTING and not isinstance(reply, CommandError):
+            self._listings.note(number, args, reply)
+        if name in WITH_CURSOR and isinstance(reply, list):
+            reply[0] = self._ask(Question("number", [reply[0]]))
+        if isinstance(reply, (list, tuple, dict)):
+            found = reply[1] if name in WITH_CURSOR and not isinstance(reply, dict) else reply
+            if len(found) >= LOOP_MIN:
+                self._copy.loops.note(found)
+        if writes and not isinstance(reply, CommandError):
+            if self._selected != number:
+                self._selected = number
+                self._commands.append((b"SELECT", b"%d" % number))
+            self._commands.append(tuple(args))
+            if name in _OFTEN_IDLE:
+                self._sent.add((number, name, args[1]))
+        return reply
+
+    def _ask_store(self, database: int, commands: list[Command]) -> list[Any]:
+        """Run commands that read on the store, as `Ask` in `copy.py` says."""
+        return _replies(self._ask(Question("store", database=database, commands=commands)), len(commands))
+
+    def _ask_for_mirror(self, database: int, commands: list[Command]) -> list[Any]:
+        """Do the same as `_ask_store`. The first command may be `AT`."""
+        is_past = commands[0][0] == AT
+        answer = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
+        if answer.startswith(b"-ERR unknown command"):
+            raise Denied("ERR this node is older than version 11")
+        self._mirror.answers_bytes += len(answer)
+        return _replies(answer, len(commands) - is_past)
+
+
+def _calls_in(parts: list[Part]) -> list[Calls]:
+    calls: dict[tuple[int, int], Calls] = {}
+    for part in parts:
+        if len(part.commands) == 1 and part.commands[0][0].upper() in _RUN_CODE:
+            place = hash(part.commands[0][1]), part.database
+            calls.setdefault(place, Calls(*place, [])).keys.append(part.keys)
+    return list(calls.values())
+
+
+def _calls_functions(parts: list[Part]) -> bool:
+    return any(command[0].upper() in CALL_FUNCTIONS for part in parts for command in part.commands)
+
+
+def _replies(answer: bytes, count: int) -> list[Any]:
+    """Return the replies in an answer of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
+    if answer == answers.TOO_LARGE:
+        raise TooLarge
+    if answer[:1].isalpha():
+        raise Denied(decoded(refusal(answer)[1:].rstrip()))
+    reader = hiredis.Reader()
+    reader.feed(_unless_error(answer))
+    return [reader.gets() for _ in range(count)]
+
+
+def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
+    """Run a command of `_OFTEN_IDLE`. Return its reply, and False if it surely has changed nothing."""
+    seed, key = shared.seed, shared.selected.find(args[1])
+    if key is None:
+        reply = run_one(shared, args)
+        has_changed = reply != 0 or type(reply) is not int  # `ZADD INCR` may return the score 0.0
+    else:
+        before = key.is_changed, key.table.is_changed
+        key.is_changed = key.table.is_changed = False
+        reply = run_one(shared, args)
+        has_changed = reply != 0 or key.is_changed or key.table.is_changed
+        key.is_changed |= before[0]
+        key.table.is_changed |= before[1]
+    if not has_changed:
+        shared.seed = seed  # the store goes on with the same random numbers
+    return reply, has_changed
+
+
+def _unless_error(answer: bytes) -> bytes:
+    """Return an answer of the gateway. Raises `RequestRefused` if it is an error."""
+    if answer[:1] == b"-":
+        raise RequestRefused(decoded(answer[1:].rstrip()))
+    return answer

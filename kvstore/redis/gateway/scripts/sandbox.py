@@ -1,0 +1,329 @@
+"""The processes in which scripts run. `python -m kvstore.redis.gateway.scripts.sandbox` is such a process.
+
+Lua can stop a script only between two of its instructions. One call of `string.find` can take years, and `table.sort`,
+`string.rep` or the compiler many seconds. A thread cannot be ended from outside, but a process can. So the gateway runs
+no Lua itself. If a sandbox takes too long, the gateway kills it. If it crashes or has no memory left, only its own
+clients get an error. A sandbox changes nothing (`runs.py`), so it may end at any moment.
+
+A sandbox starts when it is needed, and has neither the access key nor the connections of the gateway. Each access key
+has a share of the sandboxes (`kvstore/shares.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import resource
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Protocol, TypeVar, cast
+
+from msgspec import DecodeError, Struct, msgpack, structs
+
+from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.scripts.hints import Hints
+from kvstore.redis.gateway.scripts.lua import Scripts
+from kvstore.redis.gateway.scripts.mirror import Mirror
+from kvstore.redis.gateway.scripts.runs import EVAL, Failed, More, Outcome, Question, Run, Task, carry_out
+from kvstore.redis.gateway.store import GatewayBusy
+from kvstore.redis.reply import REPLY_BYTES_MAX, error
+from kvstore.shares import Caller, Usage
+
+# One key gets four. An idle one takes about 40 MiB.
+SANDBOXES_MAX = 8
+# Lua has 64 MiB of this. The rest is for the copy of the records, and for the largest reply in its three forms.
+_MEMORY_BYTES_MAX = 1024 * 1024 * 1024
+_MESSAGE_BYTES_MAX = REPLY_BYTES_MAX + 16 * 1024 * 1024
+# Most messages fit into this, so they are read without a pause.
+_BUFFER_BYTES = 1024 * 1024
+# A start takes half a second. This limit is for a machine that is very busy.
+_START_S = 60.0
+# If the gateway was killed, the system ends a sandbox after this much processor time for one task.
+_ORPHAN_S = 10.0
+_IDLE_S = 60.0
+TOGETHER_S = 1.5
+"""How long scripts may run together. If they are killed then, each of them still has time to run alone."""
+# A sandbox keeps the texts of scripts, up to this size. Programs have some tens, and a large one has 50 kB.
+_TEXTS_BYTES_MAX = 8 * 1024 * 1024
+_TEXT_OVERHEAD_BYTES = 128
+# Python searches for garbage after this many new objects. It does so between two tasks, when nobody waits for it.
+_GARBAGE_MAX, _GARBAGE_IN_TASK_MAX = 700, 20_000
+_TOO_LONG = error("ERR the script or command ran for too long, and was stopped; nothing was changed. Do less at a time")
+_CRASHED = error("ERR the script or command needed too much memory, or crashed; nothing was changed. Do less at a time")
+
+Answer = Callable[[Question], Awaitable[bytes | More]]
+_Work = TypeVar("_Work", bound=Task | More)
+
+
+class _Order(Struct, array_like=True):
+    """A task on its way to a sandbox. Each script in it is only a number: its place in the sandbox's list of texts.
+
+    The sandbox keeps the first `kept` texts of this list, and adds the new `texts`.
+    """
+
+    task: Task | More
+    kept: int
+    texts: list[bytes]
+
+
+_decode_order = msgpack.Decoder(_Order).decode
+_decode_report: Callable[[bytes | bytearray], Outcome | Question] = msgpack.Decoder(Outcome | Question).decode
+
+
+class Sandbox(Protocol):
+    """Does one task at a time. If `is_open` is false, it takes no more."""
+
+    is_open: bool
+
+    async def start(self) -> None:
+        """Return when it is ready. Raises `OSError`."""
+
+    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+        """Do a task. The time that `answer` takes does not count for `limit_s`. If more parts join the task, all of
+        them have at most `TOGETHER_S` from then on."""
+
+    def close(self) -> None:
+        """End it at once, even in the middle of a task."""
+
+
+class SandboxProcess:
+    """A `Sandbox` in a process of its own."""
+
+    def __init__(self) -> None:
+        """Raises `OSError`."""
+        environment = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
+        environment["PYTHONPATH"] = os.pathsep.join(map(os.path.abspath, sys.path))
+        self._socket, theirs = socket.socketpair()
+        with theirs:
+            try:
+                # In a session of its own, Ctrl-C reaches only the gateway.
+                self._process = subprocess.Popen(  # noqa: S603  # our own program
+                    [sys.executable, "-P", "-m", __name__],
+                    stdin=theirs.fileno(),
+                    env=environment,
+                    start_new_session=True,
+                )
+            except OSError:
+                self._socket.close()
+                raise
+        self.is_open = True
+        self._writer: asyncio.StreamWriter | None = None
+        self._numbers: dict[bytes, bytes] = {}  # of the scripts whose texts the process has
+        self._texts_bytes = 0
+
+    async def start(self) -> None:
+        self._reader, self._writer = await asyncio.open_unix_connection(sock=self._socket, limit=_BUFFER_BYTES)
+        await self._receive(_START_S)
+
+    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+        assert self._writer is not None, "it has started"
+        message, now = msgpack.encode(self._order(task)), asyncio.get_running_loop().time
+        while self.is_open and limit_s > 0:
+            began = now()
+            try:
+                self._writer.write(_framed(message))
+                report = _decode_report(await self._receive(limit_s))
+            except TimeoutError:
+                break
+            except (OSError, DecodeError):
+                self.close()
+                return Failed(_CRASHED)
+            if not isinstance(report, Question):
+                return report
+            limit_s -= now() - began
+            found = await answer(report)
+            if isinstance(found, More) and found.parts:
+                limit_s = min(limit_s, TOGETHER_S)
+            message = msgpack.encode(self._order(found)) if isinstance(found, More) else found
+        self.close()
+        return Failed(_TOO_LONG, is_late=True)
+
+    def close(self) -> None:
+        self.is_open = False
+        self._process.kill()
+        self._process.wait()
+        if self._writer is None:
+            self._socket.close()
+        else:
+            self._writer.transport.abort()
+
+    def _order(self, task: Task | More) -> _Order:
+        numbers, texts = self._numbers, list[bytes]()
+        if self._texts_bytes > _TEXTS_BYTES_MAX:
+            numbers.clear()
+            self._texts_bytes = 0
+
+        def number_of(text: bytes) -> bytes:
+            if text not in numbers:
+                numbers[text] = b"%d" % len(numbers)
+                texts.append(text)
+                self._texts_bytes += len(text) + _TEXT_OVERHEAD_BYTES
+            return numbers[text]
+
+        kept = len(numbers)
+        return _Order(_with_scripts(task, number_of), kept, texts)
+
+    async def _receive(self, limit_s: float) -> bytes:
+        """Return the next message. Raises `OSError`, which is a `TimeoutError` after `limit_s`."""
+        try:
+            async with asyncio.timeout(limit_s):
+                size_bytes = int.from_bytes(await self._reader.readexactly(4), "big")
+                if size_bytes > _MESSAGE_BYTES_MAX:
+                    raise ConnectionError(f"a message of {size_bytes} bytes is too large")
+                return await self._reader.readexactly(size_bytes)
+        except asyncio.IncompleteReadError:
+            raise ConnectionError("the sandbox has ended") from None
+
+
+class Sandboxes:
+    """All sandboxes of a gateway."""
+
+    def __init__(self, make: Callable[[], Sandbox] = SandboxProcess, most: int = SANDBOXES_MAX) -> None:
+        self._make = make
+        self._most = most
+        self._usage = Usage()
+        self._idle: list[tuple[Sandbox, float]] = []  # with the time since when; the newest one is last
+        self._busy: set[Sandbox] = set()
+        self._waiting: list[tuple[Caller, asyncio.Future[None]]] = []
+
+    @asynccontextmanager
+    async def lent(self, caller: Caller, until: float) -> AsyncIterator[Sandbox]:
+        """Lend a sandbox for a block. Raises `Unavailable` if the caller gets none before the time `until`."""
+        loop = asyncio.get_running_loop()
+        turn: asyncio.Future[None] = loop.create_future()
+        self._waiting.append((caller, turn))
+        self._hand_out()
+        sandbox = None
+        try:
+            if not turn.done():
+                await asyncio.wait([turn], timeout=until - loop.time())
+            if not turn.done():
+                raise GatewayBusy("the gateway is busy with other scripts; shorten them, or start more gateways")
+            try:
+                is_new = not self._idle
+                sandbox = self._make() if is_new else self._idle.pop()[0]
+                self._busy.add(sandbox)
+                if is_new:
+                    await sandbox.start()
+            except OSError as failure:
+                raise GatewayBusy(f"the gateway cannot start a process for scripts: {failure}") from failure
+            yield sandbox
+            if sandbox.is_open:
+                self._busy.remove(sandbox)
+                self._idle.append((sandbox, loop.time()))
+        finally:
+            if sandbox in self._busy:  # it may be in the middle of a task
+                self._busy.remove(sandbox)
+                sandbox.close()
+            if turn.done():
+                self._usage.add(caller, -1)
+                self._hand_out()
+            else:
+                self._waiting.remove((caller, turn))
+
+    def _hand_out(self) -> None:
+        for caller, turn in tuple(self._waiting):
+            if self._usage.allows(self._most, caller):
+                self._waiting.remove((caller, turn))
+                self._usage.add(caller)
+                turn.set_result(None)
+
+    def trim(self) -> None:
+        """End the sandboxes that were not needed lately. One stays."""
+        while len(self._idle) > 1 and self._idle[0][1] < asyncio.get_running_loop().time() - _IDLE_S:
+            self._idle.pop(0)[0].close()
+
+    def close(self) -> None:
+        """End all sandboxes."""
+        for sandbox in (*self._busy, *[sandbox for sandbox, _ in self._idle]):
+            sandbox.close()
+        self._idle.clear()
+
+
+def _with_scripts(task: _Work, change: Callable[[bytes], bytes]) -> _Work:
+    """Return the task with `change(script)` in the place of each script."""
+
+    def changed(command: Command) -> Command:
+        is_script = len(command) > 1 and command[0].upper() in EVAL
+        return [command[0], change(command[1]), *command[2:]] if is_script else command
+
+    if not isinstance(task, (Run, More)):
+        return task
+    parts = [structs.replace(part, commands=list(map(changed, part.commands))) for part in task.parts]
+    return structs.replace(task, parts=parts)
+
+
+def _framed(message: bytes) -> bytes:
+    return len(message).to_bytes(4, "big") + message
+
+
+# --- in the sandbox ---------------------------------------------------------------------------------------------------
+
+
+def _send(to: socket.socket, message: bytes) -> None:
+    to.sendall(_framed(message))
+
+
+def _receive(source: socket.socket) -> bytearray:
+    """Return the next message. Raises `OSError`."""
+    return _read(source, int.from_bytes(_read(source, 4), "big"))
+
+
+def _read(source: socket.socket, size_bytes: int) -> bytearray:
+    data = bytearray(size_bytes)
+    missing = memoryview(data)
+    while missing:
+        count = source.recv_into(missing)
+        if not count:
+            raise ConnectionError("the other process has ended")
+        missing = missing[count:]
+    return data
+
+
+def _receive_order(gateway: socket.socket, texts: list[bytes]) -> Task | More:
+    """Return what the next `_Order` brings, with the texts of its scripts. Raises `OSError`."""
+    order = _decode_order(_receive(gateway))
+    texts[order.kept :] = order.texts
+    return _with_scripts(order.task, lambda number: texts[int(number)])
+
+
+def _ask(gateway: socket.socket, texts: list[bytes], question: Question) -> bytes | More:
+    try:
+        _send(gateway, msgpack.encode(question))
+        return cast(More, _receive_order(gateway, texts)) if question.kind == "more" else bytes(_receive(gateway))
+    except OSError:
+        sys.exit()  # the gateway has ended
+
+
+def _serve() -> None:
+    """Do the tasks that come on the standard input, until the gateway ends."""
+    if sys.platform == "linux":  # other systems do not keep this limit
+        hard = resource.getrlimit(resource.RLIMIT_AS)[1]
+        most = _MEMORY_BYTES_MAX if hard == resource.RLIM_INFINITY else min(hard, _MEMORY_BYTES_MAX)
+        resource.setrlimit(resource.RLIMIT_AS, (most, most))
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    scripts, hints, mirror = Scripts(), Hints(), Mirror()
+    texts: list[bytes] = []
+    gc.freeze()  # otherwise each search for garbage would pass all modules
+    gc.set_threshold(_GARBAGE_IN_TASK_MAX)
+    with socket.socket(fileno=0) as gateway:
+        try:
+            _send(gateway, b"")
+            while True:
+                task = cast(Task, _receive_order(gateway, texts))
+                signal.setitimer(signal.ITIMER_PROF, _ORPHAN_S)
+                _send(gateway, msgpack.encode(carry_out(task, scripts, hints, mirror, partial(_ask, gateway, texts))))
+                if gc.get_count()[0] > _GARBAGE_MAX or any(gc.get_count()[1:]):
+                    gc.collect()
+        except (OSError, MemoryError):
+            return  # the gateway has ended, or tells the client
+
+
+if __name__ == "__main__":
+    _serve()

@@ -1,0 +1,179 @@
+"""Blocks that are too large for one request. The gateway uploads such a block in pieces, and then has it run.
+
+So no frame and no log entry is larger for them, and the requests of others go between the pieces. The block still runs
+as a whole, at one moment. `kvstore/redis/node/commands.py` takes two commands for this. Each is alone in its block:
+
+| command | does |
+|---|---|
+| `_UPLOAD name number piece` | stores a piece. Pieces count from 0. Returns 1, or 0 if those before it are gone |
+| `_UPLOADED name digest` | deletes the pieces, and runs their commands in its own place, with their watched keys |
+
+The pieces are the members of a key in a database that no client can select. Its name begins with the number of the
+access key, so no other key can use it. It has a time to live, so it goes even if its gateway dies. `digest` is the
+SHA-256 of all pieces. So a block never runs in part, nor with commands that somebody has put into its records.
+
+The first byte of `name` tells the quota whether the commands add or free records. If that is false, they do not run.
+
+Together, the pieces are a stream of frames (`codec.py`). Each frame is a short list of arguments and watched keys. A
+null ends a command. So a node decodes a block of any size in short steps.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator
+from hashlib import sha256
+from itertools import chain
+from typing import Annotated
+
+import msgspec
+
+from kvstore.protocol.codec import FrameReader
+from kvstore.protocol.model import (
+    BLOCK_ARGUMENTS_MAX,
+    BLOCK_BYTES_MAX,
+    BLOCK_COMMANDS_MAX,
+    DATABASES,
+    REQUEST_BYTES_MAX,
+    Block,
+    WatchedKey,
+)
+from kvstore.redis.errors import RequestRefused
+from kvstore.redis.registry import ADDS_NOTHING, ALSO_FREES, ONLY_ADDS, UPLOAD, UPLOADED, frees, grows
+from kvstore.redis.storage.database import Kind, Shared
+
+TOO_LARGE = (
+    f"ERR a command, a transaction or the writes of a script may have {BLOCK_BYTES_MAX >> 20} MiB, "
+    f"{BLOCK_COMMANDS_MAX} commands and {BLOCK_ARGUMENTS_MAX} arguments; send less at a time"
+)
+GONE = "ERR not run: the store has got only a part of this large command in time; send it again"
+_DATABASE = -1
+# Much longer than a gateway waits for a block.
+_LIFE_MS = 30_000
+# A log entry with a piece is sent and synced in a few milliseconds.
+_PIECE_BYTES = 512 * 1024
+# An argument takes up to 5 bytes more in a frame. A watched key takes up to 16.
+_PIECES_MAX = (BLOCK_BYTES_MAX + 8 * BLOCK_ARGUMENTS_MAX) // _PIECE_BYTES
+# A frame ends with the item that reaches one of these limits. It is decoded in less than a millisecond.
+_FRAME_ITEMS, _FRAME_BYTES = 4096, 256 * 1024
+_ITEMS_PER_US, _BYTES_PER_US, _HASHED_BYTES_PER_US = 8, 512, 512
+# No command has a longer name.
+_NAME_BYTES_MAX = 32
+
+_Item = bytes | WatchedKey | None
+_decode = msgspec.msgpack.Decoder(Annotated[list[_Item], msgspec.Meta(max_length=_FRAME_ITEMS)]).decode
+
+
+def commands_for(block: Block, token: bytes) -> Iterator[tuple[bytes, ...]]:
+    """Yield the commands that upload a block, and then the one that runs it. `token` is unique, with at most 31 bytes.
+
+    Raises `RequestRefused` before the first one if the block is too large.
+    """
+    name, digest = _mark_of({args[0][:_NAME_BYTES_MAX] for args in block.commands}) + token, sha256()
+    for number, piece in enumerate(_pieces(block)):
+        digest.update(piece)
+        yield UPLOAD, name, b"%d" % number, piece
+    yield UPLOADED, name, digest.digest()
+
+
+def _mark_of(names: Iterable[bytes]) -> bytes:
+    """Return the mark for an upload whose commands have these names."""
+    kinds = {(grows((name,)), frees((name,))) for name in names}
+    if (True, False) not in kinds:
+        return ADDS_NOTHING
+    return ALSO_FREES if (False, True) in kinds else ONLY_ADDS
+
+
+def _pieces(block: Block) -> Iterator[bytes]:
+    sizes = [*map(len, chain.from_iterable(block.commands)), *[len(one.key) for one in block.watched]]
+    if len(block.commands) > BLOCK_COMMANDS_MAX or len(sizes) > BLOCK_ARGUMENTS_MAX or sum(sizes) > BLOCK_BYTES_MAX:
+        raise RequestRefused(TOO_LARGE)
+    if max(sizes) > REQUEST_BYTES_MAX:
+        raise RequestRefused(too_long(max(sizes)))
+    stream = b""
+    for items in _frames(block):
+        body = msgspec.msgpack.encode(items)
+        stream += len(body).to_bytes(4, "big") + body
+        while len(stream) > _PIECE_BYTES:
+            yield stream[:_PIECE_BYTES]
+            stream = stream[_PIECE_BYTES:]
+    yield stream
+
+
+def too_long(size_bytes: int) -> str:
+    """Return the error for an argument that no key can hold."""
+    return f"ERR an argument of {size_bytes} bytes is too large: a value or a member may have 1 MiB; split it"
+
+
+def _frames(block: Block) -> Iterator[list[_Item]]:
+    items: list[_Item] = []
+    size_bytes = 0
+    for item in chain(block.watched, chain.from_iterable((*args, None) for args in block.commands)):
+        items.append(item)
+        if item is not None:
+            size_bytes += len(item if isinstance(item, bytes) else item.key)
+        if len(items) == _FRAME_ITEMS or size_bytes >= _FRAME_BYTES:
+            yield items
+            items, size_bytes = [], 0
+    yield items
+
+
+def add(shared: Shared, owner: int, name: bytes, number: int, piece: bytes) -> bool:
+    """Store a piece. Returns False if the pieces before it are gone. Raises `RequestRefused`."""
+    if number >= _PIECES_MAX or len(piece) > _PIECE_BYTES:
+        raise RequestRefused(TOO_LARGE)
+    db, name = shared.database(_DATABASE), _key_name(owner, name)
+    key = db.find(name) if number else db.replace(name, Kind.HASH)
+    if key is None or key.table.count != number:
+        return False
+    key.table.put(number.to_bytes(2, "big"), piece)
+    key.expire_at(key.deadline_ms or shared.now_ms + _LIFE_MS)
+    db.save()
+    return True
+
+
+def take(shared: Shared, owner: int, name: bytes, digest: bytes, block: Block) -> Block:
+    """Delete an upload, and return `block` with its commands and watched keys. Raises `RequestRefused`."""
+    db, work = shared.database(_DATABASE), shared.view.work
+    key = db.find(_key_name(owner, name))
+    if key is None:
+        raise RequestRefused(GONE)
+    pieces, found = deque[bytes](), sha256()
+    for _, piece in key.table.scan():
+        work.spend(len(piece) // _HASHED_BYTES_PER_US)
+        found.update(piece)
+        pieces.append(piece)
+    if found.digest() != digest:
+        raise RequestRefused(GONE)
+    commands: list[tuple[bytes, ...]] = []
+    watched: list[WatchedKey] = []
+    args: list[bytes] = []
+    names: set[bytes] = set()
+    reader, count = FrameReader(), 0
+    for body in chain.from_iterable(reader.feed(pieces.popleft()) for _ in range(len(pieces))):
+        items = _decode(body)
+        count += len(items)
+        work.spend(2 + len(items) // _ITEMS_PER_US + len(body) // _BYTES_PER_US)
+        for item in items:
+            if isinstance(item, bytes):
+                args.append(item)
+            elif item is None and args:
+                commands.append(tuple(args))
+                names.add(args[0][:_NAME_BYTES_MAX])
+                args = []
+            elif item is not None and 0 <= item.database < DATABASES:
+                watched.append(item)
+            else:
+                raise RequestRefused("ERR an upload has an empty command, or a database that does not exist")
+        if len(commands) > BLOCK_COMMANDS_MAX or count - len(commands) > BLOCK_ARGUMENTS_MAX:
+            raise RequestRefused(TOO_LARGE)
+    if args or reader.held_bytes:
+        raise RequestRefused(GONE)
+    if name[:1] != _mark_of(work.each(names, 2)):
+        raise RequestRefused("ERR the name of an upload must begin with the mark that fits its commands")
+    db.remove(key)
+    return msgspec.structs.replace(block, commands=tuple(commands), watched=(*block.watched, *watched))
+
+
+def _key_name(owner: int, name: bytes) -> bytes:
+    return b"%d/%b" % (owner, name[:32])

@@ -1,0 +1,55 @@
+"""Runs a command again whose client waits, such as that of BLPOP.
+
+The gateway runs such a command once as it is. If there is nothing to return, it runs it again after each change of the
+keys. Then a key of another type is not an error: the client waits until it has the right type.
+"""
+
+from __future__ import annotations
+
+from kvstore.redis.errors import CommandError
+from kvstore.redis.registry import COMMANDS, Args, Keys, command
+from kvstore.redis.reply import Reply
+from kvstore.redis.storage.database import Database, Kind
+
+_MOVES = frozenset({"BLMOVE", "BRPOPLPUSH"})  # they do not wait for their second key
+
+
+def awaited(args: Args) -> list[bytes]:
+    """Return the keys for which a command waits. The first of `args` is its name."""
+    found = COMMANDS[args[0].upper()]
+    keys = found.keys.of(args)
+    return keys[:1] if found.name in _MOVES else keys
+
+
+def _keys(args: Args) -> Args:
+    found = COMMANDS.get(args[1].upper())
+    return () if found is None or found.waits is None else found.keys.of(args[1:])
+
+
+@command("_READ_AGAIN", -2, Keys(other=_keys))
+def read_again(db: Database, args: Args) -> Reply:
+    return _run(db, args, writes=False)
+
+
+@command("_WRITE_AGAIN", -2, Keys(other=_keys), writes=True)
+def write_again(db: Database, args: Args) -> Reply:
+    return _run(db, args, writes=True)
+
+
+def _run(db: Database, args: Args, *, writes: bool) -> Reply:
+    found = COMMANDS.get(args[0].upper())
+    if found is None or found.waits is None or found.writes != writes or not found.takes(args):
+        raise CommandError("ERR this command cannot wait")
+    kind = Kind.STREAM if found.name[0] == "X" else Kind.SORTED_SET if found.name[:2] == "BZ" else Kind.LIST
+    keys = [db.find(name) for name in awaited(args)]
+    if found.name == "XREADGROUP":
+        if any(key is None or key.kind != kind for key in keys):
+            raise CommandError("UNBLOCKED the stream key no longer exists")
+        try:
+            return found.run(db, args[1:])
+        except CommandError as error:
+            if error.text.startswith("NOGROUP"):
+                error = CommandError("NOGROUP the consumer group this client was blocked on no longer exists")
+            raise error from None
+    with db.without([key for key in keys if key is not None and key.kind != kind]):
+        return found.run(db, args[1:])

@@ -1,0 +1,551 @@
+"""Runs Redis commands (`kvstore/redis/`) on the state.
+
+Each block is a request of its own: it takes effect as a whole or not at all, takes a revision if it changes something,
+and has its own budget (`budget.py`). A block may write a record many times. The state gets only the last version.
+
+Access keys allow or deny a block by the keys that its commands name.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Iterator
+from functools import partial
+from heapq import merge
+from itertools import islice, takewhile
+from operator import itemgetter
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvstore.protocol import codec, model, versions
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.keys import KEY_BYTES_MAX
+from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
+from kvstore.redis import answers, registry
+from kvstore.redis.errors import DAMAGED, RequestRefused
+from kvstore.redis.internal import effects, listings, uploads
+from kvstore.redis.node import redis_counts
+from kvstore.redis.node.redis_changes import Source, read_changes
+from kvstore.redis.node.redis_time import DOUBT_MS_MAX, RedisTime
+from kvstore.redis.registry import SHORT_ARGS_MAX, counted
+from kvstore.redis.reply import ReplyTooLarge, encode_all
+from kvstore.redis.run import run_all
+from kvstore.redis.storage.database import REDIS_ROOT, Shared, deadline_in
+from kvstore.redis.storage.view import STEP_US, TimeNotCommitted
+from kvstore.redis.touched import touched
+from kvstore.state.access.rights import Rights
+from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
+from kvstore.state.mvcc import Overlay, ReadView
+from kvstore.state.storage.layout import HEADER_BYTES, mod_revision_of
+from kvstore.state.txn import count_read, count_replaced, next_record
+from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
+
+# Fewer records need not be counted, unless they are large: no transaction may write more than this.
+_FEW_RECORDS = model.TXN_OPERATIONS_MAX
+# A script gets the largest record with its key and revision. These also have to fit, and take less than 8 KiB.
+_ANSWER_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
+# The leader cannot pause while it checks a request. It looks at this many arguments, which takes about 20 ms.
+_LOOKED_AT_MAX = 20_000
+_REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 1024
+# When the blocks of an entry have written this much, further ones are sent back.
+_ENTRY_BYTES_MAX = 8 * 1024 * 1024
+_DAMAGED = answers.REFUSED + DAMAGED.encode()
+_TOO_MUCH_WORK = answers.REFUSED + f"{TooMuchWork.text} [range_too_large]".encode()
+_OVER_WORK_LIMIT = (
+    answers.REFUSED
+    + (
+        f"{TooMuchWork.text}. The limits are {WORK_US_MAX / 1e6:g} s of counted work, and about 50 MiB of records that "
+        "are made and replaced [range_too_large]"
+    ).encode()
+)
+_TOO_MANY_RECORDS = (
+    f"ERR a command, a transaction or a script may write and delete {model.BLOCK_RECORDS_MAX} records, and nothing was "
+    "changed; ask for less at a time [range_too_large]"
+)
+_MISUSED = "ERR this command of the gateway has wrong arguments, or is in the wrong kind of request"
+_COMPACTED = "ERR the store has compacted its history during this long read; send it again"
+# The commands of the gateway that are about their block, and not about keys.
+_OF_BLOCKS = frozenset({model.AT, registry.UPLOAD, registry.UPLOADED})
+# The work of a block without its commands, and that to read or write a record by its key.
+_BLOCK_US, _RECORD_US = 10, 3
+_EFFECT_US = 6  # to check or write one record of effects
+_OLD_RECORD_US = 4  # below `WITH_REDIS_LOAD`
+# A scan looks through this many written records one by one. If there are more, they are kept in order.
+_UNORDERED_MAX = 256
+# To put a key among this many others takes one microsecond.
+_MOVED_PER_US = 8192
+_STATISTICS_US = 100  # with keys in all databases
+NO_PERMISSION = "NOPERM this user has no permissions to access one of the keys used as arguments"
+
+
+class Moment(Struct, frozen=True):
+    """The time at which blocks run, and what they may do.
+
+    - `now_ms`: Redis time, or what it would be now. None: only the log can tell.
+    - `committed`: the Redis time of the state.
+    - `seed`: makes random numbers. 0: the revision does.
+    - `source`: what `_CHANGES` needs. Only reads have it.
+    - `is_time_logged`: true for a read that has had its time written into the log (`server/writes/read_only.py`).
+    """
+
+    now_ms: int | None
+    committed: RedisTime
+    seed: int
+    writes: bool
+    source: Source | None = None
+    is_time_logged: bool = False
+
+
+def run_writes(view: Overlay, request: RunCommands, time: RedisTime) -> bytes:
+    """Run the blocks of a log entry's request. Returns the encoded result."""
+    return _run_blocks(view, request, view.leases.rights, Moment(time.now_ms, time, 0, writes=True))
+
+
+def run_reads(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
+    """Run blocks that change nothing. They share a budget, like those of an entry. Returns the encoded result."""
+    view.budget = Budget(is_entry=True)
+    return _run_blocks(view, request, rights, moment)
+
+
+def is_forbidden(request: RunCommands, rights: Rights) -> bool:
+    """Return whether the client surely may run none of the blocks. To be cheap, this looks only at their first keys."""
+    if request.root != REDIS_ROOT and not rights.is_admin:
+        return True
+    words = 0
+    for block in request.blocks if rights.uses_redis else ():
+        if block == model.DEFERS:
+            continue
+        words += 4 + sum(map(len, block.commands[:4]))
+        if words > _LOOKED_AT_MAX:
+            return False
+        records = islice(touched(request.root, block.database, block.commands[:4]), 4)
+        if all(rights.writes.hold(one.start, one.end) or not one.is_written for one in records):
+            return False
+    return bool(request.blocks)
+
+
+def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
+    results: list[bytes] = []
+    size_bytes = 0
+    for block in paced(request.blocks, 1):
+        if block.protocol == model.DEFERRED_BLOCK:
+            results.append(answers.DEFERRED + block.commands[0][0])
+            continue
+        if size_bytes > model.RESULT_BYTES_MAX or _is_full(view):
+            results.append(answers.AGAIN)
+            continue
+        if not moment.writes and block.commands == answers.STATISTICS:
+            results.append(redis_counts.shown(view.redis_counts(), rights))
+            pace(_STATISTICS_US)
+            continue
+        view.budget.next_request()
+        records = _Records(view)
+        try:
+            view.budget.work.spend(_BLOCK_US)
+            if block.commands and block.commands[0][0] in _OF_BLOCKS and view.rules >= versions.WITH_REDIS_LOAD:
+                answer = _run_large(view, records, request.root, block, rights, moment)
+            else:
+                answer = _run_block(view, records, request.root, block, rights, moment)
+        except TimeNotCommitted:
+            answer = answers.NEEDS_LOG
+        except ReplyTooLarge:
+            answer = answers.TOO_LARGE
+            size_bytes += _ANSWER_BYTES_MAX  # the work was done
+        except TooMuchWork:
+            answer = _OVER_WORK_LIMIT if view.rules >= versions.WITH_REDIS_LOAD else _TOO_MUCH_WORK
+            if not isinstance(view.budget.too_much_work(), Refused):
+                answer = answers.AGAIN
+            elif not moment.writes:  # the gateway can read it in parts
+                answer = answers.TOO_LARGE
+        except RequestRefused as error:
+            answer = answers.REFUSED + error.text.encode()
+        except Refused as refusal:
+            if refusal.code == "range_too_large" and not moment.writes:
+                answer = answers.TOO_LARGE
+            else:
+                answer = answers.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
+        except Unavailable:  # the entry has no budget left
+            answer = answers.AGAIN
+        except (OSError, MemoryError, KvError):
+            raise  # the machine or its disk fails, and another replica may do better
+        except Exception:
+            # Any client with the right to write may put anything into these records. It must not stop the nodes.
+            answer = _DAMAGED
+        records.close()
+        results.append(answer)
+        size_bytes += len(answer)
+    return codec.encode_result(CommandsResult(view.revision, tuple(results)))
+
+
+def _is_full(view: Overlay) -> bool:
+    """Return True if an entry takes no further block, because it would take too much memory, or too long to write."""
+    budget = view.budget
+    return budget.limits_entry and (
+        len(view.changes) > CHANGES_PER_ENTRY_MAX or budget.written_bytes > _ENTRY_BYTES_MAX
+    )
+
+
+def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, rights: Rights, moment: Moment) -> bytes:
+    """Run a block that is a part of something larger than a request: of a read in pages, or of an upload."""
+    match block.commands[0]:
+        case (model.AT, revision) if isinstance(view, ReadView) and revision[:20].isdigit():
+            present, wanted = view.revision, int(revision[:20])
+            if not view.is_readable(wanted):
+                raise RequestRefused(_COMPACTED)
+            view.go_to(wanted)
+            records.is_past = True
+            try:
+                return _run_block(view, records, root, replace(block, commands=block.commands[1:]), rights, moment)
+            finally:
+                view.go_to(present)
+        case (model.AT, _) if moment.writes:
+            return answers.CHANGED
+        case (registry.UPLOAD, name, number, piece) if moment.writes and number[:9].isdigit():
+            shared = _for_uploads(records, root, rights, moment)
+            is_added = uploads.add(shared, rights.number, name, int(number[:9]), piece)
+            records.finish()
+            return b":%d\r\n" % is_added
+        case (registry.UPLOADED, name, digest) if moment.writes:
+            view.budget.widen(model.BLOCK_BYTES_MAX)
+            shared = _for_uploads(records, root, rights, moment)
+            whole = uploads.take(shared, rights.number, name, digest, block)
+            return _run_block(view, records, root, whole, rights, moment)
+    raise RequestRefused(_MISUSED)
+
+
+def _write_effects(records: _Records, root: bytes, args: tuple[bytes, ...], rights: Rights, moment: Moment) -> bool:
+    """Write the records of `model.EFFECTS`. Returns False if its conditions do not hold. Raises `RequestRefused`."""
+    if root != REDIS_ROOT or not rights.has_all_redis_keys:
+        raise RequestRefused(NO_PERMISSION)
+    if not moment.writes or len(args) != 2:
+        raise RequestRefused(_MISUSED)
+    records.work.spend(len(args[1]) // _UNPACKED_BYTES_PER_US)
+    found, time = effects.unpack(args[1]), moment.committed
+    keys = found.read.keys() | found.written.keys()
+    records.work.spend(_EFFECT_US * len(keys))
+    if keys and not (min(keys).startswith(root) and max(keys).startswith(root)):
+        raise RequestRefused(NO_PERMISSION)
+    is_in_time = time.is_sure and found.from_ms <= time.now_ms < found.until_ms
+    return is_in_time and records.write_if(found.read, found.written, keys)
+
+
+def _size_bytes(records: dict[bytes, bytes | None]) -> int:
+    return sum(map(len, records)) + sum(map(len, filter(None, records.values())))
+
+
+def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment) -> Shared:
+    """Return the keys for a client that uploads. Raises `RequestRefused` unless it may write some Redis keys."""
+    if not rights.is_admin and not (root == REDIS_ROOT and rights.writes_redis):
+        raise RequestRefused(NO_PERMISSION)
+    time = moment.committed
+    shared = records.shared(root, time.now_ms, time.now_ms, 0, writes=True)
+    shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
+    return shared
+
+
+def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, rights: Rights, moment: Moment) -> bytes:
+    """Run the commands of a block, write what they have changed, and return their replies."""
+    if not rights.is_admin:
+        _check_rights(rights, root, block, view.rules, records.work, writes=moment.writes)
+    if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
+        return b""
+    # A page of a long read brings its time. The log could not answer it anyway.
+    present_ms = block.at_ms if records.is_past and block.at_ms else moment.now_ms
+    if present_ms is None:
+        raise TimeNotCommitted
+    time = moment.committed
+    now_ms, committed_ms, seed = present_ms, time.now_ms, moment.seed or view.revision
+    watched = block.watched
+    if watched and view.rules >= versions.WITH_REDIS_LOAD:
+        watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
+    if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
+        return answers.CHANGED
+    commands = block.commands
+    if commands and commands[0][0] == listings.LISTED and view.rules >= versions.WITH_LISTINGS:
+        checks = list(takewhile(lambda args: args[0] == listings.LISTED, paced(commands, 1)))
+        present = records.shared(root, now_ms, committed_ms, 0, writes=False)
+        present.leapt_ms = time.leapt_ms
+        if not all(_is_listed(present, args, rights) for args in checks):
+            return answers.CHANGED
+        commands = commands[len(checks) :]
+    if block.at_ms:
+        # The script has got its time from other clocks than this entry. Its keys would live longer by the difference.
+        if moment.writes and block.at_ms > present_ms + DOUBT_MS_MAX and view.rules >= versions.WITH_EFFECTS:
+            return answers.CHANGED
+        now_ms = committed_ms = block.at_ms
+        seed = block.seed
+        # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
+        if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
+            return answers.CHANGED
+    if commands and commands[0][0] == model.EFFECTS and view.rules >= versions.WITH_EFFECTS:
+        if not _write_effects(records, root, commands[0], rights, moment):
+            return answers.CHANGED
+        commands = commands[1:]
+    shared = records.shared(root, now_ms, committed_ms, seed, writes=moment.writes)
+    shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
+    shared.is_time_logged = moment.writes or moment.is_time_logged
+    shared.lives_from_ms = max(now_ms, present_ms + (time.doubt_ms if shared.is_time_sure else 0))
+    if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT and not records.is_past:
+        shared.count_keys = records.count_keys
+    source = moment.source if rights.has_all_redis_keys else None
+    if source and root == REDIS_ROOT and view.version >= versions.WITH_EFFECTS and isinstance(view, ReadView):
+        shared.read_changes = partial(read_changes, view, source, time, now_ms)
+    if block.database:
+        shared.selected = shared.database(block.database)
+    replies = run_all(shared, commands)
+    if block.at_ms and records.has_wide_limits:
+        deque(replies, 0)  # the script has them already, and they may be larger than an answer
+        answer = b""
+    else:
+        answer = encode_all(replies, block.protocol, _ANSWER_BYTES_MAX)
+    records.work.spend(len(answer) // _REPLY_BYTES_PER_US)
+    records.finish()
+    return answer
+
+
+def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: Work, *, writes: bool) -> None:
+    """Raise `RequestRefused` if the client may not run these commands."""
+    # Commands also write records beside their keys, such as `*members/`. Under another root, those belong to others.
+    if root != REDIS_ROOT and rules >= versions.WITH_WORK:
+        raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
+    # If a block brings its own time, even a command that reads can delete a key as expired.
+    writes_all = writes and block.at_ms > 0
+    short = SHORT_ARGS_MAX if rules >= versions.WITH_REDIS_LOAD else 0
+    commands = (args if len(args) <= short else counted(args, work) for args in paced(block.commands, 1))
+    for record in touched(root, block.database, commands, rules):
+        work.spend(2)
+        may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
+        if not (may and rights.reads.hold(record.start, record.end)):
+            raise RequestRefused(NO_PERMISSION)
+    for watched in work.each(block.watched, 2):
+        if not rights.reads.hold(root + b"%d/%b" % (watched.database, watched.key), None):
+            raise RequestRefused(NO_PERMISSION)
+
+
+def _is_listed(shared: Shared, args: tuple[bytes, ...], rights: Rights) -> bool:
+    """Return whether the condition of a `listings.LISTED` holds. Raises `RequestRefused`."""
+    shared.view.work.spend(_BLOCK_US)
+    if len(args) != 6 or not (args[1].isdigit() and len(args[1]) <= 2 and int(args[1]) < model.DATABASES):
+        raise RequestRefused(_MISUSED)
+    database = shared.database(int(args[1]))
+    if not (rights.is_admin or rights.reads.hold(database.prefix, model.prefix_end(database.prefix))):
+        raise RequestRefused(NO_PERMISSION)
+    return listings.digest(database, *args[2:5]) == args[5]
+
+
+def _are_unchanged(
+    records: _Records, root: bytes, watched: tuple[WatchedKey, ...], now_ms: int, committed_ms: int, leapt_ms: int
+) -> bool:
+    if not watched:
+        return True
+    shared = records.shared(root, now_ms, committed_ms, 0, writes=False)
+    shared.leapt_ms = leapt_ms
+    for one in watched:
+        database = shared.database(one.database)
+        if database.revision(one.key) != max(0, one.revision):
+            return False
+        if one.revision < 0 and records.is_changed_since(database.prefix + one.key, -one.revision):
+            return False
+    return True
+
+
+class _Records:
+    """The records as the commands of one block see them (`kvstore/redis/storage/view.py`)."""
+
+    __slots__ = (
+        "_before",
+        "_ids",
+        "_order",
+        "_record_us",
+        "_revision",
+        "_shared",
+        "_view",
+        "_writes",
+        "has_wide_limits",
+        "is_past",
+        "work",
+    )
+
+    def __init__(self, view: Overlay) -> None:
+        self._view = view
+        self.work = view.budget.work
+        self._revision = view.revision + 1
+        self._writes: dict[bytes, bytes | None] = {}
+        self._before: dict[bytes, bytes | None] = {}
+        self._ids = 0
+        self._shared: list[Shared] = []
+        self._order: list[bytes] = []  # the first keys of `_writes`, sorted. Scans add the others
+        self._record_us = _RECORD_US if view.rules >= versions.WITH_REDIS_LOAD else _OLD_RECORD_US
+        self.is_past = False
+        """True if the block reads at an older revision."""
+        self.has_wide_limits = view.rules >= versions.WITH_REDIS_LOAD and not isinstance(view, ReadView)
+        """True if the block may scan as many records as its work allows, and write `BLOCK_RECORDS_MAX`."""
+        if self.has_wide_limits:
+            view.budget.lift_counts()
+
+    def shared(self, root: bytes, now_ms: int, committed_ms: int, seed: int, *, writes: bool) -> Shared:
+        """Return the keys in these records. They can be used until `close`."""
+        shared = Shared(self, root, now_ms, committed_ms, seed, writes=writes)
+        shared.rules = self._view.rules
+        self._shared.append(shared)
+        return shared
+
+    def close(self) -> None:
+        """Free the keys of the block now. The garbage collector would free those of many blocks in one long step."""
+        while self._shared:
+            self._shared.pop().close()
+
+    def get(self, key: bytes) -> bytes | None:
+        self.work.spend(self._record_us)
+        packed = self._writes[key] if key in self._writes else self._view.get(key)
+        if packed is None:
+            return None
+        if len(packed) >= LARGE_BYTES:
+            count_read(self._view, key, packed)
+        return packed[HEADER_BYTES:]
+
+    def revision(self, key: bytes) -> int:
+        packed = self._view.get(key)
+        self.work.spend(self._record_us)
+        return 0 if packed is None else mod_revision_of(packed)
+
+    def write_if(self, read: dict[bytes, int], written: dict[bytes, bytes | None], keys: set[bytes]) -> bool:
+        """Put and delete records, if those in `read` have these revisions. Otherwise return False. `keys` are those of
+        both. The block must have written nothing yet. This takes half the time of `revision`, `put` and `delete`."""
+        view, revision = self._view, self._revision
+        if written and max(map(len, written)) > KEY_BYTES_MAX:
+            raise RequestRefused(_MISUSED)
+        view.prefetch(keys.difference(view.changes))
+        get = view.get
+        for key, wanted in paced(read.items(), 1):
+            packed = get(key)
+            if packed is not None and len(packed) >= LARGE_BYTES:
+                count_read(view, key, packed)
+            if wanted != (0 if packed is None else mod_revision_of(packed)):
+                return False
+        writes, replaced, new = self._writes, self._before, next_record(None, b"", revision)
+        for key, value in paced(written.items(), 1):
+            before = replaced[key] = get(key)
+            if before is None:
+                writes[key] = None if value is None else new + value
+                continue
+            if len(before) >= LARGE_BYTES:
+                count_replaced(view, key, before)
+            writes[key] = None if value is None else next_record(before, value, revision)
+        return True
+
+    def doubtful(self, root: bytes, watched: tuple[WatchedKey, ...], until_ms: int) -> tuple[WatchedKey, ...]:
+        """Return the watched keys without those that plainly are unchanged, and do not expire up to `until_ms`.
+
+        Scripts watch all keys that they read. This takes a fifth of the time of `_are_unchanged`.
+        """
+        found, get = [], self._view.get
+        for one in self.work.each(watched, _RECORD_US + 2):
+            key = b"%b%d/%b" % (root, one.database, one.key)
+            packed = get(key)
+            if packed is None:
+                if one.revision:
+                    found.append(one)
+                continue
+            if len(packed) >= LARGE_BYTES:
+                count_read(self._view, key, packed)
+            if mod_revision_of(packed) != one.revision or 0 < deadline_in(packed[HEADER_BYTES:]) <= until_ms:
+                found.append(one)
+        return tuple(found)
+
+    def is_changed_since(self, key: bytes, revision: int) -> bool:
+        return self._view.is_changed_since(key, revision)
+
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+        budget = self._view.budget
+        budget.begin()
+        if self.has_wide_limits and len(self._writes) > _UNORDERED_MAX:
+            pairs = self._with_writes(start, end, reverse)
+        else:
+            pairs = self._view.scan(start, end, reverse, self._writes)
+        for key, packed in budget.scanning(pairs):
+            yield key, packed[HEADER_BYTES:]
+
+    def _with_writes(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the packed records of a range. The work does not grow with what the block has written elsewhere."""
+        order, writes = self._order, self._writes
+        new = list(islice(reversed(writes), len(writes) - len(order)))
+        insert_us = 1 + len(writes) // _MOVED_PER_US
+        if len(new) * insert_us > len(writes):
+            order[:] = self.work.sorted(writes)
+        else:
+            for key in self.work.each(new, insert_us):
+                insort(order, key)
+        last = None
+        written, stored = self._written(start, end, reverse), self._view.scan(start, end, reverse)
+        for key, packed in merge(written, stored, key=itemgetter(0), reverse=reverse):  # of equal keys, written first
+            if key == last or packed is None:
+                self.work.spend(1 + len(packed or b"") // BYTES_PER_US)
+            else:
+                yield key, packed
+            last = key
+
+    def _written(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, bytes | None]]:
+        """Yield what the block has written in a range. Each step searches, because other scans add to `_order`."""
+        order = self._order
+        at = (bisect_left(order, end) if end else len(order)) - 1 if reverse else bisect_left(order, start)
+        while 0 <= at < len(order) and start <= (key := order[at]) and (not end or key < end):
+            yield key, self._writes[key]
+            at = bisect_left(order, key) + (-1 if reverse else 1)
+
+    def put(self, key: bytes, value: bytes) -> None:
+        too_large = len(key) > KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX
+        if too_large and self._view.rules >= versions.WITH_WORK:
+            raise RequestRefused(f"ERR this would make a record of more than {model.VALUE_BYTES_MAX} bytes")
+        self.work.spend(self._record_us + (len(key) + len(value)) // BYTES_PER_US)
+        before = self._replaced(key)
+        self._writes[key] = next_record(before, value, self._revision)
+
+    def delete(self, key: bytes) -> None:
+        self.work.spend(self._record_us)
+        self._replaced(key)
+        self._writes[key] = None
+
+    def count_keys(self, database: int) -> int:
+        """Return the number of keys in a database of `REDIS_ROOT`, with the changes of the block so far."""
+        self.work.spend(self._record_us + len(self._view.changes))
+        written = ((key, self._before[key], record) for key, record in self.work.each(self._writes.items(), 1))
+        return redis_counts.after(self._view.redis_counts(), written).keys[database]
+
+    def new_id(self) -> bytes:
+        # No other block that changes something has this revision.
+        self._ids += 1
+        return self._revision.to_bytes(8, "big") + self._ids.to_bytes(4, "big")
+
+    def spend(self, steps: int, size_bytes: int = 0) -> None:
+        self._view.budget.begin()
+        try:
+            self._view.budget.count_scanned(steps, size_bytes, STEP_US)
+        except Refused:
+            raise Refused(TooMuchWork.message, code="range_too_large") from None
+
+    def finish(self) -> None:
+        """Write all changes into the state. Raises `Refused(range_too_large)` if there are too many."""
+        view = self._view
+        if len(self._writes) > model.BLOCK_RECORDS_MAX and self.has_wide_limits:
+            raise RequestRefused(_TOO_MANY_RECORDS)
+        if len(self._writes) > _FEW_RECORDS:
+            view.budget.begin()
+            view.budget.count_replaced(len(self._writes), 0)
+        if self._writes:
+            size_bytes = _size_bytes(self._writes)
+            replaced_bytes = sum(map(len, filter(None, self._before.values())))
+            self.work.spend_at_once((size_bytes + replaced_bytes) // _STORED_BYTES_PER_US)
+            view.budget.written_bytes += size_bytes
+            view.write(self._writes, self._before)
+
+    def _replaced(self, key: bytes) -> bytes | None:
+        """Return the packed record as it was before the block, and count it if it is large."""
+        if key in self._before:
+            return self._before[key]
+        before = self._before[key] = self._view.get(key)
+        if before is not None and len(before) >= LARGE_BYTES:
+            count_replaced(self._view, key, before)
+        return before

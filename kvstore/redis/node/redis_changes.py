@@ -1,0 +1,81 @@
+"""Tells a gateway which Redis records have changed, so that it can keep a mirror of some (`redis/gateway/scripts/mirror.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec import Struct, msgpack
+
+from kvstore.redis.internal.copies import Changes, Raw
+from kvstore.redis.node.redis_time import DOUBT_MS_MAX, RedisTime
+from kvstore.redis.reply import ReplyTooLarge
+from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS
+from kvstore.redis.storage.table import members_of
+from kvstore.state.budget import BYTES_PER_US
+from kvstore.state.feed import Feed, FreshBatch
+from kvstore.state.mvcc import ReadView
+from kvstore.state.storage.layout import HEADER_BYTES, mod_revision_of
+from kvstore.work import pace
+
+# If more has changed, it is cheaper for a gateway to read its keys anew. This much takes a node some milliseconds.
+_CHANGES_MAX, _CHANGED_BYTES_MAX = 2048, 256 * 1024
+# The keys that a gateway names. If they are larger, it reads them without its mirror.
+_ASKED_BYTES_MAX = 512 * 1024
+_RECORD_US = 4
+_MEMBERS = members_of(REDIS_ROOT, b"")
+
+
+class Source(Struct, frozen=True, gc=False):
+    """The facts that are not in the records. `latest_ms` is the latest that the real time may be, if it is known."""
+
+    feed: Feed
+    cluster_id: str
+    latest_ms: int | None
+
+
+def read_changes(view: ReadView, source: Source, time: RedisTime, now_ms: int, after: int, keys: list[bytes]) -> bytes:
+    """Return the packed `Changes` after a revision, with the records of these keys.
+
+    `time` is that of the state, and `now_ms` that of the read. Raises `ReplyTooLarge` and `TooMuchWork`.
+    """
+    # A recovery loses the last revisions, and then compacts them. The gateway may have seen them.
+    changed = _changed(source.feed.fresh_batches(after, view.revision)) if view.is_readable(after) else None
+    asked, size_bytes = {}, 0
+    for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_US):
+        asked[key] = packed = view.get(key)
+        size_bytes += len(key) + len(packed or b"")
+        if size_bytes > _ASKED_BYTES_MAX:
+            raise ReplyTooLarge
+    view.budget.work.spend(size_bytes // BYTES_PER_US)
+    latest_ms = source.latest_ms
+    is_sure = time.is_sure and latest_ms is not None and latest_ms - now_ms <= DOUBT_MS_MAX
+    late_ms = max(0, (latest_ms or 0) - now_ms) if is_sure else None
+    checksums = 0 if changed is None else view.checksum_at(after), view.checksum_at(view.revision)
+    records = changed, _packed(asked)
+    return msgpack.encode(
+        Changes(view.revision, source.cluster_id, view.version, *records, now_ms, time.leapt_ms, late_ms, checksums)
+    )
+
+
+def _changed(batches: list[FreshBatch] | None) -> list[bytes] | None:
+    """Return the packed Redis records that each batch has changed, or None if they are too many."""
+    if batches is None or sum([len(batch.changes) for batch in batches]) > _CHANGES_MAX:
+        return None
+    found, size_bytes = [], 0
+    for batch in batches:
+        if batch.for_mirrors is None:
+            records = {key: change.record for key, change in batch.changes.items() if key.startswith(REDIS_ROOT)}
+            is_small = sum(map(len, records)) + sum(map(len, filter(None, records.values()))) <= _CHANGED_BYTES_MAX
+            batch.for_mirrors = _packed(records) if is_small else b""
+            pace(len(batch.changes))
+        size_bytes += len(batch.for_mirrors)
+        if not batch.for_mirrors or size_bytes > _CHANGED_BYTES_MAX:
+            return None
+        found.append(batch.for_mirrors)
+    return found
+
+
+def _packed(records: Mapping[bytes, bytes | None]) -> bytes:
+    values = {key: packed and packed[HEADER_BYTES:] for key, packed in records.items()}
+    revisions = {key: mod_revision_of(one) for key, one in records.items() if one and not key.startswith(_MEMBERS)}
+    return msgpack.encode(Raw(values, revisions))

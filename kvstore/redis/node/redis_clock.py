@@ -1,0 +1,54 @@
+"""Gives Redis time (`redis/node/redis_time.py`) its input: the stamps of log entries, and the time of reads."""
+
+from __future__ import annotations
+
+from kvstore.protocol.codec import ClockStamp
+from kvstore.raft.clocks import DRIFT
+from kvstore.raft.node import RaftNode
+from kvstore.redis.node.redis_time import DOUBT_MS_MAX, RedisTime
+from kvstore.system.env import Clock
+
+
+class RedisClock:
+    """Each node has one."""
+
+    __slots__ = ("_applied", "_applied_at_ms", "_clock", "_raft", "_stamped_at_ms")
+
+    def __init__(self, clock: Clock, raft: RaftNode) -> None:
+        self._clock = clock
+        self._raft = raft
+        self._applied: RedisTime | None = None
+        self._applied_at_ms = self._stamped_at_ms = self._steady_ms()
+
+    def observe(self, applied: RedisTime | None) -> None:
+        """Take the Redis time of the state."""
+        if applied is not self._applied:
+            self._applied, self._applied_at_ms = applied, self._steady_ms()
+
+    def leadership_changed(self) -> None:
+        """Count the elapsed time from now. Other leaders may have stamped entries until now."""
+        self._stamped_at_ms = self._steady_ms()
+
+    def stamp(self) -> ClockStamp | None:
+        """Return the stamp for the next entry, or None if the clocks of a majority are not known."""
+        bounds = self._raft.real_time()
+        if bounds is None:
+            return None
+        before_ms, self._stamped_at_ms = self._stamped_at_ms, self._steady_ms()
+        return ClockStamp(bounds.low_ms, bounds.high_ms, self._stamped_at_ms - before_ms)
+
+    def now_ms(self) -> int | None:
+        """Return the time for a read. None: this node is not sure of it, so the read must go through the log."""
+        bounds = self._raft.real_time()
+        if bounds is None or self._applied is None:
+            return None
+        steady_ms = self._applied.now_ms + self._steady_ms() - self._applied_at_ms - 1  # 1: rounding
+        now_ms = max(bounds.low_ms, steady_ms)
+        if self._applied.is_sure:
+            return now_ms if bounds.high_ms - now_ms <= DOUBT_MS_MAX else None
+        # The leader was in doubt, so this node may be too. But it may reach other clocks, so it takes no leap alone.
+        return now_ms if now_ms - steady_ms <= DOUBT_MS_MAX else None
+
+    def _steady_ms(self) -> int:
+        """Return the reading of a clock that is never faster than real time."""
+        return int(self._clock.monotonic() * 1000 * (1 - DRIFT))

@@ -1,0 +1,119 @@
+"""Counts the entries of a stream in blocks, so that XTRIM need not read what it removes.
+
+A block is a run of entries, and is known by its first id. The newest block is in the key's own record, so XADD writes
+nothing more until it is full. Each other one is a member: `m` + its first id, with the number of its entries. XDEL
+lowers this number.
+
+XTRIM changes no block. A block that does not begin after `Front.low` is ignored, and its entries belong to the *head*:
+all entries before the first block. So do the entries from before version 10. The size of the head is what remains of
+the length.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice, zip_longest
+
+from kvstore.redis.storage import stream_ids
+from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST
+from kvstore.redis.storage.stream_records import Block, Stream
+
+BLOCKS = b"m"
+# With a million entries, it takes about as long to read all blocks as to read the entries of four.
+ENTRIES_MAX = 500
+# Blocks of large entries are shorter. Even if each entry is smaller than the one before, a block has under 16 MiB.
+_BYTES_MAX = 2 * 1024 * 1024
+
+
+def note_added(stream: Stream, entry_id: bytes, size_bytes: int) -> None:
+    """Count a new entry. The caller saves the stream."""
+    state = stream.state
+    block = state.block
+    if block is not None and block.count < ENTRIES_MAX and block.count * size_bytes < _BYTES_MAX:
+        block.count += 1
+        return
+    state.block = Block(entry_id, 1)
+    if block is not None:
+        if block.first > state.entries.low:
+            stream.table.put(BLOCKS + block.first, b"%d" % block.count)
+        _forget(stream, state.entries.low)
+
+
+def note_deleted(stream: Stream, entry_id: bytes) -> None:
+    """Count an entry that XDEL has deleted. The caller saves the stream."""
+    block = stream.state.block
+    if block is not None and entry_id >= block.first:
+        block.count -= 1
+    elif block is not None and (block := next(_full_blocks(stream, entry_id), None)) is not None:
+        if block.count > 1:
+            stream.table.put(BLOCKS + block.first, b"%d" % (block.count - 1))
+        else:
+            stream.table.delete(BLOCKS + block.first)
+
+
+def forget_all(stream: Stream) -> None:
+    """Make all entries a part of the head. The caller saves the stream."""
+    if stream.state.block is not None:
+        stream.state.block = None
+        _forget(stream, HIGHEST)
+
+
+def cut(stream: Stream, count: int) -> None:
+    """Remove the first entries, however many they are. The caller saves the stream."""
+    entries = stream.entries
+    entries.cut_first(count, _id_at(stream, count - 1))
+    _forget(stream, entries.front.low)
+
+
+def count_up_to(stream: Stream, last: bytes) -> int:
+    """Return how many entries have an id up to `last`."""
+    entries = stream.entries
+    near = _near(stream)
+    if (count := sum(1 for _ in islice(entries.scan(last=last), near))) < near:
+        return count
+    block, end, rank = next(found for found in _from_the_end(stream) if found[0].first <= last)
+    # The head may be large, so count on both sides of `last` until one side ends.
+    below, above = entries.scan(block.first, last), entries.scan(last, end)
+    for count, (low, high) in enumerate(zip_longest(below, (one for one in above if one[0] != last))):
+        if low is None or high is None:
+            return rank + (count if low is None else block.count - count)
+    return rank + block.count // 2
+
+
+def _id_at(stream: Stream, wanted: int) -> bytes:
+    """Return the id of the entry that has `wanted` others before it."""
+    if wanted < _near(stream):
+        return next(islice(stream.entries.scan(), wanted, None))[0]
+    block, end, rank = next(found for found in _from_the_end(stream) if found[2] <= wanted)
+    before, after = wanted - rank, rank + block.count - 1 - wanted
+    return next(islice(stream.entries.scan(block.first, end, reverse=after < before), min(before, after), None))[0]
+
+
+def _near(stream: Stream) -> int:
+    """Return how many entries are read as fast as all blocks."""
+    return stream.entries.front.count // ENTRIES_MAX
+
+
+def _from_the_end(stream: Stream) -> Iterator[tuple[Block, bytes, int]]:
+    """Yield each block, the highest id that it may have, and how many entries are before it. The head is the last."""
+    newest, front = stream.state.block, stream.entries.front
+    end, rank = HIGHEST, front.count
+    if newest is not None and newest.first > front.low:
+        for blocks in ([newest], _full_blocks(stream, HIGHEST)):
+            for block in blocks:
+                rank -= block.count
+                yield block, end, rank
+                end = stream_ids.before(block.first)
+    yield Block(LOWEST, rank), end, 0
+
+
+def _full_blocks(stream: Stream, last: bytes) -> Iterator[Block]:
+    """Yield the blocks that are members and begin at `last` or before, the newest first."""
+    found = stream.table.scan(BLOCKS + stream.entries.front.low + b"\0", BLOCKS + last + b"\0", reverse=True)
+    return (Block(name[len(BLOCKS) :], int(count)) for name, count in found)
+
+
+def _forget(stream: Stream, last: bytes) -> None:
+    """Remove the blocks that begin at `last` or before."""
+    end = BLOCKS + last + b"\0"
+    stream.table.remove(BLOCKS, end, stream.table.count_between(BLOCKS, end))

@@ -1,0 +1,72 @@
+"""The GEO commands give the same answers as a real Redis server, and a search misses no place."""
+
+from __future__ import annotations
+
+import math
+from itertools import islice
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from kvstore.redis.commands.geo import Point, distance_m, geohash, ranges_around
+from tests.kvstore.redis.alike import both, random_commands
+from tests.kvstore.redis.real import needs_redis
+
+FORMS = (
+    "GEOADD key flag flag point member", "GEOPOS key member member", "GEOHASH key member", "DEL b", "SETNX b 1",
+    "GEODIST key member member", "GEODIST key member member unit", "GEORADIUS key point size unit option option",
+    "GEORADIUS_RO key point size unit option", "GEORADIUSBYMEMBER key member size unit option option",
+    "GEORADIUSBYMEMBER_RO key member size unit option", "GEOSEARCH key from by option option",
+    "GEOSEARCHSTORE b key from by option",
+)  # fmt: skip
+WORDS = {
+    "key": "a|a|a|b",
+    "flag": "|||nx|XX|CH",
+    "member": "m1|m2|m3|m4|m5",
+    "point": "13.4 52.5|179.9 -16.5|-179.9 -16.4|0 0|-70.7 -33.4|15.6 78.2|181 0|0 86|x 0",
+    "size": "0|50|700|3000|3000|50000|-1|x",
+    "unit": "km|km|KM|m|mi|ft|x",
+    "from": "FROMMEMBER member|FROMLONLAT point",
+    "by": "BYRADIUS size unit|BYBOX size size unit",
+    "option": "||WITHDIST|withcoord|WITHHASH|DESC|COUNT 200|COUNT 0|COUNT 200 ANY|ANY|STORE b|from|by",
+}
+
+
+def random_point(chance: Random) -> Point:
+    return Point(chance.uniform(-180, 180), chance.uniform(-85.05, 85.05))
+
+
+@needs_redis
+def test_random_commands(tmp_path: Path) -> None:
+    chance = Random(1)
+    with both(tmp_path) as stores:
+        for number in range(150):
+            stores.run(*(b"GEOADD a %r %r p%d" % (*random_point(chance), number)).split())
+        for order in (b"", b"ASC", b"DESC"):
+            stores.run(*(b"GEOSEARCH a FROMMEMBER p1 BYRADIUS 9000 km COUNT 9 WITHDIST " + order).split())
+        for args in islice(random_commands(chance, FORMS, WORDS), 2_000):
+            stores.run(*args, in_any_order=True)
+            stores.compare([b"b"])
+
+
+def test_the_ranges_around_a_point_hold_every_point_that_is_near_enough() -> None:
+    chance = Random(1)
+    for _ in range(3_000):
+        centre, step, scale = random_point(chance), random_point(chance), chance.choice((1, 0.1, 0.001, 1e-7))
+        latitude = max(-85.05, min(85.05, centre.latitude + step.latitude * scale))
+        point = Point((centre.longitude + step.longitude * scale + 180) % 360 - 180, latitude)
+        away_m = distance_m(centre, point)
+        assert any(start <= geohash(point) < end for start, end in ranges_around(centre, away_m, away_m))
+
+
+def test_our_own_series_are_as_exact_as_the_functions_of_the_machine() -> None:
+    def in_space(point: Point) -> tuple[float, ...]:
+        east, north = map(math.radians, point)
+        return math.cos(north) * math.cos(east), math.cos(north) * math.sin(east), math.sin(north)
+
+    chance = Random(1)
+    for _ in range(1_000):
+        one, other = random_point(chance), random_point(chance)
+        expected_m = 2 * 6372797.560856 * math.asin(math.dist(in_space(one), in_space(other)) / 2)
+        assert distance_m(one, other) == pytest.approx(expected_m, abs=1e-6)

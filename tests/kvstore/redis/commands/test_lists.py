@@ -1,0 +1,124 @@
+"""Lists: random commands get the same answers as from a real Redis server, and a few things that it cannot show."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from random import Random
+
+import msgspec
+import pytest
+
+from kvstore.redis.errors import CommandError
+from kvstore.redis.run import find
+from kvstore.redis.storage.database import SETTINGS
+from tests.kvstore.redis.alike import both
+from tests.kvstore.redis.fakes import ROOT, Store
+from tests.kvstore.redis.real import Redis, needs_redis
+
+KEYS = (b"a", b"b", b"c", b"none", b"text")
+ELEMENTS = (b"x", b"y", b"z", b"7", b"", b"l" * 300)
+NUMBERS = (
+    b"0", b"1", b"-1", b"2", b"-2", b"3", b"-4", b"60", b"-70", b"200", b"-200", b"x", b"9223372036854775807",
+    b"-9223372036854775808",
+)  # fmt: skip
+PARTS = (b"COUNT", b"count", b"RANK", b"rank", b"MAXLEN", b"0", b"1", b"2", b"-1", b"-2", b"100", b"x")
+TIMES = (b"0", b"1", b"0.5", b"-1", b"-0.0001", b"x", b"", b" 1", b"inf", b"-inf", b"nan", b"1e400", b"1e17")
+# The kinds of arguments of each command. Those in `OPEN` also get options.
+COMMANDS = {
+    "LPUSH": "kee", "RPUSH": "kee", "LPUSHX": "ke", "RPUSHX": "ke", "LPOP": "k", "RPOP": "k", "LLEN": "k",
+    "LRANGE": "knn", "LINDEX": "kn", "LSET": "kne", "LINSERT": "kbee", "LREM": "kne", "LTRIM": "knn", "LPOS": "ke",
+    "LMOVE": "kkss", "RPOPLPUSH": "kk", "LMPOP": "mkks", "BLPOP": "kkt", "BRPOP": "kkt", "BLMOVE": "kksst",
+    "BRPOPLPUSH": "kkt", "BLMPOP": "tmkks", "DEL": "k", "RENAME": "kk", "COPY": "kk", "EXPIRE": "ku", "PERSIST": "k",
+}  # fmt: skip
+OPEN = ("LPOP", "RPOP", "LPOS", "LMPOP", "BLMPOP")
+KINDS = {
+    "k": KEYS, "e": ELEMENTS, "n": NUMBERS, "t": TIMES, "m": (b"2", b"2", b"2", b"1", b"3", b"0", b"x"),
+    "b": (b"BEFORE", b"after", b"x"), "s": (b"LEFT", b"left", b"RIGHT", b"right", b"x"), "u": (b"1000", b"-1"),
+}  # fmt: skip
+
+
+@needs_redis
+def test_random_commands(tmp_path: Path) -> None:
+    chance = Random(1)
+    with both(tmp_path) as stores:
+        stores.theirs.call(b"CONFIG", b"SET", b"notify-keyspace-events", b"EAn")
+        stores.ours.view.put(ROOT + SETTINGS, msgspec.msgpack.encode({"notify-keyspace-events": "EAn"}))
+        events = Redis(tmp_path / "redis.sock")
+        events.call(b"HELLO", b"2")
+        events.call(b"PSUBSCRIBE", b"*")
+        for _ in range(1_500):
+            name = chance.choice(list(COMMANDS))
+            args = [chance.choice(KINDS[kind]) for kind in COMMANDS[name]]
+            if name in OPEN:
+                args += chance.choices(PARTS, k=chance.choice((0, 0, 1, 2, 2, 4)))
+            elif name in ("LPUSH", "RPUSH") and chance.random() < 0.2:
+                args += chance.choices(ELEMENTS, k=150)
+            if chance.random() < 0.03 and name[0] != "B":
+                args = args[:-1]
+            stores.run(b"SET", b"text", b"v")
+            stores.run(name.encode(), *args, may_wait=name[0] == "B")
+            stores.compare(KEYS)
+        for channel, payload in stores.ours.messages:
+            assert events.call(b"PING").split(b"\r\n")[6:9:2] == [channel, payload]
+        assert b"pong" in events.call(b"PING")
+        events.close()
+
+
+def elements(store: Store, key: bytes) -> list[bytes]:
+    (reply,) = store.run([b"LRANGE", key, b"0", b"-1"])
+    return reply.split(b"\r\n")[2::2]
+
+
+@pytest.mark.parametrize("side", [b"BEFORE", b"AFTER"])
+@pytest.mark.parametrize("is_newest", [True, False], ids=["newest", "same"])
+def test_many_insertions_at_one_place(side: bytes, is_newest: bool) -> None:
+    """Each element is inserted beside the newest one, or always beside the same one."""
+    store = Store()
+    expected = [b"%d" % number for number in range(200)]
+    store.run([b"RPUSH", b"l", *expected])
+    pivot = b"100"
+    for number in range(200, 400):
+        element = b"%d" % number
+        store.run([b"LINSERT", b"l", side, pivot, element])
+        expected.insert(expected.index(pivot) + (side == b"AFTER"), element)
+        pivot = element if is_newest else pivot
+    assert elements(store, b"l") == expected
+    for index in (0, 99, 150, 299, 350, -1, -100, -250):
+        assert store.run([b"LINDEX", b"l", b"%d" % index])[0].split(b"\r\n")[1] == expected[index]
+    for turn in range(200):
+        assert store.run([b"RPOP" if turn % 2 else b"LPOP", b"l"])[0].split(b"\r\n")[1] == expected.pop(-(turn % 2))
+    assert elements(store, b"l") == expected
+
+
+def test_a_queue_is_never_searched(monkeypatch: pytest.MonkeyPatch) -> None:
+    store = Store()
+    store.run([b"RPUSH", b"l", *[b"%d" % number for number in range(200)]])
+    monkeypatch.setattr(store.view, "scan", None)
+    for number in range(100):
+        assert store.run([b"LPOP", b"l"], [b"RPUSH", b"l", b"x"])[0].endswith(b"\r\n%d\r\n" % number)
+    assert store.run([b"LMOVE", b"l", b"l", b"LEFT", b"RIGHT"]) == [b"$3\r\n100\r\n"]
+    assert store.run([b"LPUSH", b"l", b"y"], [b"BRPOP", b"l", b"0"]) == [b":201\r\n", b"*2\r\n$1\r\nl\r\n$3\r\n100\r\n"]
+    assert store.run([b"LINDEX", b"l", b"1"], [b"LINDEX", b"l", b"-1"]) == [b"$3\r\n101\r\n", b"$1\r\nx\r\n"]
+
+
+def test_a_trimmed_list_keeps_its_time_and_becomes_small_again() -> None:
+    store = Store()
+    store.run([b"RPUSH", b"l", *[b"%d" % number for number in range(1000)]], [b"PEXPIRE", b"l", b"5000"])
+    before = len(store.view.records)
+    store.run([b"LTRIM", b"l", b"500", b"502"])
+    assert elements(store, b"l") == [b"500", b"501", b"502"]
+    assert store.run([b"PTTL", b"l"]) == [b":5000\r\n"]
+    assert len(store.view.records) == before + 1  # the old members are garbage now, and `expiry.py` deletes them
+
+
+def test_how_long_a_command_may_wait() -> None:
+    for text, seconds in ((b"0", 0), (b"1.5", 1.5), (b"0.0001", 0.001), (b"-0.0001", 0)):
+        for args in (
+            [b"BLPOP", b"a", b"b", text], [b"BRPOP", b"a", text], [b"BRPOPLPUSH", b"a", b"b", text],
+            [b"BLMOVE", b"a", b"b", b"LEFT", b"LEFT", text], [b"BLMPOP", text, b"1", b"a", b"LEFT"],
+        ):  # fmt: skip
+            waits = find(args).waits
+            assert waits is not None
+            assert waits(args) == seconds
+            with pytest.raises(CommandError, match="ERR timeout is negative"):
+                waits([b"-1" if argument == text else argument for argument in args])

@@ -1,0 +1,48 @@
+"""Runs the same scripts here and on a real Redis server, and compares the replies."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvstore.redis.gateway.scripts.lua import Scripts
+from kvstore.redis.reply import encode
+from kvstore.redis.run import run_one
+from kvstore.redis.storage.database import Shared
+from tests.kvstore.redis.fakes import ROOT, Store
+from tests.kvstore.redis.real import Redis, now_ms
+
+SHOW = rb"""
+local function show(value)
+    local keys, parts = {}, {}
+    if type(value) == 'number' then return ('%.17g'):format(value) end
+    if type(value) == 'string' then return ('%q'):format(value) end
+    if type(value) ~= 'table' then return tostring(value) end
+    for key in pairs(value) do keys[#keys + 1] = key end
+    table.sort(keys, function(a, b) return type(a) .. tostring(a) < type(b) .. tostring(b) end)
+    for _, key in ipairs(keys) do parts[#parts + 1] = show(key) .. '=' .. show(value[key]) end
+    return '{' .. table.concat(parts, ',') .. '}'
+end
+"""
+"""`show(value)` makes a text of any value. The keys of a table are in order."""
+
+
+def items(text: str) -> list[str]:
+    """Return the parts of a text between ` | ` and line ends."""
+    return text.strip().replace("\n", " | ").split(" | ")
+
+
+class Both:
+    def __init__(self, redis: Redis) -> None:
+        self._store = Store()
+        self._theirs = redis
+        self._scripts = Scripts()
+
+    def run(self, script: bytes, keys: Sequence[bytes] = (), args: Sequence[bytes] = ()) -> bytes:
+        """Return the reply. Raises `AssertionError` if the two differ."""
+        theirs = self._theirs.call(b"EVAL", script, b"%d" % len(keys), *keys, *args)
+        shared = Shared(self._store.view, ROOT, now_ms(), now_ms(), 1, writes=True)
+        ours = encode(self._scripts.run(script, keys, args, lambda command: run_one(shared, command)))
+        shared.save()
+        # The sign of what is not a number means nothing, and gets lost in Python.
+        assert ours.replace(b"-nan", b"nan") == theirs.replace(b"-nan", b"nan"), (script.removeprefix(SHOW), args)
+        return ours

@@ -1,0 +1,168 @@
+"""Scripts that list keys, and scans, are right on several gateways, or get an error."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import ExitStack
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from kvstore.protocol import versions
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import ANYBODY, Block, RunCommands, SetAccess
+from kvstore.redis import answers
+from kvstore.redis.gateway.scripts.runs import Done
+from kvstore.state.access.keys import NODE
+from kvstore.work import TooMuchWork
+from tests.fakes.gateway import Command, OwnGateway, RedisClient
+from tests.kvstore.redis.gateway.scripts.test_copy import Sandbox, numbers, script
+from tests.kvstore.redis.gateway.scripts.test_mirror import Store
+from tests.kvstore.redis.test_state import ROOT, block
+from tests.kvstore.state.model import Call
+from tests.stores import embedded_store
+
+SCAN_ALL = "local c = '0' repeat c = call('SCAN', c, 'MATCH', 'p*', 'COUNT', 1)[1] until c == '0'"
+
+
+@pytest.mark.parametrize("may_follow", [False, True], ids=["copy", "mirror"])
+@pytest.mark.parametrize(
+    ("listing", "conflicts", "harmless"),
+    [
+        ("call('KEYS', 'p*')", ["SET p3 1", "DEL p1", "RENAME p1 p3"], ["SET q 1", "SET p1 other", "MOVE a 1"]),
+        ("call('DEL', 'p1') call('SET', 'p9', 1) call('KEYS', '*p*')", ["SET zp 1"], ["SET z 1"]),
+        (SCAN_ALL, ["SET p0 1", "SET p9 1", "DEL p2"], ["SET b 1", "DEL a"]),
+        ("call('SCAN', 0, 'COUNT', 2)", ["SET b 1"], ["SET p3 1"]),
+        ("call('SCAN', 0, 'TYPE', 'list')", ["RPUSH l 1", "RENAME p2 p1"], []),
+        ("call('DBSIZE')", ["SET z 1", "DEL a"], ["SET a other"]),
+        ("call('RANDOMKEY')", ["DEL a p1 p2"], ["SET z 1"]),
+        ("call('SELECT', 1) call('RANDOMKEY')", ["MOVE a 1"], ["SET z 1"]),
+        ("call('RPUSH', 'l', 1, 7) call('SORT', 'l', 'BY', 'p*', 'GET', 'x*')", ["SET p7 1", "SET x1 1"], ["SET z 1"]),
+    ],
+)
+def test_the_commit_checks_what_a_script_has_listed(
+    listing: str, conflicts: list[str], harmless: list[str], may_follow: bool
+) -> None:
+    for between in (*conflicts, *harmless):
+        store = Store("MSET a 1 p1 1 p2 1")
+        done = store.batch(script(listing + " call('SET', 'result', 1)"), may_follow=may_follow)
+        assert isinstance(done, Done), done
+        store.run(block(between))
+        assert store.commit(done) is (between in harmless), between
+
+
+def test_a_listed_key_may_not_expire_before_the_commit() -> None:
+    store = Store("SET p1 1 PX 50")
+    done = store.done("call('SET', 'count', #call('KEYS', 'p*'))")
+    store.now_ms += 50
+    assert not store.commit(done)
+
+
+def test_the_pages_of_a_scan_are_one_check() -> None:
+    assert len(Store(f"MSET {numbers(20, 'p{0} 1')}").done(SCAN_ALL).listed) == 1
+
+
+def test_a_check_needs_the_right_to_read_its_database_and_version_12() -> None:
+    box = Sandbox("SET p1 1")
+    done = box.done(script("call('SET', 'own', #call('KEYS', 'p*'))"))
+    checks = Block(0, 3, tuple(done.listed))
+    assert box.look(checks) == [b""]
+    (old,) = box.node.do(RunCommands(ROOT, (checks,)), version=versions.WITH_LISTINGS - 1).answers
+    assert old.startswith(b"-ERR unknown command")
+    for wrong in ("_LISTED", "_LISTED 16 a b * x"):
+        assert box.node.run(block(wrong))[0].startswith(answers.REFUSED)
+    own = (ROOT + b"0/own",)
+    box.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    box.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=own, write=own), actor=NODE))
+    assert box.look(checks)[0].startswith(answers.REFUSED + b"NOPERM")
+    box.node.apply(Call(SetAccess(ANYBODY, is_new=False, read=(ROOT + b"0/",), write=own), actor=NODE))
+    assert box.commit(done) == b""
+
+
+@pytest.fixture
+async def clients(tmp_path: Path) -> AsyncIterator[list[RedisClient]]:
+    """Eight clients, which use two gateways by turns."""
+    async with embedded_store(tmp_path / "store") as store:
+        gateways = [OwnGateway(store, Random(number)) for number in range(2)]
+        with ExitStack() as stack:
+            yield [stack.enter_context(gateways[number % 2].connected()) for number in range(8)]
+        for gateway in gateways:
+            gateway.backend.runner_of(gateway.backend.own).stop()
+
+
+@pytest.mark.parametrize("way", ["EVAL", "FCALL", "MULTI"])
+async def test_a_semaphore_of_listed_keys_has_three_holders(clients: list[RedisClient], way: str) -> None:
+    text = b"if #redis.call('KEYS', 'p*') < 3 then redis.call('SET', KEYS[1], 1) return 1 end return 0"
+    library = b"#!lua name=l\nredis.register_function('f', function(KEYS) %b end)" % text
+    await clients[0].run((b"FUNCTION", b"LOAD", library))
+
+    async def acquire(number: int) -> Any:
+        call: Command = (*((b"FCALL", b"f") if way == "FCALL" else (b"EVAL", text)), b"1", b"p%d" % number)
+        if way == "MULTI":
+            return (await clients[number].run((b"MULTI",), call, (b"EXEC",)))[-1][0]
+        return (await clients[number].run(call))[0]
+
+    for _ in range(3):
+        assert sorted(await asyncio.gather(*map(acquire, range(8)))) == [0] * 5 + [1] * 3
+        assert await clients[0].run((b"DBSIZE",), (b"FLUSHDB",)) == [3, b"OK"]
+
+
+async def test_a_range_that_is_too_large_to_check_may_be_listed_only_by_a_script_that_reads(
+    clients: list[RedisClient], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.redis.node.commands._is_listed", Mock(side_effect=TooMuchWork))
+    monkeypatch.setattr("kvstore.state.budget.Budget.too_much_work", lambda _: Refused("too much"))
+    reads, writes = b"return redis.call('DBSIZE')", b"redis.call('SET', 'b', redis.call('DBSIZE'))"
+    _, count, refused, value = await clients[0].run(
+        (b"SET", b"a", b"1"), (b"EVAL", reads, b"0"), (b"EVAL", writes, b"0"), (b"GET", b"b")
+    )
+    assert (count, value) == (1, None)
+    assert "ask for less" in str(refused)
+
+
+@pytest.mark.parametrize("lister_writes", [False, True])
+async def test_a_script_whose_listing_always_changes_holds_up_no_other_script(
+    clients: list[RedisClient], monkeypatch: pytest.MonkeyPatch, lister_writes: bool
+) -> None:
+    is_listed = Mock(return_value=False)
+    monkeypatch.setattr("kvstore.redis.node.commands._is_listed", is_listed)
+    monkeypatch.setattr(
+        "kvstore.redis.gateway.scripts.contention._LINES_MAX", 1
+    )  # as if the scripts had a contested key in common
+    count = (b"EVAL", b"return redis.call('INCR', 'n')", b"0")
+    if lister_writes:
+        lister = asyncio.create_task(clients[0].run((b"EVAL", b"redis.call('MSET', 'a', redis.call('DBSIZE'))", b"0")))
+        assert [await clients[2].run(count) for _ in range(3)] == [[1], [2], [3]]
+        is_listed.return_value = True
+        assert await lister == [None]
+    else:
+        assert await clients[0].run((b"EVAL", b"return redis.call('DBSIZE')", b"0"), count) == [0, 1]
+
+
+@pytest.mark.parametrize("scan", ["SCAN", "HSCAN h", "SSCAN s", "ZSCAN z"])
+async def test_a_cursor_of_another_gateway_gets_an_error(clients: list[RedisClient], scan: str) -> None:
+    one, other, beside = clients[:3]
+    pairs = numbers(200, "{0} m{0}")
+    await one.run(*[tuple(f"{fill} {pairs}".encode().split()) for fill in ("MSET", "HSET h", "SADD s", "ZADD z")])
+    first = tuple(scan.encode().split())
+    ((cursor, _),) = await one.run((*first, b"0"))
+    assert 0 < int(cursor) < 2**53
+    plain, _, _, (queued,), in_script = await other.run(
+        (*first, cursor),
+        (b"MULTI",),
+        (*first, cursor),
+        (b"EXEC",),
+        (b"EVAL", b"return redis.call(unpack(ARGV))", b"0", *first, cursor),
+    )
+    assert all(str(reply).startswith("ERR invalid cursor: ") for reply in (plain, queued, in_script))
+    assert isinstance((await beside.run((*first, cursor)))[0], list)
+
+
+async def test_the_id_of_a_client_names_nobody_at_another_gateway(clients: list[RedisClient]) -> None:
+    (number,) = await clients[2].run((b"CLIENT", b"ID"))
+    kill = (b"CLIENT", b"KILL", b"ID", b"%d" % number)
+    assert [await one.run(kill) for one in (clients[1], clients[0])] == [[0], [1]]

@@ -1,0 +1,94 @@
+"""A script cannot hang the gateway or other scripts. These tests use real processes."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from kvstore.protocol.errors import Unavailable
+from kvstore.redis.gateway.scripts.runs import Done, Failed, More, Part, Question, Run
+from kvstore.redis.gateway.scripts.sandbox import Sandboxes, SandboxProcess
+from tests.fakes.gateway import OwnSandbox
+from tests.kvstore.redis.gateway.scripts.test_mirror import Store
+from tests.kvstore.redis.gateway.test_gateway import client, gateway
+from tests.patience import PATIENCE_S, until
+from tests.stores import embedded_store
+
+ENDLESS = "string.find(('a'):rep(60), ('a*'):rep(30) .. 'b')"
+
+
+async def test_an_endless_call_holds_up_neither_other_scripts_nor_the_end_of_the_gateway(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.connection.TIMEOUT_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.runner._ALONE_S", 10 * PATIENCE_S)
+    made: list[SandboxProcess] = []
+
+    def make() -> SandboxProcess:
+        made.append(SandboxProcess())
+        return made[-1]
+
+    async with embedded_store(tmp_path / "store") as store, gateway(store, sandboxes=Sandboxes(make)) as opened:
+        _, writer = await asyncio.open_connection("127.0.0.1", int(opened.address.rpartition(":")[2]))
+        writer.write(b'EVAL "%b" 0\r\n' % ENDLESS.encode())
+        await until(lambda: made)
+        async with client(opened, socket_timeout=PATIENCE_S) as redis:
+            await redis.function_load("#!lua name=l\nredis.register_function('f', function(keys) return keys end)")
+            assert await redis.fcall("f", 1, "k") == ["k"]
+            script = "redis.call('sadd', KEYS[1], 'a', 'b') return redis.call('sscan', KEYS[1], 0, 'count', 1)[2]"
+            assert "a" in await redis.eval(script, 1, "s")
+            assert await redis.scard("s") == 2
+        assert made[0].is_open
+        writer.close()
+    assert [one._process.poll() is not None for one in made] == [True] * len(made)
+
+
+async def time_of_the_store(question: Question) -> bytes:
+    return b"*1\r\n:1\r\n"
+
+
+async def test_a_sandbox_keeps_some_texts_and_is_killed_if_it_takes_too_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox._TEXTS_BYTES_MAX", 300)
+    sandboxes = Sandboxes()
+    async with sandboxes.lent("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
+        for numbers in ([1, 2, 1], [2, 3], [3, 1], [1]):  # after the third text, the sandbox forgets all
+            parts = [Part(0, 2, [[b"eval", b"return %d" % number, b"0"]], []) for number in numbers]
+            done = await sandbox.run(Run(b"redis/", 1, parts), time_of_the_store, PATIENCE_S)
+            assert isinstance(done, Done)
+            assert done.replies == [b":%d\r\n" % number for number in numbers]
+        run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])])
+        outcome = await sandbox.run(run, time_of_the_store, 0.2)
+        assert isinstance(outcome, Failed)
+        assert outcome.is_late
+        assert not sandbox.is_open
+
+
+async def test_a_script_that_joins_has_only_the_time_of_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.scripts.sandbox.TOGETHER_S", 0.05)
+    store, asked = Store(), list[str]()
+
+    async def answer(question: Question) -> bytes | More:
+        asked.append(question.kind)
+        endless = Part(0, 2, [[b"EVAL", ENDLESS.encode(), b"0"]], [])
+        return More([endless]) if question.kind == "more" else store._ask(question)
+
+    run = Run(b"redis/", 1, [Part(0, 2, [[b"EVAL", b"return 1", b"0"]], [])], may_follow=True, may_grow=True)
+    async with Sandboxes().lent("shop", asyncio.get_running_loop().time() + PATIENCE_S) as sandbox:
+        outcome = await asyncio.wait_for(sandbox.run(run, answer, PATIENCE_S), PATIENCE_S / 4)
+    assert isinstance(outcome, Failed)
+    assert (outcome.is_late, asked) == (True, ["store", "more"])
+
+
+async def test_one_key_cannot_take_all_sandboxes() -> None:
+    sandboxes, now = Sandboxes(OwnSandbox), asyncio.get_running_loop().time()
+    async with AsyncExitStack() as stack:
+        for _ in range(4):
+            await stack.enter_async_context(sandboxes.lent("first", now))
+        with pytest.raises(Unavailable):
+            await stack.enter_async_context(sandboxes.lent("first", now))
+        await stack.enter_async_context(sandboxes.lent("second", now))
+    async with sandboxes.lent("first", now):
+        pass

@@ -1,0 +1,165 @@
+"""The commands that have arrived still run after their client has closed, but its blocking command takes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import struct
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from kvstore import accept_tls
+from kvstore.protocol.addresses import split_address
+from kvstore.redis.gateway.gateway import Gateway
+from tests.fakes.gateway import OwnGateway
+from tests.fakes.pki import Pki
+from tests.kvstore.redis.gateway.test_gateway import client, gateway
+from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
+from tests.kvstore.server.access.test_access import SECRET
+from tests.patience import PATIENCE_S, until
+from tests.stores import embedded_store
+
+INCR = b"INCR n\r\n"
+SCRIPT = b"EVAL \"redis.call('INCR', 'n')\" 0\r\n"
+
+
+@pytest.fixture(autouse=True)
+def short_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With these limits, the gateway stops reading and parsing in the middle of a short pipeline. Each look at its
+    clock takes a second, so it sees each close long after the last command."""
+    monkeypatch.setattr("kvstore.redis.gateway.backend.Backend.now", iter(range(1_000_000)).__next__)
+    monkeypatch.setattr("kvstore.redis.gateway.connection.QUEUE_MAX", 10)
+    monkeypatch.setattr("kvstore.redis.gateway.connection._TOGETHER_MAX", 20)
+    monkeypatch.setattr("kvstore.redis.gateway.requests._HEADS_AT_ONCE_MAX", 60)
+
+
+@asynccontextmanager
+async def served(path: Path) -> AsyncIterator[tuple[Gateway, Any]]:
+    async with embedded_store(path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        await redis.ping()
+        yield opened, redis
+
+
+async def send_and_close(opened: Gateway, data: bytes, *, resets: bool = False) -> None:
+    """Send and close before the gateway accepts. Return when the gateway has forgotten the connection."""
+    connections = opened.connections
+    count, accepted = len(connections.by_id), connections.accepted
+    with socket.create_connection(split_address(opened.address)) as sock:
+        sock.sendall(data)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+    await until(lambda: connections.accepted > accepted and len(connections.by_id) == count)
+
+
+@pytest.mark.parametrize("resets", [False, True] if sys.platform == "linux" else [False])
+@pytest.mark.parametrize(
+    "commands",
+    [
+        b"CLIENT REPLY OFF\r\n" + INCR * 200,
+        INCR * 200,
+        (b"MULTI\r\n" + INCR * 50 + b"EXEC\r\n") * 4 + b"MULTI\r\n" + INCR,
+        (SCRIPT * 49 + b"PUBLISH c m\r\n" + INCR) * 4,
+        INCR * 200 + b"QUIT\r\n" + INCR * 200,
+        INCR * 200 + b"*1\r\nnonsense\r\n" + INCR,
+        INCR * 200 + b"INCR n",
+    ],
+    ids=["no replies", "replies", "transactions", "scripts", "quit", "protocol error", "half a command"],
+)
+async def test_what_was_received_is_run(tmp_path: Path, commands: bytes, resets: bool) -> None:
+    async with served(tmp_path) as (opened, redis):
+        await send_and_close(opened, commands, resets=resets)
+        assert await redis.get("n") == "200"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems may drop what has arrived before a reset")
+@pytest.mark.parametrize("has_tls", [False, True])
+async def test_commands_in_the_socket_run_although_a_reply_has_failed(tmp_path: Path, pki: Pki, has_tls: bool) -> None:
+    files = pki.files("proxy")
+    context = ssl.create_default_context(cafile=files.ca) if has_tls else None
+    async with embedded_store(tmp_path / "store") as store:
+        opened = OwnGateway(store, Random(1))
+        await opened.start("127.0.0.1:0", partial(accept_tls, certificate=files.certificate) if has_tls else None)
+        with opened.connected() as redis, closing(socket.create_connection(split_address(opened.address))) as plain:
+            sock = await asyncio.to_thread(context.wrap_socket, plain, server_hostname="n1") if context else plain
+            with sock:
+                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                await until(lambda: len(opened.connections.by_id) == 2)
+                *_, connection = opened.connections.by_id.values()
+                assert connection._transport is not None
+                connection._transport.pause_reading()  # as if many commands waited
+                sock.sendall(INCR * 200)
+                sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            connection.push(b"+a reply\r\n")
+            await until(lambda: len(opened.connections.by_id) == 1)
+            assert await redis.run((b"GET", b"n")) == [b"200"]
+        await opened.stop()
+
+
+@pytest.mark.parametrize(
+    "blocking", [b"BLPOP jobs 0", b"BLMOVE jobs taken LEFT LEFT 0", b"XREADGROUP GROUP g c BLOCK 0 STREAMS s >"]
+)
+async def test_a_blocking_command_takes_nothing_and_ends_the_pipeline(tmp_path: Path, blocking: bytes) -> None:
+    async with served(tmp_path) as (opened, redis):
+        await redis.pipeline().rpush("jobs", "a").xadd("s", {"f": "v"}).xgroup_create("s", "g", 0).execute()
+        await send_and_close(opened, INCR * 200 + blocking + b"\r\n" + INCR)
+        assert await redis.get("n") == "200"
+        assert (await redis.llen("jobs"), (await redis.xpending("s", "g"))["pending"]) == (1, 0)
+
+
+async def test_the_close_of_a_blocked_client_is_seen_behind_a_long_pipeline(tmp_path: Path) -> None:
+    async with served(tmp_path) as (opened, redis):
+        await send_and_close(opened, b"BLPOP jobs 0\r\n" + INCR * 200)
+        await redis.rpush("jobs", "a")
+        assert (await redis.llen("jobs"), await redis.get("n")) == (1, None)
+
+
+async def test_a_client_that_closes_its_half_late_gets_all_replies(tmp_path: Path) -> None:
+    async with served(tmp_path) as (opened, _):
+        reader, writer = await asyncio.open_connection(*split_address(opened.address))
+        with closing(writer):
+            writer.write(INCR * 200)
+            writer.write_eof()
+            assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b":200\r\n")
+
+
+async def test_nothing_runs_after_quit_even_if_it_comes_in_the_same_turn(tmp_path: Path) -> None:
+    async with closed_gateway(tmp_path) as (opened, _):
+        line, other = [await logged_in(opened, "first") for _ in range(2)]
+        line.offer(b"QUIT\r\n")
+        line.offer(INCR)
+        assert await other.run("INCR", "n") == 1
+
+
+async def test_closed_connections_keep_their_places_until_their_commands_have_run(tmp_path: Path) -> None:
+    async with closed_gateway(tmp_path) as (opened, _):
+        connections, other = opened.connections, await logged_in(opened, "second")
+        lines = [Line(opened) for _ in range(3)]
+        for line in lines:
+            line.offer(b"AUTH first %b\r\n" % SECRET.encode() + INCR * 100)
+            line.close()
+        await until(lambda: connections.places.total == 4)
+        await until(lambda: len(connections.by_id) == 1)
+        assert await other.run("GET", "n") == b"300"
+        assert (connections.places.total, connections.memory.total, connections.memory_of_strangers.total) == (1, 0, 0)
+
+
+@pytest.mark.parametrize("is_close_seen", [True, False], ids=["closed", "the close is behind unread commands"])
+@pytest.mark.parametrize("count", [1, 200])
+async def test_a_gateway_that_stops_runs_the_commands_of_closed_connections(
+    tmp_path: Path, is_close_seen: bool, count: int
+) -> None:
+    async with closed_gateway(tmp_path) as (opened, ops):
+        line = await logged_in(opened, "first")
+        line.offer(INCR * count)
+        if is_close_seen:
+            line._connection.connection_lost(None)
+        await opened.stop()
+        with OwnGateway(ops, Random(1)).connected() as redis:
+            assert await redis.run((b"GET", b"n")) == [b"%d" % count]

@@ -1,0 +1,129 @@
+"""Connections that are idle, or whose clients have vanished, do not keep other clients away from a gateway."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import sys
+from contextlib import ExitStack, closing
+from pathlib import Path
+from random import Random
+
+import pytest
+from redis import Redis
+
+from kvstore.protocol.addresses import split_address
+from kvstore.system.descriptors import shares_of
+from tests.fakes.gateway import OwnGateway
+from tests.fakes.pki import Pki
+from tests.idle_connections import idle_connections
+from tests.kvstore.redis.gateway.test_gateway import client, gateway
+from tests.kvstore.system.test_sockets import keeps_alive
+from tests.patience import PATIENCE_S
+from tests.stores import embedded_store
+
+
+async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> None:
+    """Otherwise a worker that has vanished during BLPOP stays for ever, and takes the next job with it."""
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        await redis.ping()
+        (connection,) = opened.connections.by_id.values()
+        assert connection._transport is not None
+        assert keeps_alive(connection._transport.get_extra_info("socket"))
+
+
+async def test_only_a_connection_that_has_not_logged_in_makes_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.connection.current_limit", lambda: 100)
+    places = shares_of(100).clients
+    async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
+        with ExitStack() as stack:
+
+            async def reply_to(command: bytes) -> bytes:
+                reader, writer = await asyncio.open_connection(*split_address(opened.address))
+                stack.enter_context(closing(writer))
+                writer.write(command)
+                return await asyncio.wait_for(reader.readline(), PATIENCE_S)
+
+            for _ in range(places):
+                assert (await reply_to(b"GET a\r\n")).startswith(b"-NOAUTH")
+            for _ in range(places):
+                assert await reply_to(b"AUTH shop " + b"s" * 43 + b"\r\n") == b"+OK\r\n"
+            assert await reply_to(b"") == b"-ERR max number of clients reached\r\n"
+
+
+async def test_idle_tls_handshakes_do_not_take_all_descriptors(pki: Pki) -> None:
+    files = pki.files("proxy")
+    process = await asyncio.create_subprocess_exec(
+        "sh", "-c", 'ulimit -n 256 && exec "$@"', "sh", sys.executable, "-m", "kvstore.cli.main", "redis",
+        "--listen", "127.0.0.1:0", "--endpoints", "127.0.0.1:1", "--certificate", files.certificate,
+        stdout=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    context = ssl.create_default_context(cafile=files.ca)
+    assert process.stdout is not None
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            address = (await process.stdout.readline()).split()[-1].decode()
+            with ExitStack() as stack:
+                for _ in range(8):
+                    stack.enter_context(idle_connections(address, 50))
+                    reader, writer = await asyncio.open_connection(
+                        *split_address(address), ssl=context, server_hostname="n1"
+                    )
+                    stack.callback(writer.transport.abort)
+                    writer.write(b"QUIT\r\n")  # unlike PING, this needs no cluster
+                    assert await reader.readline() == b"+OK\r\n"
+    finally:
+        process.kill()
+        await process.communicate()
+
+
+@pytest.mark.parametrize(("count", "key_bytes", "value_bytes"), [(20_000, 1000, 1000), (80, 1, 500_000)])
+async def test_a_client_may_send_a_large_pipeline_before_it_reads(
+    tmp_path: Path, count: int, key_bytes: int, value_bytes: int
+) -> None:
+    key, value = b"k" * key_bytes, b"v" * value_bytes
+
+    def send_and_read(port: int) -> list[object]:
+        with Redis.from_url(f"redis://127.0.0.1:{port}", socket_timeout=PATIENCE_S) as redis:
+            redis.set(key, value)
+            pipe = redis.pipeline(transaction=False)
+            for _ in range(count):
+                pipe.get(key)
+            return pipe.execute()
+
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
+        replies = await asyncio.to_thread(send_and_read, split_address(opened.address)[1])
+        assert replies.count(value) == count
+
+
+async def test_commands_wait_while_their_client_has_too_much_to_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.connection.UNREAD_BYTES_MAX", 1000)
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        await redis.set("a", "v" * 1_000_000)
+        reader, writer = await asyncio.open_connection(*split_address(opened.address), limit=2**25)
+        with closing(writer):
+            writer.write(b"MGET" + b" a" * 20 + b"\r\nSELECT 0\r\nSET b 1\r\nECHO end\r\nQUIT\r\n")
+            assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b"end\r\n+OK\r\n")
+
+
+async def test_a_client_that_closes_its_half_after_sending_is_served(tmp_path: Path) -> None:
+    """`nc -N` and `socat` do that."""
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
+        reader, writer = await asyncio.open_connection(*split_address(opened.address))
+        with closing(writer):
+            writer.write(b"INCR n\r\n" * 600 + b"BLPOP l 0\r\n")
+            writer.write_eof()
+            assert (await asyncio.wait_for(reader.read(), PATIENCE_S)).endswith(b":600\r\n")
+
+
+async def test_a_long_cursor_does_not_keep_the_replies_of_other_clients(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store:
+        opened = OwnGateway(store, Random(1))
+        with opened.connected() as first, opened.connected() as other:
+            both = asyncio.gather(first.run((b"INCR", b"a"), (b"SCAN", b"1" * 5000)), other.run((b"INCR", b"b")))
+            replies, of_other = await asyncio.wait_for(both, PATIENCE_S)
+            assert (str(replies[1]), of_other) == ("ERR invalid cursor", [1])

@@ -1,0 +1,333 @@
+"""The gateway as Redis programs meet it. Its store is embedded, so each test takes some milliseconds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from redis.asyncio import Redis
+from redis.exceptions import ResponseError, WatchError
+
+import kvstore
+from kvstore.protocol.addresses import split_address
+from kvstore.protocol.errors import OutcomeUnknown, Refused, Unavailable
+from kvstore.redis.gateway.gateway import Gateway
+from kvstore.redis.gateway.scripts.sandbox import Sandboxes
+from kvstore.redis.gateway.store import error_reply
+from tests.cluster.harness import until
+from tests.fakes.gateway import Command, OwnGateway, OwnSandbox
+from tests.patience import PATIENCE_S
+from tests.stores import embedded_store
+
+
+@asynccontextmanager
+async def gateway(store: kvstore.Client, **options: Any) -> AsyncIterator[Gateway]:
+    options.setdefault("sandboxes", Sandboxes(partial(OwnSandbox, 4.0)))  # a process would take half a second to start
+    opened = Gateway(lambda credentials: store, None, **options)
+    await opened.start("127.0.0.1:0")
+    try:
+        yield opened
+    finally:
+        await opened.stop()
+
+
+def client(of: Gateway, **options: Any) -> Any:
+    # `Any`, because redis-py types its replies for all settings at once.
+    return Redis(port=int(of.address.rpartition(":")[2]), decode_responses=True, **options)
+
+
+@asynccontextmanager
+async def one_client(directory: Path, **options: Any) -> AsyncIterator[Any]:
+    async with embedded_store(directory) as store, gateway(store) as opened, client(opened, **options) as redis:
+        yield redis
+
+
+@pytest.mark.parametrize("protocol", [2, 3])
+async def test_replies_come_in_the_order_of_the_commands(tmp_path: Path, protocol: int) -> None:
+    async with one_client(tmp_path / "store", protocol=protocol) as redis:
+        pipe = redis.pipeline(transaction=False)
+        for number in range(600):
+            pipe.rpush("l", number)
+            pipe.client_id() if number % 50 == 0 else pipe.llen("l")
+        replies = await pipe.execute()
+        assert replies[::2] == list(range(1, 601))
+        assert await redis.lrange("l", -2, -1) == ["598", "599"]
+        await redis.zadd("z", {"a": 1.5, "b": 2})
+        assert await redis.zrange("z", 0, -1, withscores=True) in ([("a", 1.5), ("b", 2)], [["a", 1.5], ["b", 2]])
+
+
+async def test_a_transaction_runs_only_if_nothing_that_it_watches_has_changed(tmp_path: Path) -> None:
+    async with one_client(tmp_path / "store") as redis:
+        await redis.set("a", 1)
+        async with redis.pipeline() as pipe:
+            await pipe.watch("a", "b")
+            pipe.multi()
+            pipe.incr("a")
+            pipe.client_getname()
+            pipe.get("a")
+            assert await pipe.execute() == [2, None, "2"]
+            await pipe.watch("a")
+            await redis.set("a", 5)
+            pipe.multi()
+            pipe.incr("a")
+            with pytest.raises(WatchError):
+                await pipe.execute()
+        assert await redis.get("a") == "5"
+
+
+async def test_a_transaction_with_a_wrong_command_does_nothing(tmp_path: Path) -> None:
+    async with one_client(tmp_path / "store") as redis:
+        pipe = redis.pipeline()
+        pipe.set("a", 1)
+        pipe.execute_command("NOPE")
+        with pytest.raises(ResponseError, match="unknown command"):
+            await pipe.execute()
+        assert await redis.exists("a") == 0
+
+
+async def test_those_who_wait_are_served_in_order(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        waiting = []
+        for number in range(3):
+            waiting.append(asyncio.ensure_future(redis.blpop(["empty", "queue"], 0)))
+            await _until_blocked(opened, number + 1)
+        async with client(opened) as other:
+            await other.rpush("queue", "a", "b")
+            await other.rpush("queue", "c")
+        assert list(map(list, await asyncio.gather(*waiting))) == [["queue", "a"], ["queue", "b"], ["queue", "c"]]
+        assert await redis.blpop(["queue"], 0.01) is None
+        assert await redis.exists("queue") == 0
+
+
+async def test_a_client_may_wait_longer_than_the_store_has_for_a_command(
+    tmp_path: Path,
+) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        waiting = asyncio.ensure_future(redis.blpop(["queue"], 0))
+        await _until_blocked(opened, 1)
+        for connection in opened.connections.by_id.values():
+            connection.until = 0.0  # as if that time was over
+        async with client(opened) as other:
+            await other.rpush("queue", "a")
+        assert list(await waiting) == ["queue", "a"]
+
+
+async def test_a_client_that_has_gone_takes_nothing(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        # Not redis-py: it can miss that its call was cancelled, and then it connects and waits again.
+        _, gone = await asyncio.open_connection(*split_address(opened.address))
+        gone.write(b"BLPOP queue 0\r\n")
+        await _until_blocked(opened, 1)
+        gone.close()
+        await _until_blocked(opened, 0)
+        await redis.rpush("queue", "a")
+        assert await redis.lrange("queue", 0, -1) == ["a"]
+
+
+async def test_what_a_client_took_and_can_no_longer_get_goes_back(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store:
+        opened = OwnGateway(store, Random(1))
+        with opened.connected() as redis:
+            await redis.run(command("RPUSH l a b c"), command("ZADD z 1 a 2.5 b 3 c"))
+            everything = command("LRANGE l 0 -1"), command("ZRANGE z 0 -1 WITHSCORES")
+            before = await redis.run(*everything)
+            for takes in (
+                "BLPOP l 0",
+                "BRPOP l 0",
+                "BLMPOP 0 1 l LEFT COUNT 2",
+                "BLMPOP 0 1 l RIGHT COUNT 2",
+                "BZPOPMIN z 0",
+                "BZMPOP 0 1 z MAX COUNT 2",
+            ):
+                with opened.connected() as gone:
+                    taking = asyncio.ensure_future(gone.run(command(takes)))
+                    await asyncio.sleep(0)  # now the command is on its way
+                taking.cancel()
+                await redis.run(command("INCR n"))  # the store runs this after that
+
+                async def is_back() -> bool:
+                    return await redis.run(*everything) == before
+
+                await until(is_back, PATIENCE_S, f"the elements are back after {takes}")
+
+
+def command(text: str) -> Command:
+    return tuple(text.encode().split())
+
+
+async def test_a_stream_is_read_by_all_who_wait_for_it(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        await redis.xadd("s", {"old": 1})
+        readers = [asyncio.ensure_future(redis.xread({"s": "$"}, block=0)) for _ in range(3)]
+        await _until_blocked(opened, 3)
+        await redis.xadd("s", {"new": 2}, id="9999999999999-1")
+        for entries in await asyncio.gather(*readers):
+            assert "new" in str(entries)
+            assert "old" not in str(entries)
+
+
+async def test_messages_reach_the_subscribers_of_every_gateway(tmp_path: Path) -> None:
+    async with (
+        embedded_store(tmp_path / "store") as store,
+        gateway(store) as first,
+        gateway(store) as second,
+        client(first) as here,
+        client(second) as there,
+    ):
+        subscribed = here.pubsub(ignore_subscribe_messages=True)
+        await subscribed.subscribe("news")
+        await subscribed.psubscribe("__key*:*")
+        assert await subscribed.get_message(timeout=None) is None  # the confirmations
+        await here.config_set("notify-keyspace-events", "KEA")
+        assert await there.publish("news", "one") == 0  # it has no subscriber there
+        pipe = there.pipeline()
+        pipe.publish("news", "two").set("a", 1)
+        await pipe.execute()
+        received: list[str] = []
+
+        async def has_all() -> bool:
+            message = await subscribed.get_message(timeout=0.01)
+            if message is not None:
+                received.append(f"{message['channel']} {message['data']}")
+            return len(received) == 4
+
+        await until(has_all, PATIENCE_S, "four messages")
+        assert received == ["news one", "news two", "__keyspace@0__:a set", "__keyevent@0__:set a"]
+        names = [f"{number:03}{'k' * 3600}" for number in range(200)]  # their events need two records
+        await there.mset(dict.fromkeys(names, 1))
+        messages = [await subscribed.get_message(timeout=PATIENCE_S) for _ in range(400)]
+        assert [message["data"] for message in messages[1::2]] == names
+        await subscribed.aclose()
+
+
+async def test_a_program_may_publish_before_it_knows_that_it_has_subscribed(tmp_path: Path) -> None:
+    async with one_client(tmp_path / "store") as redis:
+        for number in range(4):
+            async with redis.pubsub(ignore_subscribe_messages=True) as subscribed:
+                await subscribed.subscribe("news")  # this only sends the command
+                assert await redis.publish("news", number) == 1
+                assert await subscribed.get_message(timeout=None) is None  # the confirmation
+                assert (await subscribed.get_message(timeout=None))["data"] == str(number)
+
+
+async def test_scripts_of_many_clients_take_effect_once(tmp_path: Path) -> None:
+    script = "local n = tonumber(redis.call('get', KEYS[1]) or 0) redis.call('set', KEYS[1], n + 1) return n"
+    async with (
+        embedded_store(tmp_path / "store") as store,
+        gateway(store) as first,
+        gateway(store) as second,
+        client(first) as here,
+        client(second) as there,
+    ):
+        calls = [(here if number % 2 else there).eval(script, 1, "n") for number in range(60)]
+        assert sorted(await asyncio.gather(*calls)) == list(range(60))
+        assert await here.get("n") == "60"
+
+
+async def test_a_script_reads_keys_that_it_did_not_name(tmp_path: Path) -> None:
+    async with one_client(tmp_path / "store") as redis:
+        await redis.hset("big", mapping={f"f{number}": number for number in range(1000)})
+        await redis.rpush("l", "big")
+        script = """
+            local key = redis.call('lindex', KEYS[1], 0)
+            redis.call('hdel', key, 'f1')
+            return {redis.call('hget', key, 'f7'), redis.call('hlen', key), #redis.call('hkeys', key),
+                    redis.call('keys', 'b*')}
+        """
+        assert await redis.eval(script, 1, "l") == ["7", 999, 999, ["big"]]
+        assert await redis.hlen("big") == 999
+
+
+async def test_replies_may_be_larger_than_a_result_of_the_store(tmp_path: Path) -> None:
+    async with one_client(tmp_path / "store") as redis:
+        value = "x" * 300_000
+        for number in range(8):
+            await redis.hset("h", f"f{number}", value)
+            await redis.rpush("l", value)
+        assert len(await redis.hgetall("h")) == 8
+        pipe = redis.pipeline()
+        pipe.lrange("l", 0, -1)
+        pipe.delete("l")
+        whole, deleted = await pipe.execute()
+        assert [len(part) for part in whole] == [300_000] * 8
+        assert deleted == 1
+
+
+async def test_a_scan_returns_everything(tmp_path: Path) -> None:
+    async with one_client(tmp_path / "store") as redis:
+        names = {f"key:{number}" for number in range(500)}
+        await redis.mset(dict.fromkeys(names, ""))
+        await redis.sadd("s", *names)
+        assert {name async for name in redis.scan_iter("key:*", count=7)} == names
+        assert {name async for name in redis.sscan_iter("s", count=7)} == names
+        assert await redis.dbsize() == 501
+        await redis.flushdb()
+        assert await redis.dbsize() == 0
+
+
+async def test_expired_keys_are_deleted_though_nobody_asks_for_them(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        await redis.hset("h", mapping={f"f{number}": number for number in range(500)})
+        await redis.pexpire("h", 1)
+
+        async def is_empty() -> bool:
+            return (await store.range(prefix=b"redis/", count_only=True)).count == 0
+
+        await until(is_empty, PATIENCE_S, "all records are deleted")
+
+
+async def test_a_client_without_access_may_only_log_in(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
+        host, _, port = opened.address.rpartition(":")
+        reader, writer = await asyncio.open_connection(host, int(port))
+        writer.write(b"GET a\r\nMULTI\r\nSUBSCRIBE c\r\nHELLO 3\r\n")
+        for _ in range(4):
+            assert (await reader.readline()).startswith(b"-NOAUTH ")
+        writer.close()
+        async with client(opened, username="shop", password="s" * 32) as redis:  # an embedded store takes any
+            assert await redis.set("a", 1)
+            assert await redis.acl_whoami() == "shop"
+
+
+async def test_a_client_reaches_only_connections_with_its_access_key(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store:
+        shop: dict[str, Any] = {"username": "shop", "password": "s" * 32}
+        async with gateway(store) as opened, client(opened) as local, client(opened, **shop) as redis:
+            await local.ping()
+            own, other = await redis.client_id(), await local.client_id()
+            assert [found["id"] for found in await redis.client_list()] == [str(own)]
+            assert await redis.execute_command("CLIENT", "KILL", "ID", other) == 0
+            assert {found["id"] for found in await local.client_list()} == {str(own), str(other)}
+
+
+async def test_lines_are_commands_too(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
+        host, _, port = opened.address.rpartition(":")
+        reader, writer = await asyncio.open_connection(host, int(port))
+        writer.write(b'SET a "b c"\r\nget a\r\n_RECORDS a\r\n*1\r\n')
+        assert await reader.readuntil(b"c\r\n") == b"+OK\r\n$3\r\nb c\r\n"
+        assert (await reader.readline()).startswith(b"-ERR unknown command")
+        writer.write(b"QUIT\r\n")
+        await reader.read()
+        writer.close()
+
+
+def test_errors_say_whether_a_command_may_be_sent_again() -> None:
+    assert error_reply(Unavailable("no leader")).startswith(b"-LOADING ")
+    assert error_reply(OutcomeUnknown("lost")).startswith(b"-ERR outcome unknown")
+    assert error_reply(Refused("", code="quota_exceeded")).startswith(b"-OOM ")
+    assert error_reply(Refused("", code="unauthenticated")).startswith(b"-NOAUTH ")
+    assert error_reply(Refused("", code="access_denied")).startswith(b"-NOPERM ")
+
+
+async def _until_blocked(opened: Gateway, count: int) -> None:
+    async def are_blocked() -> bool:
+        return sum(one.cancel_wait is not None for one in opened.connections.by_id.values()) == count
+
+    await until(are_blocked, PATIENCE_S, f"{count} clients wait", poll_s=0.005)

@@ -1,0 +1,35 @@
+"""The probes of an orchestrator."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from unittest import mock
+
+import aiohttp
+
+from kvstore.protocol.errors import Unavailable
+from tests.kvstore.redis.gateway.test_gateway import gateway
+from tests.stores import embedded_store
+
+
+async def test_a_gateway_is_ready_while_it_can_use_its_cluster(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened:
+        port = await opened.serve_probes("127.0.0.1:0")
+
+        async def status(path: str) -> int:
+            async with aiohttp.request("GET", f"http://127.0.0.1:{port}{path}") as answer:
+                await answer.read()
+                return answer.status
+
+        idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(20)]
+        await opened.delete_expired()
+        assert [await status(path) for path in ("/livez", "/readyz", "/metrics")] == [200, 200, 200]
+        assert await idle[0][0].read() == b"", "the oldest connection has made room"
+        for _, writer in idle:
+            writer.close()
+        with (
+            mock.patch.object(store, "run_commands", side_effect=Unavailable("no leader")),
+            mock.patch("kvstore.redis.gateway.gateway._READY_S", 0),
+        ):
+            assert [await status("/livez"), await status("/readyz")] == [200, 503]

@@ -1,0 +1,232 @@
+"""A stranger, or the holder of one access key, cannot use up a gateway or harm its other clients."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from hashlib import sha1
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import hiredis
+import pytest
+
+from kvstore import Client
+from kvstore.client.transport.url import Credentials
+from kvstore.protocol.model import BLOCK_BYTES_MAX
+from kvstore.redis.gateway.connection import Connection
+from kvstore.redis.gateway.cursors import Cursors
+from kvstore.redis.gateway.gateway import Gateway
+from kvstore.redis.gateway.requests import Requests
+from kvstore.redis.gateway.scripts.sandbox import Sandboxes
+from kvstore.system.descriptors import shares_of
+from tests.fakes.gateway import OwnSandbox, _encode
+from tests.kvstore.server.access.test_access import ALL, SECRET, served
+from tests.patience import PATIENCE_S, until
+
+READ_BYTES = 256 * 1024
+
+
+class Line(asyncio.Transport):
+    """A connection of a client. It hands over its bytes as a socket does: in pieces, and only while they are read."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        super().__init__({"peername": ("10.0.0.9", 1), "sockname": ("10.0.0.1", 6379)})
+        self.replies: list[Any] = []
+        self.is_closed = False
+        self.taken_bytes = 0
+        self._is_read = True
+        self._reader = hiredis.Reader()
+        self._connection = Connection(gateway.connections)
+        self._connection.connection_made(self)
+
+    def offer(self, data: bytes) -> bytes:
+        """Hand over as much as the gateway takes now, and return the rest."""
+        at = 0
+        while at < len(data) and self._is_read and not self.is_closed:
+            self._connection.data_received(data[at : at + READ_BYTES])
+            at += READ_BYTES
+        self.taken_bytes += min(at, len(data))
+        return data[at:]
+
+    async def run(self, *command: bytes | str) -> Any:
+        """Return the reply, as text if it is an error. Returns None if the connection is closed."""
+        count = len(self.replies)
+        self.offer(_encode(tuple(part.encode() if isinstance(part, str) else part for part in command)))
+        await until(lambda: len(self.replies) > count or self.is_closed)
+        reply = self.replies[count] if len(self.replies) > count else None
+        return str(reply) if isinstance(reply, hiredis.ReplyError) else reply
+
+    def write(self, data: Any) -> None:
+        self._reader.feed(data)
+        while (reply := self._reader.gets()) is not False:
+            self.replies.append(reply)
+
+    def close(self) -> None:
+        if not self.is_closed:
+            self.is_closed = True
+            asyncio.get_running_loop().call_soon(self._connection.connection_lost, None)
+
+    abort = close
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def pause_reading(self) -> None:
+        self._is_read = False
+
+    def resume_reading(self) -> None:
+        self._is_read = True
+
+
+@asynccontextmanager
+async def closed_gateway(path: Path) -> AsyncIterator[tuple[Gateway, Client]]:
+    """A gateway of a real node, and an admin's client. The keys `first` and `second` have all of Redis; `none` has no
+    right."""
+    async with served(path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        for name, rights in (("first", [b"redis/"]), ("second", [b"redis/"]), ("none", [])):
+            await ops.access_add(name, read=rights, write=rights, secret=SECRET)
+
+        def connect(credentials: Credentials | None) -> Client:
+            return Client((cluster.address,), timeout_s=PATIENCE_S, credentials=credentials)
+
+        opened = Gateway(connect, Credentials("ops", SECRET), sandboxes=Sandboxes(OwnSandbox))
+        try:
+            yield opened, ops
+        finally:
+            await opened.stop()
+
+
+async def logged_in(gateway: Gateway, name: str) -> Line:
+    line = Line(gateway)
+    assert await line.run("AUTH", name, SECRET) == b"OK"
+    return line
+
+
+async def test_a_stranger_gets_next_to_no_memory(tmp_path: Path) -> None:
+    async with closed_gateway(tmp_path) as (gateway, _):
+        large = _encode((b"SET", b"k", bytes(1_000_000)))
+        line = Line(gateway)
+        rest = line.offer(b"AUTH first wrong\r\n" + large * 3)
+        await until(lambda: line.is_closed)
+        line.offer(rest)
+        assert line.taken_bytes <= READ_BYTES
+        assert [str(reply).split()[0] for reply in line.replies] == ["WRONGPASS", "ERR"]
+
+        lines = [Line(gateway) for _ in range(100)]
+        for line in lines:
+            line.offer(b"AUTH first wrong\r\n" + large)
+        assert sum(not line.is_closed for line in lines) <= 60
+        await logged_in(gateway, "first")
+        await until(lambda: all(line.is_closed for line in lines) and not gateway.connections.memory_of_strangers.total)
+
+        line = Line(gateway)
+        rest = line.offer(_encode((b"AUTH", b"first", SECRET.encode())) + large)
+        await until(lambda: line.replies)
+        line.offer(rest)
+        await until(lambda: line.replies == [b"OK", b"OK"])
+
+
+@pytest.mark.parametrize("line", [b"\n", b"*0\r\n", b"PING 'abcdefgh'\r\n"])
+async def test_countless_short_lines_take_several_turns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: bytes
+) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.requests._HEADS_AT_ONCE_MAX", 20)
+    async with closed_gateway(tmp_path) as (gateway, _):
+        client = await logged_in(gateway, "first")
+        client.offer(line * 100 + b"ECHO end\r\n")
+        assert len(client.replies) < 10
+        assert client.offer(b"PING\r\n")
+        await until(lambda: client.replies[-1] == b"end")
+        assert len(client.replies) == 2 + 100 * line.startswith(b"PING")
+        assert await client.run("PING") == b"PONG"
+
+
+async def test_a_command_cannot_ask_for_countless_replies(tmp_path: Path) -> None:
+    async with closed_gateway(tmp_path) as (gateway, _):
+        client = await logged_in(gateway, "none")
+        assert "ask for less" in await client.run("COMMAND", "INFO", *["GET"] * 10_000)
+        for command in ("SUBSCRIBE", "UNSUBSCRIBE"):
+            assert "ask for less" in await client.run(command, *[b"a"] * 50_001)
+
+
+def test_a_command_of_many_large_arguments_is_refused_early() -> None:
+    requests, argument = Requests(), b"$1000000\r\n" + bytes(1_000_000) + b"\r\n"
+    data = b"*100\r\n" + argument * (BLOCK_BYTES_MAX // 1_000_000 + 1)
+    for at in range(0, len(data), 1000):
+        requests.feed(data[at : at + 1000])
+    assert "may have 32 MiB" in requests.oversized
+    assert not requests.held_bytes
+
+
+@pytest.mark.parametrize("holding", ["MULTI", "WATCH", "SUBSCRIBE"])
+async def test_each_key_has_a_share_of_the_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, holding: str
+) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.connection.MEMORY_BYTES_MAX", 1_000_000)
+    async with closed_gateway(tmp_path) as (gateway, _):
+        first, second = await logged_in(gateway, "first"), await logged_in(gateway, "second")
+        if holding == "MULTI":
+            await first.run("MULTI")
+        for number in range(20):
+            names = [b"%3000d" % (20 * number + one) for one in range(20)]
+            reply = await first.run("MGET" if holding == "MULTI" else holding, *names)
+            if reply is None or isinstance(reply, str):
+                break
+        assert 3 <= number <= 8
+        assert await second.run("SET", "k", bytes(100_000)) == b"OK"
+        assert (await second.run("BLPOP", *[b"%d" % one for one in range(100)], "0")).startswith("OOM")
+        first.close()
+        await until(lambda: not gateway.connections.memory.total)
+
+
+async def test_each_key_has_a_share_of_the_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.connection.current_limit", lambda: 100)
+    assert shares_of(100).clients == 16
+    async with closed_gateway(tmp_path) as (gateway, _):
+        for name, expected in (("first", 7), ("second", 4), ("ops", 5)):
+            assert [await Line(gateway).run("AUTH", name, SECRET) for _ in range(8)].count(b"OK") == expected
+
+
+async def test_a_key_without_rights_runs_no_script(tmp_path: Path) -> None:
+    async with closed_gateway(tmp_path) as (gateway, ops):
+        line = await logged_in(gateway, "none")
+        for command in ("EVAL|return 1|0", "SCRIPT|LOAD|return 1", "FUNCTION|LOAD|#!lua name=l\nx()", "FCALL|f|0"):
+            assert (await line.run(*command.split("|"))).startswith("NOPERM")
+        assert not (await ops.range(prefix=b"redis/")).records
+
+
+async def test_other_text_under_the_name_of_a_script_does_not_run(tmp_path: Path) -> None:
+    async with closed_gateway(tmp_path) as (gateway, ops):
+        sha = sha1(b"return 1", usedforsecurity=False).hexdigest()
+        await ops.put(b"redis/*scripts/" + sha.encode(), b"return redis.call('flushall')")
+        line = await logged_in(gateway, "first")
+        assert (await line.run("EVALSHA", sha, "0")).startswith("NOSCRIPT")
+        assert await line.run("SCRIPT", "EXISTS", sha) == [0]
+
+
+async def test_patterns_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.redis.gateway.channels.PATTERNS_WEIGHT_MAX", 3000)
+    async with closed_gateway(tmp_path) as (gateway, _):
+        first, second, other = [await logged_in(gateway, name) for name in ("first", "second", "first")]
+        endless, costly = b"*" + b"a" * 100_000 + b"b*", b"*" + b"a" * 1000 + b"b*"
+        for command in ("PSUBSCRIBE", "PUBSUB CHANNELS", "CONFIG GET", "FUNCTION LIST LIBRARYNAME"):
+            assert "at most 1024 bytes" in await first.run(*command.split(), endless)
+        assert await first.run("PSUBSCRIBE", costly) == [b"psubscribe", costly, 1]
+        assert "too many patterns" in await first.run("PSUBSCRIBE", costly + b"c")
+        assert await second.run("PSUBSCRIBE", "a*") == [b"psubscribe", b"a*", 1]
+        assert await other.run("PUBLISH", b"a" * 200_000, "") == 0
+        assert await other.run("PUBLISH", b"a" * 1000 + b"b", "") == 2
+        await first.run("SUBSCRIBE", b"a" * 200_000)
+        assert "too many names" in await other.run("PUBSUB", "CHANNELS", costly)
+
+
+def test_the_cursors_of_one_key_do_not_push_out_those_of_others() -> None:
+    cursors = Cursors(count(1).__next__)
+    number = cursors.to_number("first", b"name")
+    for _ in range(100):
+        cursors.to_number("second", bytes(1_000_000))
+    assert cursors.to_name("first", number) == b"name"
+    assert cursors.to_name("second", b"2") == b""

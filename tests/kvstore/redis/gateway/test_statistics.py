@@ -1,0 +1,151 @@
+"""INFO and DBSIZE tell the truth, cheaply, and only to those who may know it."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest import mock
+
+import hiredis
+import pytest
+from msgspec.structs import replace
+
+from kvstore.protocol.errors import Unavailable
+from kvstore.protocol.model import ANYBODY, Block, Delete, Put, RunCommands, SetAccess
+from kvstore.redis import answers
+from kvstore.redis.gateway.statistics import Statistics
+from kvstore.redis.gateway.store import Store
+from kvstore.redis.storage.database import decode_record
+from kvstore.state.access.keys import NODE
+from kvstore.state.mvcc import Records
+from kvstore.state.storage import layout
+from tests.kvstore.redis.gateway.test_gateway import client, gateway
+from tests.kvstore.redis.test_state import ROOT, Node, block
+from tests.kvstore.state.model import Call
+from tests.patience import until
+from tests.stores import embedded_store
+
+_COMMANDS = (
+    "SET k v | SET k v PX 20 | DEL k | PEXPIRE k 5 | PEXPIRE k 90 | PERSIST k | RENAME k j | MOVE k 11 | SADD k a | "
+    "SREM k a | SELECT 11 | _EXPIRE | FLUSHDB | HSET k f " + "v" * 5000
+).split(" | ")
+
+
+def counts_of(node: Node) -> Any:
+    reader = hiredis.Reader()
+    reader.feed(node.look(Block(0, 2, answers.STATISTICS))[0])
+    return reader.gets()
+
+
+def counted_slowly(node: Node) -> Any:
+    records = {key: node.value(key) or b"" for key in filter(lambda key: key.startswith(ROOT), node.keys())}
+    databases = []
+    for number in (0, 11):
+        found = [decode_record(value) for key, value in records.items() if key.startswith(ROOT + b"%d/" % number)]
+        databases += [[number, len(found), sum(one.deadline_ms > 0 for one in found)]] if found else []
+    return [sum(len(key) + len(value) + layout.HEADER_BYTES for key, value in records.items()), databases]
+
+
+def test_the_counts_are_those_of_the_records_after_any_commands() -> None:
+    node, chance = Node(), Random(1)
+    node.do(Put(b"shop/0/k", b"not a key of Redis"))
+    for _ in range(150):
+        node.now_ms += chance.randrange(10)
+        blocks = [
+            block(*[one.replace(" k", f" {chance.choice('kjihg')}") for one in chance.choices(_COMMANDS, k=3)])
+            for _ in range(2)
+        ]
+        sizes = node.run(*blocks, block("SET new 1", "DEL g", "DBSIZE"))[-1]
+        assert counts_of(node) == counted_slowly(node)
+        assert sizes.endswith(b":%d\r\n" % counts_of(node)[1][0][1])
+    node.do(Delete(ROOT + b"0/new"))
+    node.restart()
+    assert counts_of(node) == counted_slowly(node)
+
+
+def test_keys_are_only_read_if_the_state_was_written_without_counts() -> None:
+    node, decode = Node(), layout.decode_position
+    node.run(block("SET a 1", "SET b 1 EX 9"))
+    with mock.patch.object(layout, "decode_position", lambda packed: replace(decode(packed), redis_counts=None)):
+        node.restart()
+    node.run(block("SET c 1"))
+    with mock.patch("kvstore.redis.node.redis_counts.after", side_effect=AssertionError):
+        node.restart()
+    with mock.patch.object(Records, "scan", side_effect=AssertionError):
+        assert counts_of(node)[1] == [[0, 3, 1]]
+        assert node.look(block("DBSIZE")) == node.run(block("DBSIZE")) == [b":3\r\n"]
+
+
+def test_entries_of_earlier_versions_get_their_old_answers() -> None:
+    node = Node()
+    node.run(block("SET a 1 PX 5"))
+    node.now_ms += 5
+    old = node.do(RunCommands(ROOT, (block("DBSIZE"), block("_STATISTICS"))), version=9).answers
+    assert old[0] == b":0\r\n"
+    assert old[1].startswith(b"-ERR unknown command")
+
+
+def test_an_access_key_gets_only_the_counts_of_what_it_may_read() -> None:
+    node = Node()
+    node.run(block("SET own 1", "SET other 1", "SELECT 1", "SET a 1", "SELECT 10", "SET a 1"))
+    node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
+    node.apply(Call(SetAccess(ANYBODY, is_new=True, read=(b"redis/1/", b"redis/0/own")), actor=NODE))
+    assert counts_of(node) == [None, [[1, 1, 0]]]
+
+
+async def test_info_counts_keys_clients_commands_errors_and_bytes(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
+        await redis.config_resetstat()
+        for is_transaction in (False, True):
+            pipe = redis.pipeline(transaction=is_transaction)
+            pipe.set("a", "\r\n-NO error" + "x" * 5000, ex=100).get("a").llen("a").execute_command("sEt", "b", 1)
+            *_, inside = await pipe.info("keyspace").execute(raise_on_error=False)
+            assert inside == {"db0": {"keys": 2, "expires": 1, "avg_ttl": 0}}
+            await redis.delete("b")
+        await redis.pipeline(False).execute_command("NOPE").execute_command("GET").execute(raise_on_error=False)
+        waiting = asyncio.create_task(redis.blpop(["jobs"], 0))
+        await until(lambda: any(one.cancel_wait for one in opened.connections.by_id.values()))
+        info = await redis.info("all")
+        await redis.rpush("jobs", 1)
+        await waiting
+        calls = {name[8:]: one for name, one in info.items() if name.startswith("cmdstat_")}
+        assert [calls["set"]["calls"], calls["get"]["calls"], calls["get"]["rejected_calls"]] == [4, 2, 1]
+        assert calls["llen"]["failed_calls"] == info["errorstat_WRONGTYPE"]["count"] == 2
+        assert "nope" not in calls
+        assert "errorstat_NO" not in info
+        assert info["total_commands_processed"] == sum(one["calls"] for one in calls.values())
+        assert (info["connected_clients"], info["blocked_clients"]) == (2, 1)
+        assert 5000 < info["used_memory"] < 5300
+        assert 10_000 < info["total_net_input_bytes"] < 12_000
+        assert 10_000 < info["total_net_output_bytes"] < 12_000
+
+        with mock.patch.object(store, "run_commands", side_effect=Unavailable("no leader")):
+            assert (await redis.info())["db0"] == info["db0"], "it answers with the last counts"
+
+
+async def test_an_access_key_with_few_rights_sees_only_its_own_statistics(tmp_path: Path) -> None:
+    async with (
+        embedded_store(tmp_path / "store") as store,
+        gateway(store) as opened,
+        client(opened) as other,
+        client(opened) as redis,
+    ):
+        await other.set("a", 1)
+        opened.connections.by_id[await redis.client_id()].admit(Store(store, ROOT, Random(1), "shop"), "shop")
+        await redis.get("a")
+        with mock.patch("kvstore.redis.node.redis_counts.shown", return_value=b"*2\r\n$-1\r\n*0\r\n"):
+            info = await redis.info("all")
+        assert [name for name in info if name.startswith(("cmdstat", "db", "used", "pubsub"))] == ["cmdstat_get"]
+        assert info["connected_clients"] == info["total_commands_processed"] == info["total_connections_received"] == 1
+        with pytest.raises(Exception, match="only an admin key"):
+            await redis.config_resetstat()
+        assert {"cmdstat_get", "cmdstat_set"} <= set(await other.info("commandstats"))
+
+
+def test_made_up_names_and_codes_take_no_memory() -> None:
+    statistics = Statistics({b"EVAL"})
+    for number in range(1000):
+        statistics.count([[b"C%d" % number], [b"eval"]], b"-ERR unknown\r\n-E%d made up\r\n" % number, 0)
+    assert (list(statistics.calls), len(statistics.errors), statistics.errors.total()) == ([b"EVAL"], 128, 2000)

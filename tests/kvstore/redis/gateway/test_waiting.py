@@ -1,0 +1,65 @@
+"""Clients that wait for a key, when the key becomes something else."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from typing import Any
+
+import pytest
+from redis.exceptions import ResponseError
+
+from tests.cluster.harness import until
+from tests.kvstore.redis.gateway.test_gateway import client, gateway
+from tests.patience import PATIENCE_S
+from tests.stores import embedded_store
+
+READS = "XREADGROUP GROUP g me BLOCK 0 STREAMS s >"
+
+
+@pytest.mark.parametrize(
+    ("waiting", "changes", "reply"),
+    [
+        ("BLPOP a b 0", ["SET a text", "RPUSH b x"], ["b", "x"]),
+        ("BZPOPMIN a b 0", ["SET a text", "ZADD b 1 x"], ["b", "x", 1.0]),
+        ("BLMOVE a b LEFT LEFT 0", ["SET a text", "DEL a", "RPUSH a x"], "x"),
+        ("BLMOVE a b LEFT LEFT 0", ["SET b text", "RPUSH a x"], "WRONGTYPE Operation against"),
+        ("XREAD BLOCK 0 STREAMS s t $ $", ["SET s text", "XADD t 7 f v"], {"t": [["7-0", ["f", "v"]]]}),
+        (READS, ["DEL s"], "UNBLOCKED the stream key no longer exists"),
+        (READS, ["SET s text"], "UNBLOCKED the stream key no longer exists"),
+        (READS, ["XGROUP DESTROY s g"], "NOGROUP the consumer group this client was blocked on no longer exists"),
+        (READS, ["RENAME s t"], "UNBLOCKED the stream key no longer exists"),
+    ],
+)
+async def test_a_key_changes_its_type(tmp_path: Path, waiting: str, changes: list[str], reply: object) -> None:
+    async with (
+        embedded_store(tmp_path / "store") as store,
+        gateway(store) as opened,
+        client(opened) as redis,
+        client(opened) as other,
+    ):
+        if waiting == READS:
+            await other.xgroup_create("s", "g", mkstream=True)
+        waits = asyncio.ensure_future(_reply(redis, waiting))
+
+        async def is_blocked() -> bool:
+            return any(one.cancel_wait is not None for one in opened.connections.by_id.values())
+
+        await until(is_blocked, PATIENCE_S, "the client waits", poll_s=0.005)
+        for change in changes:
+            await other.execute_command(*change.split())
+        found = await asyncio.wait_for(waits, PATIENCE_S)
+        assert found == reply or (isinstance(reply, str) and str(found).startswith(reply))
+        if str(found).startswith("WRONGTYPE"):
+            assert await other.lrange("a", 0, -1) == ["x"]
+
+
+async def _reply(redis: Any, command: str) -> object:
+    """Return the reply, or the text of the error."""
+    name, *args = command.split()
+    # Without a callback for the command, redis-py returns the reply as it is.
+    redis.response_callbacks.pop(name, None)
+    try:
+        return await redis.execute_command(name, *args)
+    except ResponseError as error:
+        return str(error)

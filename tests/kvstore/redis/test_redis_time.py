@@ -1,0 +1,174 @@
+"""Redis time, from the clocks of three voters to the keys in a state. The leader is `a`."""
+
+from __future__ import annotations
+
+from typing import Any, cast
+
+import pytest
+from msgspec import Raw
+
+from kvstore.protocol import codec, versions
+from kvstore.protocol.model import Block, RunCommands
+from kvstore.raft.clocks import Bounds, Clocks
+from kvstore.redis import answers
+from kvstore.redis.node.redis_clock import RedisClock
+from kvstore.redis.storage.database import REDIS_ROOT, decode_record
+from kvstore.state.machine import DATA
+from tests.kvstore.state.node import StateNode
+
+START_MS = 1_800_000_000_000
+HOUR_MS = 3_600_000
+
+
+class Cluster:
+    def __init__(self, up: str = "abc", **wrong_ms: int) -> None:
+        self.node = StateNode()
+        self.real_ms = self.log_time_ms = START_MS
+        self.version = versions.VERSION
+        self.up, self.wrong_ms = up, wrong_ms
+        self.outage(0)
+
+    def monotonic(self) -> float:
+        return (self.real_ms - START_MS) / 1000
+
+    def wall_ms(self, name: str = "a") -> int:
+        return self.real_ms + self.wrong_ms.get(name, 0)
+
+    def real_time(self) -> Bounds | None:
+        return self.clocks.bounds(self.monotonic(), self.wall_ms())
+
+    def outage(self, seconds: int) -> None:
+        self.real_ms += seconds * 1000
+        self.node.restart()
+        self.clocks = Clocks("a")
+        self.clocks.voters = set("abc")
+        self.clock = RedisClock(cast(Any, self), cast(Any, self))
+        self.clock.observe(self.node.machine.redis_time)
+        self.ask()
+
+    def ask(self) -> None:
+        round_id = self.clocks.begin_round(self.monotonic(), self.wall_ms())
+        for name in self.up:
+            self.clocks.answered(name, round_id, self.wall_ms(name), self.monotonic())
+
+    def wait(self, seconds: int) -> None:
+        for _ in range(seconds):
+            self.real_ms += 1000
+            self.log_time_ms += 1000
+            self.ask()
+
+    def write(self, command: str) -> Any:
+        """Return the encoded result of a command that goes through the log."""
+        item = codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(request(command))))
+        stamp = self.clock.stamp() if self.version >= versions.WITH_REDIS_LOAD else None
+        machine = self.node.machine
+        payload = codec.encode_batch(self.log_time_ms, [item], self.version, stamp)
+        (result,) = machine.apply(machine.applied_index + 1, 1, DATA, payload)
+        self.clock.observe(machine.redis_time)
+        return codec.decode_result(result)
+
+    def read(self, command: str) -> bytes:
+        """Return the answer to a read, as a gateway gets it."""
+        result: Any = codec.decode_result(self.node.machine.run_commands(request(command), 0, self.clock.now_ms()))
+        return bytes((self.write(command) if result.answers == (answers.NEEDS_LOG,) else result).answers[0])
+
+    def ttl(self, key: str) -> int:
+        return int(self.read(f"TTL {key}")[1:])
+
+    def time_s(self) -> int:
+        return int(self.read("TIME").split()[2])
+
+
+def request(command: str) -> RunCommands:
+    return RunCommands(REDIS_ROOT, (Block(0, 3, (tuple(command.encode().split()),)),))
+
+
+WRONG = [{name: sign * HOUR_MS} for name in "ab" for sign in (1, -1)]
+
+
+@pytest.mark.parametrize("wrong_ms", [{}, *WRONG], ids=str)
+def test_an_outage_counts_for_the_first_read_even_with_one_wrong_clock(wrong_ms: dict[str, int]) -> None:
+    cluster = Cluster(**wrong_ms)
+    cluster.write("SET lock 1 EX 15")
+    cluster.write("SET other 1 EX 100")
+    cluster.outage(33)
+    assert (cluster.ttl("other"), cluster.ttl("lock")) == (67, -2)
+    assert abs(cluster.time_s() - cluster.real_ms // 1000) <= 1
+    cluster.write(f"SET soon 1 EXAT {cluster.real_ms // 1000 + 5}")
+    assert cluster.ttl("soon") == 5
+
+
+@pytest.mark.parametrize("wrong_ms", WRONG, ids=str)
+@pytest.mark.parametrize("outage_s", [0, 33])
+def test_one_wrong_clock_of_two_ends_nothing_early(wrong_ms: dict[str, int], outage_s: int) -> None:
+    cluster = Cluster("ab")
+    cluster.write("SET before 1 EX 100")
+    cluster.wrong_ms = wrong_ms
+    cluster.outage(outage_s)
+    cluster.write("SET meanwhile 1 EX 20")
+    cluster.write("SET short 1 EX 2")
+    cluster.wait(3)
+    assert (cluster.ttl("meanwhile"), cluster.ttl("short")) == (17, -2)
+    assert cluster.ttl("before") >= 97 - outage_s
+    cluster.write("INCR before")
+    cluster.up = "abc"
+    cluster.wait(1)
+    assert abs(cluster.time_s() - cluster.real_ms // 1000) <= 1
+    assert (cluster.ttl("meanwhile"), cluster.ttl("before"), cluster.ttl("short")) == (16, 96 - outage_s, -2)
+
+
+def test_clocks_that_are_wrong_one_after_the_other_are_not_a_majority() -> None:
+    cluster = Cluster(b=HOUR_MS)
+    cluster.write("SET lock 1 EX 15")
+    cluster.wrong_ms = {"a": HOUR_MS}
+    assert cluster.ttl("lock") == 15
+    cluster.up = "ac"
+    cluster.wait(4)
+    assert cluster.ttl("lock") == 11
+
+
+def test_keys_still_expire_after_all_clocks_have_gone_back() -> None:
+    cluster = Cluster(a=HOUR_MS, b=HOUR_MS, c=HOUR_MS)
+    cluster.write("SET lock 1 EX 5")
+    ahead_s, cluster.wrong_ms = cluster.time_s(), {}
+    cluster.wait(6)
+    assert (cluster.ttl("lock"), cluster.time_s()) == (-2, ahead_s + 5)
+
+
+def test_commands_wait_until_a_majority_has_shown_its_clocks() -> None:
+    cluster = Cluster()
+    cluster.write("SET lock 1 EX 15")
+    cluster.up = "a"
+    cluster.outage(33)
+    assert cluster.clock.now_ms() is None
+    assert cluster.write("GET lock").code == "overloaded"
+
+
+def test_keys_from_before_an_upgrade_keep_the_time_that_they_have_left() -> None:
+    cluster = Cluster()
+    cluster.version = versions.WITH_REDIS_LOAD - 1
+    cluster.outage(3600)
+    cluster.write("SET old 1 EX 100")
+    cluster.wait(10)
+    cluster.version = versions.VERSION
+    assert (cluster.ttl("old"), cluster.time_s()) == (90, cluster.real_ms // 1000)
+    # A script gets the record, and must not find it expired.
+    record = cluster.read("_RECORDS old").split(b"\r\n")[3]
+    assert decode_record(record).deadline_ms == cluster.real_ms + 90_000
+    cluster.write("_EXPIRE")
+    cluster.outage(33)
+    assert cluster.ttl("old") == 57
+    cluster.wait(57)
+    assert cluster.write("_EXPIRE").answers == (b":1\r\n",)
+
+
+def test_a_read_takes_no_leap_that_the_log_has_not_taken() -> None:
+    """A follower may reach other clocks than the leader. A script would count its times to live from their time."""
+    cluster = Cluster(up="ab", b=HOUR_MS, c=HOUR_MS)
+    cluster.write("SET k 1")
+    assert cluster.clock.now_ms() is not None
+    cluster.up = "abc"
+    cluster.wait(1)
+    assert cluster.clock.now_ms() is None
+    cluster.write("SET k 2")
+    assert abs((cluster.clock.now_ms() or 0) - cluster.wall_ms("b")) < 1000
