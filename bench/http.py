@@ -29,13 +29,13 @@ from bench.results import BenchError, Measurement, Report, Threshold, median_per
 from bench.shop import Shop
 from bench.websystem import SKU, WebSystem, Workload
 from bench.wrk import Wrk
-from services.shared.web.tokens import Audience
+from services.shared.auth.tokens import Audience
 
 OURS = "kvstore's services (3 nodes)"
 CONNECTIONS = 64
 # Tokens are valid for 600 s. A round measures five systems, and starting each takes some more seconds.
 _WINDOW_MAX_S = 60.0
-# Each process verifies each token once, then remembers it (services/shared/web/tokens.py says how many). With a
+# Each process verifies each token once, then remembers it (services/shared/auth/tokens.py says how many). With a
 # thousand users, both processes know all tokens when the warm-up ends. So the window measures the normal state.
 _USERS_MAX = 8000
 _SCRIPT = Path(__file__).with_name("http.lua")

@@ -13,11 +13,11 @@ from pathlib import Path
 from argon2 import PasswordHasher
 from msgspec import Struct
 
+from services.shared.auth.tokens import Audience, Role
 from services.shared.private_files import private
 from services.shared.store.ids import Ids, now_ms
-from services.shared.web.tokens import Audience, Role
+from services.users.authentication.signing_keys import KeyRing
 from services.users.records import User
-from services.users.signing_keys import KeyRing
 
 
 class Customer(Struct, frozen=True):
@@ -41,7 +41,7 @@ class People(Struct, frozen=True):
 
 
 def make(count: int) -> People:
-    """Return `count` customers. Their tokens are valid for `services.shared.web.tokens.TOKEN_TTL_S` seconds from
+    """Return `count` customers. Their tokens are valid for `services.shared.auth.tokens.TOKEN_TTL_S` seconds from
     now."""
     ring = KeyRing.new()
     # Nobody signs in here, so one password hash is enough. Two thousand hashes would take minutes.

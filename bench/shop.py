@@ -35,14 +35,14 @@ from bench.websystem import (
     wait_ready,
 )
 from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
+from services.shared.auth.public_keys import COPY_KEY
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
-from services.shared.web.public_keys import COPY_KEY
-from services.users.accounts import account_puts
+from services.users.accounts.accounts import account_puts
+from services.users.authentication.signing_keys import SIGNING_KEYS
 from services.users.email_index import email_key
-from services.users.signing_keys import SIGNING_KEYS
 
 _SERVICES = {Workload.ORDERS: "orders", Workload.USERS: "users"}
 _ACCOUNTS_AT_ONCE = 100  # an account takes six operations, and a transaction may have 1,024

@@ -32,9 +32,9 @@ from bench.pages import HIDDEN
 from bench.processes import Server, free_ports
 from bench.results import BenchError, percentile
 from bench.websystem import wait_ready
-from services.contracts.product_lists import Sort
+from services.contracts.catalogue.product_lists import Sort
+from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
-from services.shared.web.tokens import Role
 from services.users.service import create_staff
 
 _P95_MS_MAX = 100.0

@@ -14,7 +14,7 @@ from itertools import accumulate, product
 import msgspec
 
 from services.orders.catalogue.inputs import ProductInput, VariantInput
-from services.orders.order.records import ShipTo
+from services.orders.records.orders import ShipTo
 from services.tools.seed.people import user
 
 CURRENCY = "EUR"

@@ -19,8 +19,8 @@ from bench.large_shop import contents
 from services.contracts.states import OrderState
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput
-from services.orders.order.draft import creation
-from services.orders.order.records import Order, OrderLine, StockHeld
+from services.orders.records.orders import Order, OrderLine, StockHeld
+from services.orders.rules.draft import creation
 from services.orders.staff.index import OrderIndex
 from services.shared.store.ids import first_id, now_ms, order_number
 from services.shared.store.owners import Service

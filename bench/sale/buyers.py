@@ -22,8 +22,8 @@ from bench.sale.connections import Connections
 from bench.sale.orders import Order
 from services.contracts.states import AT_THE_PROVIDER
 from services.orders.payments.results import WAIT_MAX_S
-from services.shared.web.tokens import TOKEN_TTL_S, Role
-from services.users.signing_keys import KeyRing
+from services.shared.auth.tokens import TOKEN_TTL_S, Role
+from services.users.authentication.signing_keys import KeyRing
 
 _FIRST_USER_ID = 10**15  # as long as real ids, and the same in every run: an aged shop knows its customers
 _ADDRESS = b'{"name":"Customer %d","line1":"%d Bell Yard","city":"London","postal_code":"WC2A 2JR","country":"GB"}'

@@ -29,8 +29,8 @@ from bench.sale.connections import Connections
 from bench.sale.orders import Demand, Order
 from bench.sale.system import COUPON, SaleSystem, Setup, WithDocuments
 from services.shared.events.signatures import new_secret
-from services.shared.web.connections import raise_descriptor_limit
-from services.users.signing_keys import KeyRing
+from services.shared.http.connections import raise_descriptor_limit
+from services.users.authentication.signing_keys import KeyRing
 
 WORKLOAD = "paid sales"
 BUYERS = 256

@@ -26,21 +26,21 @@ from bench.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.system import COUPON, Product, Setup
 from bench.websystem import CURRENCY, STOCK, wait_ready
-from services.orders.invoices.records import WAITING
-from services.orders.order.records import decode_order
+from services.orders.records.invoices import WAITING
+from services.orders.records.orders import decode_order
+from services.shared.auth.public_keys import COPY_KEY
+from services.shared.auth.tokens import Role
 from services.shared.private_files import access_key
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
-from services.shared.web.public_keys import COPY_KEY
-from services.shared.web.tokens import Role
 from services.shared.work.jobs import MAIL_JOB, queue_of
 from services.tools.access_keys import give_access
 from services.tools.audit.orders import ORDERS
 from services.tools.audit.run import Report
 from services.tools.seed.prices import INVOICING
-from services.users.signing_keys import SIGNING_KEYS
+from services.users.authentication.signing_keys import SIGNING_KEYS
 
 _PRODUCTS_AT_ONCE = 16
 _JOBS_MAX = 10  # an idle shop has only the few jobs that never end

@@ -9,7 +9,7 @@ from typing import Protocol, runtime_checkable
 
 from msgspec import Struct
 
-from services.users.signing_keys import KeyRing
+from services.users.authentication.signing_keys import KeyRing
 
 COUPON = "BENCH"
 

@@ -21,9 +21,9 @@ from babel import Locale
 from msgspec import Meta, Struct
 
 from services.contracts.postal_codes import PostalCodes, cleaned
+from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
-from services.shared.web.bodies import Name, RequestBody
 
 # CLDR also has two-letter codes for groups of countries, for parts of a country, and for tests. They are left out here.
 # The remaining codes are those of ISO 3166-1, and XK: ISO has no code for Kosovo, but people there get mail.

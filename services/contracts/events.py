@@ -10,7 +10,7 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from services.contracts.catalogue import escaped
+from services.contracts.catalogue.products import escaped
 from services.contracts.states import ORDER, PAYMENT, REFUND, RETURN, SHIPMENT
 from services.shared.store.ids import ID_MAX, Id
 

@@ -14,11 +14,11 @@ import msgspec
 import structlog
 from msgspec import Struct
 
-from services.contracts.obstacles import Survey
-from services.shared.mail.writing import SHOP_NAME
+from services.contracts.catalogue.obstacles import Survey
+from services.shared.emails.writing import SHOP_NAME
+from services.shared.http.connections import outgoing
 from services.shared.store.ids import Timestamp
 from services.shared.store.sealing import Personal
-from services.shared.web.connections import outgoing
 
 NAME_CHARS_MAX: Final = 60  # it fits into the head of a page on a phone, in two lines
 TEXT_CHARS_MAX: Final = 60_000  # some twenty printed pages

@@ -7,8 +7,8 @@ from typing import Annotated, Final
 from msgspec import Meta, Struct
 
 from services.contracts.addresses import PostalAddress
+from services.shared.auth.tokens import Role
 from services.shared.store.ids import Id, Timestamp
-from services.shared.web.tokens import Role
 
 
 class AccountBody(Struct, frozen=True):

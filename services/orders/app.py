@@ -17,64 +17,64 @@ from msgspec import Struct
 import kvstore
 from services.contracts.events import ORDER_TYPES
 from services.contracts.shop import KnownShop
-from services.orders.api import OrderEndpoints
-from services.orders.catalogue.api import CategoryApi, ProductApi, SearchApi, SkuApi
-from services.orders.catalogue.api_stock import StockApi
+from services.orders.api.carts import CartApi
+from services.orders.api.event_stream import EventFeed
+from services.orders.api.fulfilment import FulfilmentEndpoints
+from services.orders.api.import_export import TransferApi
+from services.orders.api.invoices import InvoiceApi
+from services.orders.api.orders import OrderEndpoints
+from services.orders.api.payments import PaymentEndpoints, WebhookEndpoints
+from services.orders.api.prices_and_coupons import PriceApi
+from services.orders.api.products import CategoryApi, ProductApi, SearchApi, SkuApi
+from services.orders.api.restore import RestoreEndpoints
+from services.orders.api.settings import ShopApi
+from services.orders.api.staff import DeskEndpoints, NoteEndpoints
+from services.orders.api.stock import StockApi
 from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.images import Pictures
 from services.orders.catalogue.limits import Limits
-from services.orders.catalogue.pictures import Pictures
-from services.orders.catalogue.search import ProductSearch
-from services.orders.catalogue.transfer.api import TransferApi
-from services.orders.checkout.api import CartApi
+from services.orders.catalogue.search.search import ProductSearch
 from services.orders.checkout.bodies import Quotes
 from services.orders.checkout.budget import UnpaidBudget
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
-from services.orders.erasure_reports import ErasureReports
-from services.orders.event_stream import EventFeed
-from services.orders.export import ExportEndpoints
-from services.orders.fulfilment.api import FulfilmentEndpoints
-from services.orders.invoices.api import InvoiceApi
-from services.orders.mails.owner import keep_summing_up
-from services.orders.mails.sending import OrderMails
+from services.orders.emails.owner import keep_summing_up
+from services.orders.emails.sending import OrderMails
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
-from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.restores import read_restore, watch_for_restores
-from services.orders.order.texts import open_texts
-from services.orders.payments.api import PaymentEndpoints, WebhookEndpoints
 from services.orders.payments.declines import Declines
-from services.orders.payments.loading import OpenProvider, open_sandbox
-from services.orders.payments.methods import PaymentMethods
 from services.orders.payments.results import PaymentResults
-from services.orders.prices.api import PriceApi
 from services.orders.prices.pricing import Pricing
-from services.orders.shop.api import ShopApi
-from services.orders.shop.records import read_shop
-from services.orders.staff.api import DeskEndpoints, NoteEndpoints
-from services.orders.staff.api_restore import RestoreEndpoints
+from services.orders.privacy.erasure_reports import ErasureReports
+from services.orders.privacy.export import ExportEndpoints
+from services.orders.providers.loading import OpenProvider, open_sandbox
+from services.orders.providers.methods import PaymentMethods
+from services.orders.records.public_events import EVENT_LOG
+from services.orders.records.restores import read_restore, watch_for_restores
+from services.orders.records.settings import read_shop
+from services.orders.records.texts import open_texts
 from services.orders.staff.index import OrderIndex
 from services.orders.staff.notes import OrderNotes
 from services.orders.staff.search import OrderSearch
 from services.orders.user_events import UserEventEndpoints
+from services.shared.api.audit_api import AuditEndpoints
+from services.shared.api.endpoints import Api
+from services.shared.auth.public_keys import FetchedKeys
+from services.shared.auth.tokens import Tokens
 from services.shared.customer_keys import beside, keep_unlocked, keys_checked
+from services.shared.emails.mailers import Mailer
+from services.shared.emails.writing import Templates
 from services.shared.events.api import add_event_endpoints
 from services.shared.events.delivery import Delivery
 from services.shared.events.sending import Networks
-from services.shared.mail.mailers import Mailer
-from services.shared.mail.writing import Templates
+from services.shared.http.in_flight import STATE
+from services.shared.http.limits import Allowance, Limit
+from services.shared.http.streams import Streams
+from services.shared.serving.app import METRICS, new_app
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
-from services.shared.web.app import METRICS, new_app
-from services.shared.web.audit_api import AuditEndpoints
-from services.shared.web.endpoints import Api
-from services.shared.web.in_flight import STATE
-from services.shared.web.limits import Allowance, Limit
-from services.shared.web.logs import AccessLog
-from services.shared.web.public_keys import FetchedKeys
-from services.shared.web.streams import Streams
-from services.shared.web.tokens import Tokens
+from services.shared.telemetry.logs import AccessLog
 from services.shared.work.api import WorkEndpoints
 
 PAY_WITHIN_S: Final = 30 * 60.0  # time enough to find a card and to confirm the payment on a bank's page

@@ -23,11 +23,11 @@ from services.shared.command_line import (
     serving_options,
     webhook_network_option,
 )
+from services.shared.emails.options import mail_options, open_mail
 from services.shared.local_shop import ORDERS_PORT, SANDBOX_URL, USERS_URL
-from services.shared.mail.options import mail_options, open_mail
 from services.shared.options import print_done
+from services.shared.serving.serve import check_service_url
 from services.shared.store.owners import Service
-from services.shared.web.serve import check_service_url
 
 
 def provider_options(command: F) -> F:
@@ -116,8 +116,8 @@ def main(
       SANDBOX_PSP_WEBHOOK_SECRETS  the same
     """
     from services.orders.app import Settings, create_app
-    from services.orders.mails.contents import EXAMPLES
-    from services.orders.payments.loading import load_providers
+    from services.orders.emails.template_values import EXAMPLES
+    from services.orders.providers.loading import load_providers
     from services.shared.events.signatures import users_secrets
 
     if users_url:
@@ -168,9 +168,9 @@ def worker(
     A worker is a part of the order service. It needs the same ORDERS_MASTER_KEY or ORDERS_KEY_SERVICE, and the same
     secrets of the payment providers.
     """
-    from services.orders.payments.loading import load_providers
+    from services.orders.providers.loading import load_providers
     from services.orders.worker import Listener, run_worker
-    from services.shared.web.logs import configure_logs
+    from services.shared.telemetry.logs import configure_logs
 
     configure_logs("worker")
     listener = Listener(metrics_host, metrics_port, insecure) if metrics_port is not None else None

@@ -1,6 +1,6 @@
 """The handlers of the order service's jobs: they talk to the payment provider, and let orders expire.
 
-`services/orders/payments/provider.py` has the rules for callers of a provider. This module keeps them as follows:
+`services/orders/providers/provider.py` has the rules for callers of a provider. This module keeps them as follows:
 - A request's key and content are in the payment's record before the request is sent, and never change after that.
 - If a request may have been sent before, ask the provider for its result first. If there is none, send the same
   request. A worker that dies records nothing, so the age of the request decides (`_result_of`).
@@ -29,9 +29,8 @@ from kvstore import Again, Job, JobRun, Park
 from services.contracts import credit
 from services.contracts.orders import CaptureMode
 from services.contracts.states import TAKEN, OrderState, PaymentState, RefundState
-from services.orders.catalogue.transfer.imports import IMPORT_JOB, Imports
+from services.orders.catalogue.import_export.imports import IMPORT_JOB, Imports
 from services.orders.checkout.budget import UnpaidBudget
-from services.orders.erasure import FORGET_CUSTOMER, forget_customer, forget_order
 from services.orders.fulfilment.blocks import HOLD_BLOCKED_JOB, hold_orders_of_blocked
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, deliver_old_parcels
 from services.orders.invoices.issuing import (
@@ -42,26 +41,16 @@ from services.orders.invoices.issuing import (
     issue_documents,
     issue_failed,
 )
-from services.orders.invoices.records import ISSUE_JOB
-from services.orders.order.draft import (
-    EXPIRY_JOB,
-    FORGET_ORDER,
-    PAYMENT_JOB,
-    REFUND_JOB,
-    Draft,
-    FullOrder,
-    copied_order,
-)
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import Payment
-from services.orders.order.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
-from services.orders.payments import payment_rules, reconciliation_rules
-from services.orders.payments.adapters.credit import StoreCredit
 from services.orders.payments.changes import CHANGES_JOB, read_changes
 from services.orders.payments.inbox import Inbox
-from services.orders.payments.loading import by_name
-from services.orders.payments.pace import Pace
-from services.orders.payments.provider import (
+from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
+from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
+from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer, forget_order
+from services.orders.providers.credit import StoreCredit
+from services.orders.providers.loading import by_name
+from services.orders.providers.pace import Pace
+from services.orders.providers.provider import (
     Ability,
     Authorise,
     Capture,
@@ -81,12 +70,23 @@ from services.orders.payments.provider import (
     Void,
     request_key,
 )
-from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, reconcile_page
-from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB, UnknownPayments
-from services.shared.mail.mailers import MAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
+from services.orders.records.invoices import ISSUE_JOB
+from services.orders.records.orders import Payment
+from services.orders.records.restores import LIST_PAYMENTS_JOB, PAUSE_MS, read_restore
+from services.orders.rules import payment_rules, reconciliation_rules
+from services.orders.rules.draft import (
+    EXPIRY_JOB,
+    FORGET_ORDER,
+    PAYMENT_JOB,
+    REFUND_JOB,
+    Draft,
+    FullOrder,
+    copied_order,
+)
+from services.shared.emails.mailers import MAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
-from services.shared.web.tracing import call, join, traceparent
+from services.shared.telemetry.tracing import call, join, traceparent
 from services.shared.work import jobs
 from services.shared.work.worker import Handler, Worker
 

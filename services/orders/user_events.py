@@ -2,8 +2,8 @@
 
 | event | is written, below `orders/` |
 |---|---|
-| `session.ended` | the session's marks (`services/shared/web/ended_sessions.py`) |
-| `session.all_ended` | the marks that refuse all older tokens, and the restore (`order/restores.py`) |
+| `session.ended` | the session's marks (`services/shared/auth/ended_sessions.py`) |
+| `session.all_ended` | the marks that refuse all older tokens, and the restore (`records/restores.py`) |
 | `account.blocked`, `account.unblocked` | the mark of the mailbox, and the job of `fulfilment/blocks.py` |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
 | `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no mark: it may run twice |
@@ -30,21 +30,21 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts import events
-from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.fulfilment.blocks import follow_account
-from services.orders.order.draft import FORGET_ORDER
-from services.orders.order.restores import RESTORE_KEY, Lost, read_restore, restore_in
+from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.records.restores import RESTORE_KEY, Lost, read_restore, restore_in
+from services.orders.rules.draft import FORGET_ORDER
+from services.shared.api.endpoints import Call, post
+from services.shared.auth.ended_sessions import EndedSessions
 from services.shared.events.envelope import Event, decode_event, is_event_id, is_not_before
 from services.shared.events.rounds import AFTER_HEADER, NO_EVENT, REWIND_HEADER
 from services.shared.events.signatures import BadSignature, verify
+from services.shared.http.in_flight import read_body
 from services.shared.problems import Problem
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import erased_key
 from services.shared.store.records import encode, write
 from services.shared.store.sessions import signed_out_key
-from services.shared.web.ended_sessions import EndedSessions
-from services.shared.web.endpoints import Call, post
-from services.shared.web.in_flight import read_body
 from services.shared.work import jobs
 
 POSITION: Final = b"orders/user-events"

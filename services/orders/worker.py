@@ -22,22 +22,22 @@ from prometheus_client import CollectorRegistry
 import kvstore
 from services.orders.job_handlers import PARK_REASONS, OrderJobs
 from services.orders.payments.changes import begin_changes
-from services.orders.payments.loading import OpenProvider
-from services.orders.payments.provider import Provider
 from services.orders.payments.reconciliation_rounds import begin_rounds
+from services.orders.providers.loading import OpenProvider
+from services.orders.providers.provider import Provider
 from services.orders.staff.index import OrderIndex
 from services.shared.customer_keys import log_failure
+from services.shared.http.connections import outgoing, raise_descriptor_limit
+from services.shared.http.in_flight import STATE
+from services.shared.serving.app import operators_app
+from services.shared.serving.runner import ServiceRunner
+from services.shared.serving.serve import check_host, collect_garbage_seldom, listening
 from services.shared.store.clocks import clock_compared, until_clock_is_right
 from services.shared.store.connecting import connect_service
 from services.shared.store.master_keys import has_master_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import keys_key, personal_data
-from services.shared.web.app import operators_app
-from services.shared.web.connections import outgoing, raise_descriptor_limit
-from services.shared.web.in_flight import STATE
-from services.shared.web.metrics import Metrics
-from services.shared.web.runner import ServiceRunner
-from services.shared.web.serve import check_host, collect_garbage_seldom, listening
+from services.shared.telemetry.metrics import Metrics
 from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics
 from services.shared.work.worker import PAUSE_S, Worker

@@ -13,8 +13,7 @@ from aiohttp import web
 
 import kvstore
 from services.contracts.shop import FRESH_S, KnownShop
-from services.pages import documents
-from services.pages.cookie import HEADER_BYTES_MAX
+from services.pages import invoices as documents
 from services.pages.demo.controls import Controls
 from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
@@ -23,15 +22,16 @@ from services.pages.staff import audit, categories, customers, imports, overview
 from services.pages.staff import orders as staff_orders
 from services.pages.staff import product as staff_product
 from services.pages.staff import products as staff_products
-from services.pages.visit import Backends, Site
+from services.pages.visitor.cookie import HEADER_BYTES_MAX
+from services.pages.visitor.visit import Backends, Site
 from services.shared.customer_keys import beside
+from services.shared.http.connections import outgoing
+from services.shared.http.limits import Limit
 from services.shared.private_files import renewed_secret
-from services.shared.web import tracing
-from services.shared.web.app import plain_app
-from services.shared.web.connections import outgoing
-from services.shared.web.limits import Limit
-from services.shared.web.logs import AccessLog
-from services.shared.web.serve import CannotServe, check_service_url, is_loopback
+from services.shared.serving.app import plain_app
+from services.shared.serving.serve import CannotServe, check_service_url, is_loopback
+from services.shared.telemetry import tracing
+from services.shared.telemetry.logs import AccessLog
 
 _SECRET_CHARS_MIN = 24  # anybody can get a cookie, and try secrets on it without limit
 _ASK_AGAIN_S = 1.0  # the pages may start before the order service, and should soon show the shop's name

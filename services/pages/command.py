@@ -9,7 +9,7 @@ import click
 
 from services.shared.command_line import Command, endpoints_option, serve, serving_options
 from services.shared.local_shop import ORDERS_URL, USERS_URL
-from services.shared.web.serve import check_service_url, is_loopback
+from services.shared.serving.serve import check_service_url, is_loopback
 
 
 @click.command(cls=Command)

@@ -13,9 +13,9 @@ from aiohttp import web
 from msgspec import Raw
 from msgspec.json import format as indented
 
-from services.pages.backend import Service
-from services.pages.visit import Visit
-from services.shared.web import paging
+from services.pages.visitor.backend import Service
+from services.pages.visitor.visit import Visit
+from services.shared.api import paging
 
 _ORDERS: Final = "/v1/order-exports"
 

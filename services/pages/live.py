@@ -19,14 +19,14 @@ from typing import Final
 import structlog
 from aiohttp import web
 
-from services.pages.backend import Refusal
 from services.pages.rendering import View
-from services.pages.visit import Visit
-from services.shared.web.answers import add_headers
-from services.shared.web.client_addresses import counted_client
-from services.shared.web.connections import connections_max
-from services.shared.web.in_flight import STATE, began_to_stream
-from services.shared.web.streams import HEARTBEAT_S, POLL_EVERY_S, has_left, write_event
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
+from services.shared.http.client_addresses import counted_client
+from services.shared.http.connections import connections_max
+from services.shared.http.in_flight import STATE, began_to_stream
+from services.shared.http.responses import add_headers
+from services.shared.http.streams import HEARTBEAT_S, POLL_EVERY_S, has_left, write_event
 
 LIFE_S: Final = 120.0  # somebody who has lost a role sees a page for at most this long
 STREAMS_MAX: Final = 500  # per process. Each has two connections: to the browser, and to the order service

@@ -25,9 +25,9 @@ from services.contracts.orders import (
     is_guest,
 )
 from services.contracts.states import AT_THE_PROVIDER, OrderState, PaymentState
-from services.pages.visit import Visit
+from services.pages.visitor.visit import Visit
 from services.pages.wording import EVENTS_FOR_STAFF, N_
-from services.shared.web.paging import Page
+from services.shared.api.paging import Page
 
 _EVENTS_SHOWN = 50  # a usual order has a dozen. A link leads to older ones
 

@@ -6,10 +6,10 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.contracts.catalogue import PRICE_MAX
+from services.contracts.catalogue.product_lists import SEARCH_CHARS_MAX, ProductList, ProductSummary, Sort
+from services.contracts.catalogue.products import PRICE_MAX
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.product_lists import SEARCH_CHARS_MAX, ProductList, ProductSummary, Sort
-from services.pages.visit import Visit
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 PRODUCTS_SHOWN: Final = 24  # full rows with two, three, four or six columns

@@ -17,11 +17,11 @@ import jinja2
 from aiohttp import web
 from markupsafe import Markup
 
-from services.contracts import obstacles
+from services.contracts.catalogue import obstacles
 from services.contracts.invoices import number_text
 from services.pages import plots, waits, wording
-from services.pages.reader import LANGUAGES, language_name, translations
-from services.pages.visit import Visit
+from services.pages.visitor.localization import LANGUAGES, language_name, translations
+from services.pages.visitor.visit import Visit
 
 TEMPLATES: Final = Path(__file__).parent / "templates"
 _STATIC: Final = Path(__file__).parent / "static"

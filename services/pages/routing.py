@@ -41,23 +41,23 @@ from aiohttp import BodyPartReader, web
 from aiohttp.http_exceptions import HttpProcessingError
 from msgspec import Struct
 
-from services.contracts.catalogue import PICTURE_BYTES_MAX, SKU_BYTES_MAX
+from services.contracts.catalogue.products import PICTURE_BYTES_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
-from services.pages.backend import Refusal
-from services.pages.cookie import Cookies, Memory, is_own_host, needs_secure, sent_cookies
-from services.pages.held_forms import held_form, hold
 from services.pages.live import Streams
-from services.pages.reader import LANGUAGES
 from services.pages.rendering import View, read_style
-from services.pages.sent_forms import SentForms
-from services.pages.visit import Backends, Site, Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.cookie import Cookies, Memory, is_own_host, needs_secure, sent_cookies
+from services.pages.visitor.held_forms import held_form, hold
+from services.pages.visitor.localization import LANGUAGES
+from services.pages.visitor.sent_forms import SentForms
+from services.pages.visitor.visit import Backends, Site, Visit
+from services.shared.http.bodies import BODY_BYTES_MAX
+from services.shared.http.client_addresses import HEADER as FORWARDED_FOR
+from services.shared.http.client_addresses import counted_client
+from services.shared.http.in_flight import read_body
+from services.shared.http.limits import Limit
+from services.shared.http.responses import NOTES
 from services.shared.problems import Problem
-from services.shared.web.answers import NOTES
-from services.shared.web.bodies import BODY_BYTES_MAX
-from services.shared.web.client_addresses import HEADER as FORWARDED_FOR
-from services.shared.web.client_addresses import counted_client
-from services.shared.web.in_flight import read_body
-from services.shared.web.limits import Limit
 
 Show = Callable[[Visit], Awaitable[View | web.Response]]
 Action = Callable[[Visit], Awaitable[str | web.Response | None]]

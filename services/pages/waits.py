@@ -10,7 +10,7 @@ from services.contracts.orders import OrderBody, Party, PaymentFlow, PaymentStat
 from services.contracts.prices import price_without
 from services.contracts.states import OrderState, PaymentState, RefundState, ReturnState, ShipmentState
 from services.pages.order_view import OrderView
-from services.pages.reader import Reader
+from services.pages.visitor.localization import Reader
 from services.pages.wording import N_
 
 _WAITS_FOR_GOODS = (ReturnState.APPROVED, ReturnState.PARTIALLY_RECEIVED)

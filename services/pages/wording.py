@@ -10,7 +10,7 @@ from collections.abc import Container
 from typing import Final
 
 from services.contracts.orders import CLAIM_DAYS as CLAIM_DAYS
-from services.pages.backend import Refusal
+from services.pages.visitor.backend import Refusal
 from services.shared.problems import FieldError
 
 

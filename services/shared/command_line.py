@@ -13,12 +13,12 @@ from typing import Any, Final, TypeVar
 import click
 
 import kvstore
+from services.shared.http.limits import Allowance
 from services.shared.local_shop import EXAMPLES, FIRST, local_store
 from services.shared.options import check_options, drop_output
 from services.shared.problems import Problem
+from services.shared.serving.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
 from services.shared.store.owners import Service
-from services.shared.web.limits import Allowance
-from services.shared.web.serve import WORKERS_MAX, BuildApp, CannotServe, Serving, run_service
 
 INSECURE_HELP: Final = "Allow http on an address that other machines can reach."
 _IS_LOCAL: Final = "services.is_local"  # in the context: the command uses the stores of `make run`
@@ -196,9 +196,9 @@ def serve(
     service: str, build: BuildApp, *, access_log: bool, requests_per_minute: int, workers: int, **more: Any
 ) -> None:
     """Run a service until a signal. `more` are fields of `Serving`."""
-    from services.shared.web.limits import Limit
-    from services.shared.web.logs import AccessLog, configure_logs
-    from services.shared.web.processes import run_workers
+    from services.shared.http.limits import Limit
+    from services.shared.serving.processes import run_workers
+    from services.shared.telemetry.logs import AccessLog, configure_logs
 
     configure_logs(service)
     log = AccessLog(service) if access_log else None

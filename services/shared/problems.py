@@ -1,6 +1,6 @@
 """The error answers of the services: RFC 9457 bodies, each with a stable code.
 
-Code below a handler raises `Problem(code, detail)`. The application (`shared/web/app.py`) turns it into the answer.
+Code below a handler raises `Problem(code, detail)`. The application (`shared/serving/app.py`) turns it into the answer.
 `PROBLEMS` lists all codes; no other code can be raised. `retryable` tells a program that the same request may succeed
 if it is sent again later, unchanged.
 """

@@ -1,4 +1,4 @@
-"""Runs the contract tests of `services/orders/payments/contract.py` against one adapter, and prints the results."""
+"""Runs the contract tests of `services/orders/providers/contract.py` against one adapter, and prints the results."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from typing import Any, Final
 import aiohttp
 import click
 
-from services.orders.payments.contract import CHECKS, ContractBroken, Rig
-from services.orders.payments.loading import OpenProvider
-from services.orders.payments.provider import ProviderRefused, ProviderUnknown, RequiresAction
-from services.shared.web.connections import outgoing
+from services.orders.providers.contract import CHECKS, ContractBroken, Rig
+from services.orders.providers.loading import OpenProvider
+from services.orders.providers.provider import ProviderRefused, ProviderUnknown, RequiresAction
+from services.shared.http.connections import outgoing
 
 _PATIENCE_S: Final = 600.0  # a person has to type a card
 

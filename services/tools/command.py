@@ -21,8 +21,8 @@ from services.shared.command_line import (
 from services.shared.local_shop import ORDERS_URL, SANDBOX_PORT, SANDBOX_URL, USERS_URL
 from services.shared.options import drop_output, print_done
 from services.shared.private_files import ADMIN
+from services.shared.serving.serve import CannotServe
 from services.shared.store.owners import Service
-from services.shared.web.serve import CannotServe
 from services.tools.demo.flash_sale_command import flash_sale
 
 
@@ -69,7 +69,7 @@ def audit(
 
     Exit codes: 0 no violation; 1 violations, which are printed; 2 the audit failed.
     """
-    from services.orders.payments.loading import load_providers
+    from services.orders.providers.loading import load_providers
     from services.tools.audit.command import COULD_NOT, print_checks, run_audit
 
     try:
@@ -117,7 +117,7 @@ def check_provider(provider: str, psp_url: str, card: str, declined_card: str, *
 
     Exit codes: 0 the adapter keeps the contract; 1 it does not.
     """
-    from services.orders.payments.loading import load_providers
+    from services.orders.providers.loading import load_providers
     from services.tools.check_provider import run_checks
 
     options |= {"token": card, "declined_token": declined_card}

@@ -19,10 +19,10 @@ import kvstore
 from services.contracts.credit import PROVIDER, CreditOperation, CreditRequest, Hold
 from services.contracts.currencies import amount_text
 from services.contracts.states import PaymentState, RefundState
-from services.orders.order.draft import FullOrder
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import PAYMENTS, decode_payment, decode_refund
-from services.orders.payments.payment_rules import HOLD_LOST
+from services.orders.records.orders import PAYMENTS, decode_payment, decode_refund
+from services.orders.rules.draft import FullOrder
+from services.orders.rules.payment_rules import HOLD_LOST
 from services.shared.store.connecting import connect_service
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service

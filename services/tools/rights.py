@@ -26,9 +26,9 @@ from typing import Any, Final
 from msgspec import Struct
 
 from services.shared.local_shop import EXAMPLES
+from services.shared.serving.app import READY_KEY
 from services.shared.store.audit_log import KEPT_S, log_of
 from services.shared.store.owners import Service
-from services.shared.web.app import READY_KEY
 
 Prefixes = Set[bytes]
 EXAMPLES_PREFIX: Final = b"my/"

@@ -14,15 +14,15 @@ from rich.console import Console
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 import kvstore
+from services.contracts.catalogue.imports import REASONS, Counts, FieldChange, Remark
+from services.contracts.catalogue.obstacles import OBSTACLES
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.imports import REASONS, Counts, FieldChange, Remark
-from services.contracts.obstacles import OBSTACLES
-from services.orders.catalogue.records import PRODUCTS, decode_product, picture_file_key
+from services.orders.catalogue.import_export.export import export
+from services.orders.catalogue.import_export.image_sources import file_name, picture_sources
+from services.orders.catalogue.import_export.importer import Importer, Report, open_file
 from services.orders.catalogue.resizing import SIDES
-from services.orders.catalogue.transfer.export import export
-from services.orders.catalogue.transfer.importer import Importer, Report, open_file
-from services.orders.catalogue.transfer.picture_sources import file_name, picture_sources
-from services.orders.prices.records import TABLES_KEY, decode_tables
+from services.orders.records.prices import TABLES_KEY, decode_tables
+from services.orders.records.products import PRODUCTS, decode_product, picture_file_key
 from services.shared.events.sending import Networks
 from services.shared.private_files import make_private_directory, private
 from services.shared.store.ids import now_ms

@@ -13,22 +13,22 @@ from aiohttp import web
 
 import kvstore
 from services.contracts.events import USER_TYPES
+from services.shared.api.audit_api import AuditEndpoints
+from services.shared.api.endpoints import Api
 from services.shared.customer_keys import beside, keys_checked
 from services.shared.events.api import add_event_endpoints
+from services.shared.http.limits import Limit
+from services.shared.http.streams import Streams
+from services.shared.serving.app import METRICS, new_app
 from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
-from services.shared.web.app import METRICS, new_app
-from services.shared.web.audit_api import AuditEndpoints
-from services.shared.web.endpoints import Api
-from services.shared.web.limits import Limit
-from services.shared.web.logs import AccessLog
-from services.shared.web.streams import Streams
+from services.shared.telemetry.logs import AccessLog
 from services.shared.work.api import WorkEndpoints
-from services.users.api_account import AccountApi, MyAccountApi
-from services.users.api_admin import AdminApi
-from services.users.api_credit import CreditApi
-from services.users.api_sessions import RecoveryApi, SecondFactorApi, SessionsApi
-from services.users.passwords import Passwords
+from services.users.api.accounts import AccountApi, MyAccountApi
+from services.users.api.admin import AdminApi
+from services.users.api.credit import CreditApi
+from services.users.api.sessions import RecoveryApi, SecondFactorApi, SessionsApi
+from services.users.authentication.passwords import Passwords
 from services.users.public_events import send_old_blocks
 from services.users.service import Settings, UserService
 

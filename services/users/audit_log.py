@@ -13,10 +13,10 @@ from typing import Final
 
 from msgspec import Struct
 
+from services.shared.api.audit_api import AuditEntryBody, AuditPages, AuditQuery
+from services.shared.api.paging import Page, PageQuery
 from services.shared.store.audit_log import Origin
 from services.shared.store.ids import Timestamp
-from services.shared.web.audit_api import AuditEntryBody, AuditPages, AuditQuery
-from services.shared.web.paging import Page, PageQuery
 
 
 class Action(StrEnum):

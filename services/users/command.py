@@ -22,13 +22,13 @@ from services.shared.command_line import (
     serving_options,
     webhook_network_option,
 )
+from services.shared.emails.mailers import MAIL_DIRECTORY
+from services.shared.emails.options import mail_options, open_mail
 from services.shared.local_shop import ORDERS_URL, USERS_PORT
-from services.shared.mail.mailers import MAIL_DIRECTORY
-from services.shared.mail.options import mail_options, open_mail
 from services.shared.options import print_done
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
-from services.users.retention import Retention
+from services.users.erasure.retention import Retention
 
 
 @click.group(cls=Commands, invoke_without_command=True)
@@ -105,7 +105,7 @@ def main(
     """
     from services.shared.events.signatures import configured_secrets, users_secrets
     from services.users.app import create_app
-    from services.users.mail_jobs import EXAMPLES
+    from services.users.email_jobs import EXAMPLES
     from services.users.orders_service import orders_subscriber
     from services.users.service import Settings
 
@@ -162,8 +162,8 @@ def create_staff(
         )
 
     async def create() -> int:
-        from services.shared.web.tokens import Role
-        from services.users.passwords import check_length
+        from services.shared.auth.tokens import Role
+        from services.users.authentication.passwords import check_length
         from services.users.service import create_staff as create_account
 
         check_length(password)

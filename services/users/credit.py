@@ -1,4 +1,4 @@
-"""The ledger of store credit. Only requests of the order service change it (`api_credit.py`), and an operator after a
+"""The ledger of store credit. Only requests of the order service change it (`api/credit.py`), and an operator after a
 restore (`services/tools/reconcile_credit.py`).
 
 | key, after `users/` | value |
@@ -44,9 +44,9 @@ from services.contracts.credit import (
     CreditResult,
     Hold,
 )
+from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem
 from services.shared.store.records import body_of, encode, record_of, revision_of
-from services.shared.web.paging import Page, PageQuery, page_of
 from services.users.records import user_key
 
 ACCOUNTS: Final = b"users/credit/"

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 import kvstore
-from services.contracts.emails import index_name
+from services.contracts.email_addresses import index_name
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 

@@ -13,6 +13,7 @@ from typing import Final
 import kvstore
 from services.contracts import events
 from services.contracts.users import ErasureBody
+from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event
 from services.shared.events.log import moment_ms
@@ -21,7 +22,6 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, read_values
-from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of
 from services.users.public_events import with_mailbox
 from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 

@@ -16,14 +16,14 @@ import structlog
 
 import kvstore
 from services.contracts import events
-from services.contracts.emails import inbox_of
+from services.contracts.email_addresses import inbox_of
+from services.shared.auth.tokens import mailbox_hash
 from services.shared.events.envelope import Event
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.sealing import DataKey, Unreadable
-from services.shared.web.tokens import mailbox_hash
 from services.users.records import EVENTS, USERS, User
 
 # The names that `account.updated` has for fields, if they are not those of the record. None: it does not tell of them.

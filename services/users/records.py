@@ -22,7 +22,7 @@
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `erased-order/{id}` | empty. An admin has erased the guest of this order | never |
 | `erased-contact/{id}` | empty. The order service has reported that this order has lost its contact | never |
-| `ended-session/…`, `signed-out…` | see `services/shared/web/ended_sessions.py` | after twenty minutes |
+| `ended-session/…`, `signed-out…` | see `services/shared/auth/ended_sessions.py` | after twenty minutes |
 | `sessions-ended` | empty. Its revision says when a restore last ended all sessions | never |
 | `credit…` | store credit: see `credit.py` | never |
 | `job/…`, `worker/…`, `begun/…` | jobs for this service's workers: see `services.shared.work.jobs` | when done |
@@ -46,12 +46,12 @@ from msgspec import Struct
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.events import ACCOUNT_ERASED, CONTACT_ERASED, GUEST_ERASED
+from services.shared.auth.tokens import Role
 from services.shared.events.log import EventLog
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key as erased_key
 from services.shared.store.sealing import Personal, outline
-from services.shared.web.tokens import Role
 
 NOBODY: Final = 0
 

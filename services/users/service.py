@@ -10,39 +10,39 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.credit import GRANTED_PER_DAY
+from services.shared.api.audit_api import AuditPages
+from services.shared.auth.tokens import Audience, Role, Tokens
+from services.shared.emails.mailers import MAIL_DIRECTORY, FileMailer, Mailer
+from services.shared.emails.writing import Templates
 from services.shared.events.delivery import Delivery
 from services.shared.events.rounds import Subscriber
 from services.shared.events.sending import Networks
-from services.shared.mail.mailers import MAIL_DIRECTORY, FileMailer, Mailer
-from services.shared.mail.writing import Templates
+from services.shared.http.limits import Allowance
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import write
-from services.shared.web.audit_api import AuditPages
-from services.shared.web.limits import Allowance
-from services.shared.web.tokens import Audience, Role, Tokens
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from services.users.accounts import Accounts
-from services.users.address_list import PostalAddresses
-from services.users.administration import Administration
+from services.users.accounts.accounts import Accounts
+from services.users.accounts.address_list import PostalAddresses
+from services.users.accounts.administration import Administration
+from services.users.accounts.recovery import Recovery
 from services.users.audit_log import OPERATOR, Action
-from services.users.credentials import Credentials
+from services.users.authentication.credentials import Credentials
+from services.users.authentication.passwords import Passwords
+from services.users.authentication.second_factor import SecondFactors
+from services.users.authentication.sessions import Sessions
+from services.users.authentication.signing_keys import SigningKeys, rotate
 from services.users.credit import CreditLedger
 from services.users.email_index import find_account
-from services.users.erased_list import ErasedList
-from services.users.erasure import FORGET_KIND, Erasure
-from services.users.mail_jobs import KIND, Mailing
+from services.users.email_jobs import KIND, Mailing
+from services.users.erasure.erased_list import ErasedList
+from services.users.erasure.erasure import FORGET_KIND, Erasure
+from services.users.erasure.retention import Retention
 from services.users.orders_service import OrdersService
-from services.users.passwords import Passwords
 from services.users.records import EVENTS, NOBODY, User
-from services.users.recovery import Recovery
-from services.users.retention import Retention
-from services.users.second_factor import SecondFactors
-from services.users.sessions import Sessions
-from services.users.signing_keys import SigningKeys, rotate
 from services.users.throttle import Throttle
 
 _JOBS_AT_ONCE = 32  # of each kind. A mail server accepts only some dozen connections from one sender

@@ -29,13 +29,13 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.contracts.emails import index_name, mailbox_of
+from services.contracts.email_addresses import index_name, mailbox_of
+from services.shared.http.client_addresses import counted_address
 from services.shared.problems import Problem
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import read_keys, revision_of
-from services.shared.web.client_addresses import counted_address
 
 _THROTTLES: Final = b"users/throttle/"
 _KEPT_S: Final = 3 * 3600.0  # longer than any level needs to sink to zero

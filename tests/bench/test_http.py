@@ -23,11 +23,11 @@ from bench.people import Customer, People
 from bench.results import BenchError, Measurement
 from bench.websystem import SKU, Workload
 from bench.wrk import Wrk
+from services.shared.auth.public_keys import COPY_KEY, FetchedKeys
+from services.shared.auth.tokens import ISSUER, Audience, Role, Tokens
 from services.shared.store.records import encode
-from services.shared.web.public_keys import COPY_KEY, FetchedKeys
-from services.shared.web.tokens import ISSUER, Audience, Role, Tokens
+from services.users.authentication.signing_keys import KeyRing
 from services.users.records import User
-from services.users.signing_keys import KeyRing
 from tests.patience import PATIENCE_S, until
 from tests.services.helpers.shop import signed
 

@@ -9,7 +9,7 @@ from decimal import Decimal
 
 import kvstore
 from services.orders.invoices.export import export
-from services.orders.payments.provider import Books, ChargeEntry, RefundEntry
+from services.orders.providers.provider import Books, ChargeEntry, RefundEntry
 from services.shared.store.ids import now_ms
 
 

@@ -35,7 +35,7 @@ import msgspec
 import kvstore
 from services.contracts.shop import Budget
 from services.orders.job_handlers import PARK_REASONS
-from services.orders.payments.provider import Books
+from services.orders.providers.provider import Books
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -47,7 +47,7 @@ from services.tools.shoppers.client import Refused
 from services.tools.shoppers.command import ShoppersReport, report_of, staff_of
 from services.tools.shoppers.simulation import Options as ShoppersOptions
 from services.tools.shoppers.simulation import Simulation
-from services.users.credentials import read_user, write_user
+from services.users.authentication.credentials import read_user, write_user
 from tests.campaign import Campaign, Promise, Violation, checking, clock, option, table, together
 from tests.chaos_shop import books, stripe_adapter
 from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane

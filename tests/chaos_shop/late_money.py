@@ -16,15 +16,15 @@ from typing import Final
 from msgspec.structs import replace
 
 import kvstore
+from demo.sandbox.adapter import CARD, PAGE, QR_CODE
 from services.contracts.orders import HoldReason
 from services.contracts.states import LIVE, PaymentState, RefundState
-from services.orders.order.draft import PAYMENT_JOB
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import ATTENTION, PAYMENTS, Payment, Refund, decode_payment, decode_refund, part_key
-from services.orders.payments.adapters.sandbox import CARD, PAGE, QR_CODE
 from services.orders.payments.changes import CHANGES_JOB
-from services.orders.payments.payment_rules import PAID_TWICE
 from services.orders.payments.reconciliation_rounds import RECONCILE_JOB, ROUNDS
+from services.orders.records.orders import ATTENTION, PAYMENTS, Payment, Refund, decode_payment, decode_refund, part_key
+from services.orders.rules.draft import PAYMENT_JOB
+from services.orders.rules.payment_rules import PAID_TWICE
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs

@@ -8,11 +8,11 @@ from functools import cache
 import kvstore
 from services.contracts.orders import RefundOrigin
 from services.contracts.states import RefundState
-from services.orders.mails.contents import EXAMPLES
-from services.orders.order.mail_jobs import OrderMail
+from services.orders.emails.template_values import EXAMPLES
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import decode_order
-from services.shared.mail.writing import Templates
+from services.orders.records.orders import decode_order
+from services.orders.rules.notifications import OrderMail
+from services.shared.emails.writing import Templates
 from services.tools.audit.orders import ORDERS
 from tests.services.helpers.mail_server import MailServer
 

@@ -13,8 +13,8 @@ from typing import Any
 
 import aiohttp
 
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.loading import open_sandbox, sandbox_secrets
+from demo.sandbox.adapter import SandboxProvider
+from services.orders.providers.loading import open_sandbox, sandbox_secrets
 from services.tools.sandbox_psp.failures import OF_ANSWERS, OF_WEBHOOKS, Failure
 
 _POLL_EVERY_S = 0.5

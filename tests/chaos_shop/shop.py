@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
-from services.shared.mail.writing import SHOP_URL
+from services.shared.emails.writing import SHOP_URL
 from services.shared.store.owners import Service
 from tests.campaign import together
 from tests.cluster.harness import ClusterProcesses, free_ports, until

@@ -7,7 +7,7 @@ import os
 import aiohttp
 from msgspec.structs import replace
 
-from services.orders.payments.adapters.stripe import STRIPE, StripeProvider
+from services.orders.providers.stripe import STRIPE, StripeProvider
 
 NAME = f"{__name__}:open_stripe"  # for `--provider`
 

@@ -17,7 +17,7 @@ import aiohttp
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from services.orders.payments.provider import LIST_MAX
+from services.orders.providers.provider import LIST_MAX
 from tests.services.helpers.fake_stripe import FakeStripe, Json, error, signed
 
 TOO_MANY: Final = "Stripe answers 429"

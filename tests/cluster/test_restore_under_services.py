@@ -9,9 +9,9 @@ from pathlib import Path
 
 import aiohttp
 
+from services.shared.auth.ended_sessions import ended_of
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import keys_key
-from services.shared.web.ended_sessions import ended_of
 from tests.chaos_shop.shop import Shop
 from tests.cluster.harness import run_command, until
 from tests.patience import PATIENCE_S

@@ -17,14 +17,14 @@ import time_machine
 import uvloop
 
 import kvstore
-from services.orders.erasure import FORGET_CUSTOMER
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.reconciliation_rounds import begin_rounds
+from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.staff.index import OrderIndex
+from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
-from services.shared.web.tokens import Role
 from services.shared.work import jobs
 from services.tools.audit.run import audit
 from services.tools.seed.prices import COUPONS, TABLES

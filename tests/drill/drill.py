@@ -11,9 +11,9 @@ from typing import Final
 import msgspec
 
 from kvstore.backup.format import read_backup
+from services.shared.auth.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.store.owners import Service
-from services.shared.web.public_keys import FETCH_EVERY_S, JWKS_PATH
-from services.shared.web.tracing import PROBES
+from services.shared.telemetry.tracing import PROBES
 from services.tools.seed.people import user
 from tests.campaign import Campaign
 from tests.chaos_shop.campaign import under_way

@@ -8,7 +8,7 @@ from typing import Any
 
 import schemathesis
 
-from services.shared.web.etags import IF_MATCH_PATTERN
+from services.shared.api.etags import IF_MATCH_PATTERN
 
 # Error codes that say that the request does not have the documented form.
 _OF_FORM = frozenset(

@@ -19,27 +19,27 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, get_unused_port_socket
 
 import kvstore
+from demo.sandbox.adapter import SandboxProvider
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.orders.job_handlers import OrderJobs
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.provider import Provider
-from services.shared.mail.mailers import FileMailer
+from services.orders.providers.provider import Provider
+from services.shared.auth import tokens as access_tokens
+from services.shared.auth.tokens import Audience, Role
+from services.shared.emails.mailers import FileMailer
+from services.shared.serving.app import METRICS
+from services.shared.serving.runner import ServiceRunner
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.web import tokens as access_tokens
-from services.shared.web.app import METRICS
-from services.shared.web.runner import ServiceRunner
-from services.shared.web.tokens import Audience, Role
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from services.tools.audit.run import Report, audit
 from services.tools.sandbox_psp.process import sandbox
 from services.tools.seed.drawings import picture_for
 from services.users.app import create_app as create_users
+from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import Session, encode, session_key
 from services.users.service import Settings, create_staff
-from services.users.signing_keys import SigningKeys
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.programs import as_program, with_programs

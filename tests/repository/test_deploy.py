@@ -32,10 +32,10 @@ from services.__main__ import main as services
 from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH
 from services.shared.events.delivery import delivery_metrics
-from services.shared.web.metrics import Metrics
-from services.shared.web.runner import GRACE_S
+from services.shared.serving.runner import GRACE_S
+from services.shared.telemetry.metrics import Metrics
 from services.shared.work.metrics import WorkMetrics
-from services.users.api_credit import stopped_metric
+from services.users.api.credit import stopped_metric
 from tests.cluster.harness import free_ports, run_command, until
 from tests.fakes.virtual_time import VirtualTime
 from tests.imports import ROOT

@@ -204,12 +204,12 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "unpaid-stock": ("services/orders/checkout/test_budget.py",),
     "unpaid-mails": (
-        "services/orders/mails/test_mail_budget.py::test_the_shop_sends_only_its_budget_but_always_receipts",
-        "services/orders/mails/test_mail_budget.py::test_days_and_further_emails_begin_when_the_mailbox_is_proved",
+        "services/orders/emails/test_mail_budget.py::test_the_shop_sends_only_its_budget_but_always_receipts",
+        "services/orders/emails/test_mail_budget.py::test_days_and_further_emails_begin_when_the_mailbox_is_proved",
     ),
     "mail-flood": (
-        "services/orders/mails/test_mail_budget.py::test_a_stranger_cannot_flood_a_mailbox",
-        "services/shared/mail/test_mail.py::test_a_mail_arrives_as_text_and_html_at_one_receiver",
+        "services/orders/emails/test_mail_budget.py::test_a_stranger_cannot_flood_a_mailbox",
+        "services/shared/emails/test_mail.py::test_a_mail_arrives_as_text_and_html_at_one_receiver",
     ),
     "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
     "own-order": (
@@ -261,8 +261,8 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/events/test_delivery.py::test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured",
     ),
     "hostile-file": (
-        "services/orders/catalogue/transfer/test_importer.py::test_pictures_come_from_public_addresses_and_from_the_folder_only",
-        "services/orders/catalogue/transfer/test_imports.py::test_an_import_ends_with_the_session_that_started_it",
+        "services/orders/catalogue/import_export/test_importer.py::test_pictures_come_from_public_addresses_and_from_the_folder_only",
+        "services/orders/catalogue/import_export/test_imports.py::test_an_import_ends_with_the_session_that_started_it",
     ),
     "foreign-events": (
         "services/shared/events/test_reading.py::test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else",

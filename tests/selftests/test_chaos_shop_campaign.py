@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 import kvstore
-from services.orders.payments.provider import Authorise, Capture, Operation, Succeeded, request_key
+from services.orders.providers.provider import Authorise, Capture, Operation, Succeeded, request_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs

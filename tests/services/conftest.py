@@ -28,7 +28,7 @@ def attacked(request: pytest.FixtureRequest) -> ClusterProcesses | None:
 def cheap_hashes() -> Iterator[None]:
     """Passwords get the cheapest argon2id, which saves 25 ms each. A file about the hashes replaces this fixture."""
     cheapest = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
-    with patch("services.users.passwords.PasswordHasher", return_value=cheapest):
+    with patch("services.users.authentication.passwords.PasswordHasher", return_value=cheapest):
         yield
 
 

@@ -24,13 +24,15 @@ from kvstore.cli.main import run
 from kvstore.protocol.limits import EMBEDDED_NODE
 from services.contracts import events
 from services.orders.app import Settings, create_app
-from services.orders.erasure import FORGET_CUSTOMER, forget_order
-from services.orders.order.draft import FORGET_ORDER
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import address_key
-from services.orders.order.restores import read_restore
+from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_order
+from services.orders.records.orders import address_key
+from services.orders.records.restores import read_restore
+from services.orders.rules.draft import FORGET_ORDER
 from services.orders.user_events import POSITION
 from services.shared import private_files
+from services.shared.auth import ended_sessions
+from services.shared.auth.tokens import Role
 from services.shared.events import delivery, log, rounds
 from services.shared.events.delivery import Delivery
 from services.shared.events.records import Progress, SubscriberKeys, decode_progress
@@ -41,8 +43,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key
 from services.shared.store.records import encode
 from services.shared.store.sessions import signed_out_key
-from services.shared.web import ended_sessions
-from services.shared.web.tokens import Role
 from services.shared.work import jobs
 from services.tools.audit.run import audit
 from services.users import orders_service

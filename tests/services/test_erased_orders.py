@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.orders import erasure_reports
+from services.orders.privacy import erasure_reports
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs

@@ -10,13 +10,13 @@ import pytest
 import kvstore
 from services.orders import app as orders
 from services.orders.catalogue.categories import Categories
-from services.shared.web.endpoints import Access, Api, Endpoint, EventStream
-from services.shared.web.tokens import Role
-from services.shared.web.uploads import Media
+from services.shared.api.endpoints import Access, Api, Endpoint, EventStream
+from services.shared.api.uploads import Media
+from services.shared.auth.tokens import Role
 from services.tools.seed.prices import INVOICING
 from services.users import app as users
 from tests.services.helpers.shop import Person, Shop, problem
-from tests.services.orders.catalogue.test_pictures import RED, plain, saved
+from tests.services.orders.catalogue.test_images import RED, plain, saved
 from tests.services.users.test_administration import block, give
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}

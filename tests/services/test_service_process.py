@@ -11,7 +11,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from services.users.signing_keys import SigningKeys
+from services.users.authentication.signing_keys import SigningKeys
 from tests.cluster.harness import ClusterProcesses, free_ports, until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.processes import ServiceProcess, command

@@ -19,12 +19,12 @@ import kvstore
 from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.contracts.orders import HoldReason
 from services.orders import job_handlers
-from services.orders.order.draft import ATTENTION_CODES_MAX
-from services.orders.payments.loading import load_providers
-from services.orders.payments.provider import Provider
-from services.shared.mail import mailers
-from services.shared.web.app import operators_app
-from services.shared.web.tokens import Role
+from services.orders.providers.loading import load_providers
+from services.orders.providers.provider import Provider
+from services.orders.rules.draft import ATTENTION_CODES_MAX
+from services.shared.auth.tokens import Role
+from services.shared.emails import mailers
+from services.shared.serving.app import operators_app
 from services.shared.work.worker import Worker
 from services.users.command import create_staff as create_staff_command
 from services.users.service import create_staff

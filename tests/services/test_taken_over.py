@@ -20,20 +20,20 @@ from aiohttp.test_utils import TestServer
 
 import kvstore
 from services.contracts.events import ACCOUNT_ERASED, INBOX_PATH
-from services.pages.cookie import Cookies, Memory, SignedIn
+from services.pages.visitor.cookie import Cookies, Memory, SignedIn
+from services.shared.auth.public_keys import COPY_KEY, JWKS_PATH, KeySet
+from services.shared.auth.tokens import Audience, Role
 from services.shared.events.signatures import sign
+from services.shared.serving.app import READY_KEY
 from services.shared.store.audit_log import KEPT_S, log_of
 from services.shared.store.master_keys import MASTER_KEY, open_master_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import decode_shop_keys, keys_key
 from services.shared.store.records import encode
-from services.shared.web.app import READY_KEY
-from services.shared.web.public_keys import COPY_KEY, JWKS_PATH, KeySet
-from services.shared.web.tokens import Audience, Role
 from services.shared.work import jobs
 from services.tools.rights import RIGHTS
-from services.users.mail_jobs import KIND, RESET
-from services.users.signing_keys import SigningKey
+from services.users.authentication.signing_keys import SigningKey
+from services.users.email_jobs import KIND, RESET
 from tests.environment import SECRETS
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.programs import as_program

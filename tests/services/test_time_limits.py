@@ -11,17 +11,18 @@ import jwt
 import pytest
 
 import kvstore
+from services.shared.auth.ended_sessions import ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key
+from services.shared.auth.tokens import TOKEN_TTL_S, Caller, Role, Tokens
+from services.shared.http import limits
+from services.shared.http.limits import Allowance, Limit
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import LEASE_RECORDS_MAX, SharedLease
 from services.shared.store.owners import Service
-from services.shared.web import limits
-from services.shared.web.ended_sessions import ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key
-from services.shared.web.limits import Allowance, Limit
-from services.shared.web.tokens import TOKEN_TTL_S, Caller, Role, Tokens
-from services.users import passwords, throttle
-from services.users.passwords import Passwords, check_length
-from services.users.signing_keys import SigningKeys
+from services.users import throttle
+from services.users.authentication import passwords
+from services.users.authentication.passwords import Passwords, check_length
+from services.users.authentication.signing_keys import SigningKeys
 from services.users.throttle import AttemptCounter, Rule, Throttle
 from tests.services.helpers.shop import signed
 

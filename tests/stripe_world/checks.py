@@ -16,9 +16,9 @@ from pathlib import Path
 import pytest
 from jsonschema import ValidationError
 
-from services.orders.payments.adapters.stripe import API_VERSION, EVENTS
-from services.orders.payments.contract import CHECKS, Check
-from services.orders.payments.provider import Lookup, Succeeded
+from services.orders.providers.contract import CHECKS, Check
+from services.orders.providers.provider import Lookup, Succeeded
+from services.orders.providers.stripe import API_VERSION, EVENTS
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.fake_stripe import FakeStripe, StripeRig, fake_stripe, paid_at, signed

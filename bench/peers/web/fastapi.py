@@ -15,7 +15,7 @@ from bench.people import People
 from bench.processes import Server, free_ports
 from bench.results import BenchError
 from bench.websystem import CURRENCY, PRICE, PROCESSES, PRODUCT_NAME, SKU, STOCK, Workload, wait_ready
-from services.users.signing_keys import KeyRing
+from services.users.authentication.signing_keys import KeyRing
 
 SYSTEM = "FastAPI + asyncpg + PostgreSQL (1 node)"
 READY = "Application startup complete"  # each process of uvicorn prints this

@@ -18,8 +18,8 @@ from bench.processes import Server, wait_until
 from bench.results import BenchError
 from bench.sale.system import Setup
 from bench.websystem import STOCK, wait_ready
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.provider import Books, ProviderUnknown
+from demo.sandbox.adapter import SandboxProvider
+from services.orders.providers.provider import Books, ProviderUnknown
 from services.shared.events.signatures import new_secret
 from services.shared.store.sealing import KEY_BYTES
 

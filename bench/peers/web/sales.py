@@ -30,12 +30,12 @@ from bench.peers.web.orders import Orders, Wanted, answer, fingerprint_of, open_
 from bench.peers.web.tokens import Refused
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.orders import LINES_MAX
-from services.orders.payments.loading import open_sandbox
-from services.orders.payments.provider import InvalidWebhook, News, Provider
+from services.orders.providers.loading import open_sandbox
+from services.orders.providers.provider import InvalidWebhook, News, Provider
 from services.shared.problems import Problem
+from services.shared.serving.serve import collect_garbage_seldom
 from services.shared.store.ids import now_ms, parse_id, timestamp
 from services.shared.store.sealing import DataKey
-from services.shared.web.serve import collect_garbage_seldom
 
 SHOP_KEY = "BENCH_SHOP_KEY"
 _CONNECTIONS = 4  # one for each kind of batch, and one for the rest

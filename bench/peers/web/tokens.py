@@ -1,4 +1,4 @@
-"""The peers' check of access tokens. It has the rules of `services/shared/web/tokens.py`; each peer stores its keys
+"""The peers' check of access tokens. It has the rules of `services/shared/auth/tokens.py`; each peer stores its keys
 itself.
 
 The algorithm, the audience and the issuer are fixed, and the session must not have ended. A token is verified only
@@ -15,8 +15,8 @@ from typing import NamedTuple
 import jwt
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 
-from services.shared.web.public_keys import ALGORITHM
-from services.shared.web.tokens import ISSUER, VERIFIED_MAX, Audience
+from services.shared.auth.public_keys import ALGORITHM
+from services.shared.auth.tokens import ISSUER, VERIFIED_MAX, Audience
 
 LOOK_EVERY_S = 5.0
 _CLOCK_SKEW_S = 5

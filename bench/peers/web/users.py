@@ -13,7 +13,7 @@ from flask import Flask, Response, request
 from redis import Redis
 
 from bench.peers.web.tokens import Caller, Refused, TokenCheck
-from services.shared.web.tokens import Audience
+from services.shared.auth.tokens import Audience
 
 SOCKET = "BENCH_REDIS"
 SIGNING_KEYS = "signing-keys"  # a hash: key id -> public key

@@ -20,8 +20,8 @@ import uvloop
 
 from bench.peers.web.batches import Batches
 from bench.peers.web.orders import open_pool
-from services.orders.payments.loading import open_sandbox
-from services.orders.payments.provider import (
+from services.orders.providers.loading import open_sandbox
+from services.orders.providers.provider import (
     Authorise,
     Declined,
     Lookup,
@@ -35,9 +35,9 @@ from services.orders.payments.provider import (
     Void,
     request_key,
 )
+from services.shared.http.connections import outgoing, raise_descriptor_limit
+from services.shared.serving.serve import collect_garbage_seldom
 from services.shared.store.ids import now_ms
-from services.shared.web.connections import outgoing, raise_descriptor_limit
-from services.shared.web.serve import collect_garbage_seldom
 
 READY = "the worker runs"
 JOBS_MAX = 2048  # at once. A provider that takes 300 ms then allows 6,800 sales a second

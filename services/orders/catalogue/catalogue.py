@@ -1,6 +1,6 @@
 """The catalogue: it reads and writes products and their stock, and caches items for placing orders.
 
-`records.py` describes the records, `inputs.py` has the rules of a product, and `writes.py` its transaction.
+`records/products.py` describes the records, `inputs.py` has the rules of a product, and `writes.py` its transaction.
 
 The cache may be stale, and that does no harm. The transaction that uses a cached record compares its revision. If the
 record has changed, the transaction fails, and the caller reads the item again.
@@ -23,10 +23,12 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts import events
-from services.contracts.catalogue import AdjustmentBody
+from services.contracts.catalogue.products import AdjustmentBody
 from services.orders.catalogue.categories import PUT_ATTEMPTS, Categories
 from services.orders.catalogue.inputs import ProductInput, product_of
-from services.orders.catalogue.records import (
+from services.orders.catalogue.resizing import Picture
+from services.orders.catalogue.writes import NOTHING, ProductWrite, StoredProduct, adjustment_operations, product_write
+from services.orders.records.products import (
     STOCK_MAX,
     Adjustment,
     Item,
@@ -46,15 +48,13 @@ from services.orders.catalogue.records import (
     sku_in,
     spellings_of,
 )
-from services.orders.catalogue.resizing import Picture
-from services.orders.catalogue.writes import NOTHING, ProductWrite, StoredProduct, adjustment_operations, product_write
+from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode, read_keys, read_ranges
-from services.shared.web.paging import Page, PageQuery, page_of
 
 _CACHED_MAX: Final = 10_000  # about 10 MB; fewer variants than that are bought often
 _NUMBERED_MAX: Final = 5  # products with the same name get the handles `mug`, `mug-2` … `mug-5`, and then their id

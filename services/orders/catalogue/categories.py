@@ -12,8 +12,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 import kvstore
-from services.contracts.catalogue import CategoryBody
-from services.orders.catalogue.records import CATEGORIES, Category, category_key, decode_category
+from services.contracts.catalogue.products import CategoryBody
+from services.orders.records.products import CATEGORIES, Category, category_key, decode_category
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest

@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Meta
 from msgspec.structs import asdict
 
-from services.contracts.catalogue import (
+from services.contracts.catalogue.products import (
     DESCRIPTION_CHARS_MAX,
     LINE_PATTERN,
     OPTIONS_MAX,
@@ -25,10 +25,10 @@ from services.contracts.catalogue import (
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.descriptions import clean_html
-from services.orders.catalogue.records import Currency, Price, Product, ProductPicture, Sku, TaxClass, Variant
+from services.orders.records.products import Currency, Price, Product, ProductPicture, Sku, TaxClass, Variant
+from services.shared.http.bodies import PRINTABLE, RequestBody
 from services.shared.problems import field_problem
 from services.shared.store.ids import Id
-from services.shared.web.bodies import PRINTABLE, RequestBody
 
 _HASH: Final = "[0-9a-f]{16}"
 _MADE_HANDLE_CHARS_MAX: Final = 80  # enough to recognise the product in an address

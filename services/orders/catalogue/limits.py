@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from services.contracts.catalogue import QUANTITY_MAX
+from services.contracts.catalogue.products import QUANTITY_MAX
 
 
 class Limits(Struct, frozen=True, kw_only=True):

@@ -18,7 +18,8 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts import events
-from services.orders.catalogue.records import (
+from services.orders.catalogue.resizing import Picture
+from services.orders.records.products import (
     PRODUCTS_CHANGED,
     STOCK_MAX,
     Adjustment,
@@ -35,8 +36,7 @@ from services.orders.catalogue.records import (
     picture_users_of,
     product_key,
 )
-from services.orders.catalogue.resizing import Picture
-from services.orders.order.public_events import EVENT_LOG, of_product, stock_changed
+from services.orders.records.public_events import EVENT_LOG, of_product, stock_changed
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Change, difference
 from services.shared.store.records import encode

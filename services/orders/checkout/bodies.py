@@ -21,16 +21,11 @@ from services.contracts.carts import (
     QuoteProblem,
 )
 from services.orders.catalogue.limits import Limits
-from services.orders.catalogue.records import (
-    Item,
-    decode_item,
-    item_key,
-    on_hand_key,
-)
 from services.orders.checkout.carts import Cart, CartLine
-from services.orders.order.records import TOTAL_MAX
 from services.orders.prices.calculation import Priced
 from services.orders.prices.pricing import Asker, Pricing
+from services.orders.records.orders import TOTAL_MAX
+from services.orders.records.products import Item, decode_item, item_key, on_hand_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import body_of, read_keys

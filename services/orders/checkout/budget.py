@@ -13,8 +13,8 @@ Example: a shop has 600 units, and `stock_percent` is 25. Orders by transfer may
 refused, and the owner gets an alarm. An order by card is still taken. If its card is declined, it must fit into the
 300 units for `minutes`. If it does not fit, it expires at once.
 
-The limits are bounds on `Add`, so the store checks them in the order's transaction (`order/unpaid_counts.py`).
-`mails/budget.py` has the limit on emails.
+The limits are bounds on `Add`, so the store checks them in the order's transaction (`records/unpaid_counts.py`).
+`emails/budget.py` has the limit on emails.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ from msgspec.structs import asdict
 import kvstore
 from kvstore import JobRun
 from services.contracts.shop import Budget
-from services.orders.catalogue.records import ITEMS, decode_item, on_hand_key, reserved_key
-from services.orders.order import cancellation_rules
-from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import SMALL_UNITS, Order, Reservation
-from services.orders.order.unpaid_counts import ORDERS_KEY, coupon_count_key, over_budget, units_key
-from services.orders.shop.alarms import Alarm, raise_alarm
-from services.orders.shop.damage import readable
+from services.orders.records.alerts import Alarm, raise_alarm
+from services.orders.records.damage import readable
+from services.orders.records.orders import SMALL_UNITS, Order, Reservation
+from services.orders.records.products import ITEMS, decode_item, on_hand_key, reserved_key
+from services.orders.records.unpaid_counts import ORDERS_KEY, coupon_count_key, over_budget, units_key
+from services.orders.rules import cancellation_rules
+from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import read_keys, read_values

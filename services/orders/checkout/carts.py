@@ -32,14 +32,14 @@ from services.contracts.carts import CartState
 from services.contracts.orders import LINES_MAX, LineItem
 from services.contracts.states import ENDED_EARLY
 from services.orders.catalogue.catalogue import no_product
-from services.orders.catalogue.records import Item, decode_item, item_key
-from services.orders.order.records import decode_order, order_key
+from services.orders.records.orders import decode_order, order_key
+from services.orders.records.products import Item, decode_item, item_key
+from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Ids, now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.records import encode, read_keys, read_values, write
-from services.shared.web.paging import Page, PageQuery, page_of
 
 CARTS_MAX: Final = 20  # active carts of a user: one for each device and a few wish lists
 KEPT_S: Final = 30 * 24 * 3600.0

@@ -16,8 +16,8 @@ from typing import Final
 from cachetools import FIFOCache
 
 import kvstore
-from services.orders.order.records import Order, StockHeld, decode_order, inverted, order_key, user_orders_of
-from services.orders.payments.methods import PaymentMethods
+from services.orders.providers.methods import PaymentMethods
+from services.orders.records.orders import Order, StockHeld, decode_order, inverted, order_key, user_orders_of
 from services.shared.problems import Problem
 from services.shared.store.records import read_values
 

@@ -36,14 +36,14 @@ from msgspec.structs import asdict, replace
 
 import kvstore
 from services.contracts.addresses import AddressInput, PostalAddress, checked_address
-from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, QUANTITY_MAX
+from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX, QUANTITY_MAX
 from services.contracts.currencies import amount_text
-from services.contracts.emails import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
+from services.contracts.email_addresses import EMAIL_BYTES_MAX, EMAIL_SCHEMA, checked_email
 from services.contracts.orders import LINES_MAX, HoldReason, PaymentFlow, is_guest
 from services.contracts.states import ORDER, OrderEvent
+from services.orders.api.payments import PaymentInput
 from services.orders.catalogue.catalogue import Catalogue, StoredItem
 from services.orders.catalogue.limits import Limits
-from services.orders.catalogue.records import Currency, Item, Sku, allocated_key
 from services.orders.checkout.budget import UnpaidBudget
 from services.orders.checkout.carts import (
     CartLine,
@@ -56,10 +56,11 @@ from services.orders.checkout.carts import (
 )
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.fulfilment.blocks import block_keys
-from services.orders.order.bodies import placed_body
 from services.orders.order.contacts import is_own_mailbox
-from services.orders.order.draft import creation
-from services.orders.order.records import (
+from services.orders.prices.pricing import Asker, Code, Pricing
+from services.orders.prices.terms import Terms, used_up
+from services.orders.providers.methods import PaymentMethods
+from services.orders.records.orders import (
     SMALL_UNITS,
     TOTAL_MAX,
     Order,
@@ -71,14 +72,15 @@ from services.orders.order.records import (
     decode_order,
     order_key,
 )
-from services.orders.order.staff_rights import OWN_ORDER
-from services.orders.order.unpaid_counts import bounded, over_budget
-from services.orders.payments.api import PaymentInput
-from services.orders.payments.methods import PaymentMethods
-from services.orders.payments.payment_rules import new_payment
-from services.orders.prices.pricing import Asker, Code, Pricing
-from services.orders.prices.records import take_coupon
-from services.orders.prices.terms import Terms, used_up
+from services.orders.records.prices import take_coupon
+from services.orders.records.products import Currency, Item, Sku, allocated_key
+from services.orders.records.unpaid_counts import bounded, over_budget
+from services.orders.rules.bodies import placed_body
+from services.orders.rules.draft import creation
+from services.orders.rules.payment_rules import new_payment
+from services.orders.rules.staff_rights import OWN_ORDER
+from services.shared.auth.tokens import Caller
+from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import FieldError, Problem, field_problem
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
@@ -86,9 +88,7 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
 from services.shared.store.records import read_keys
 from services.shared.store.sessions import session_ended
-from services.shared.web import tracing
-from services.shared.web.bodies import Name, RequestBody
-from services.shared.web.tokens import Caller
+from services.shared.telemetry import tracing
 
 _PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
 

@@ -17,19 +17,19 @@ import msgspec
 import kvstore
 from kvstore import JobRun
 from services.contracts import events
-from services.contracts.emails import inbox_of
+from services.contracts.email_addresses import inbox_of
 from services.contracts.orders import ContactBody, HoldReason
 from services.contracts.states import OrderState
 from services.orders.order.contacts import read_contacts
-from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import STATE_INDEX, ShipTo, order_key, user_orders_of
-from services.orders.shop.damage import DAMAGED, report_damage
+from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.orders import STATE_INDEX, ShipTo, order_key, user_orders_of
+from services.orders.rules.draft import Draft
+from services.shared.auth.tokens import mailbox_hash
 from services.shared.store.ids import ID_MAX
 from services.shared.store.owners import Service, from_reserve
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, write
-from services.shared.web.tokens import mailbox_hash
 from services.shared.work import jobs
 
 HOLD_BLOCKED_JOB: Final = "hold-blocked"

@@ -12,10 +12,10 @@ from typing import Final
 
 from kvstore import JobRun
 from services.contracts.states import ShipmentState
-from services.orders.fulfilment.fulfilment_rules import deliver
-from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import Order
+from services.orders.records.orders import Order
+from services.orders.rules.draft import Draft
+from services.orders.rules.fulfilment_rules import deliver
 
 OLD_PARCELS_JOB: Final = "old-parcels"  # its subject is the id of the order
 # By then even a parcel to another country has arrived or come back, or its customer has complained.

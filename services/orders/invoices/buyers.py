@@ -13,8 +13,8 @@ import structlog
 
 import kvstore
 from services.contracts.addresses import PostalAddress
-from services.orders.invoices.records import Buyer, buyer_key
-from services.orders.order.records import ShipTo, address_key
+from services.orders.records.invoices import Buyer, buyer_key
+from services.orders.records.orders import ShipTo, address_key
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, read_keys, revision_of

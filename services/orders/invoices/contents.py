@@ -10,9 +10,9 @@ from zoneinfo import ZoneInfo
 
 from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, LineKind, Reference, Summary
 from services.contracts.prices import Taxed, by_rate, first_pieces, part_of, whole_line
-from services.orders.invoices.records import Cause, Counter, StoredDocument
-from services.orders.order.records import Order, Refund
-from services.orders.payments.refund_parts import less, taken_from
+from services.orders.records.invoices import Cause, Counter, StoredDocument
+from services.orders.records.orders import Order, Refund
+from services.orders.rules.refund_parts import less, taken_from
 from services.shared.store.ids import timestamp
 
 

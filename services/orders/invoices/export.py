@@ -12,7 +12,8 @@ from services.contracts.currencies import decimal_text
 from services.contracts.invoices import Summary, number_text
 from services.contracts.prices import rate_text
 from services.orders.invoices.issuing import issue_all
-from services.orders.invoices.records import (
+from services.orders.records.damage import readable
+from services.orders.records.invoices import (
     COUNTER_KEY,
     SUMMARIES,
     WAITING,
@@ -22,7 +23,6 @@ from services.orders.invoices.records import (
     decode_summary,
     summary_key,
 )
-from services.orders.shop.damage import readable
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.ids import order_number, parse_moment
 from services.shared.store.records import read_values

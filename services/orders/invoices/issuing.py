@@ -23,7 +23,9 @@ import kvstore
 from kvstore import Again, JobRun
 from services.contracts.invoices import Summary, before_series
 from services.orders.invoices.contents import document_of
-from services.orders.invoices.records import (
+from services.orders.order.order_store import OrderStore
+from services.orders.records.damage import readable
+from services.orders.records.invoices import (
     COUNTER_KEY,
     REISSUES_MAX,
     SETTINGS_KEY,
@@ -44,9 +46,7 @@ from services.orders.invoices.records import (
     issue_job,
     summary_key,
 )
-from services.orders.order.order_store import OrderStore
-from services.orders.order.records import decode_order, decode_refund, order_key, part_key
-from services.orders.shop.damage import readable
+from services.orders.records.orders import decode_order, decode_refund, order_key, part_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_keys, read_ranges, read_values, record_of, revision_of

@@ -20,19 +20,19 @@ from functools import partial
 from typing import Final
 
 import kvstore
-from services.contracts.emails import inbox_of
+from services.contracts.email_addresses import inbox_of
 from services.contracts.orders import GUEST_IDS, ContactBody
-from services.orders.order.bodies import contact_body
-from services.orders.order.draft import Draft
-from services.orders.order.records import Order, ShipTo, address_key, decode_order, order_key
-from services.orders.order.restores import RESTORE_KEY, Restore, read_restore, restore_in
-from services.orders.shop.damage import DAMAGED, report_damage
+from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.orders import Order, ShipTo, address_key, decode_order, order_key
+from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, restore_in
+from services.orders.rules.bodies import contact_body
+from services.orders.rules.draft import Draft
+from services.shared.auth.tokens import GUEST_TOKEN_START, Caller, Role, token_problem
+from services.shared.http.client_addresses import counted_address
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, personal_data
 from services.shared.store.records import read_keys, record_of
-from services.shared.web.client_addresses import counted_address
-from services.shared.web.tokens import GUEST_TOKEN_START, Caller, Role, token_problem
 
 TOKEN_LASTS_MS: Final = 731 * 24 * 3600 * 1000  # two years: so long a buyer in the EU may complain about goods
 _TOKEN: Final = re.compile(rf"{GUEST_TOKEN_START}([0-9]{{1,16}})-([0-9]{{1,16}})-([0-9]{{1,16}})-[0-9a-f]{{32}}")

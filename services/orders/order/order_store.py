@@ -22,22 +22,22 @@ from typing import Concatenate, Final, ParamSpec
 
 import kvstore
 from kvstore import Again, JobRun
-from services.contracts.emails import inbox_of
-from services.orders.catalogue.records import on_hand_key
-from services.orders.order import staff_rights
-from services.orders.order.bodies import order_body, part_body
+from services.contracts.email_addresses import inbox_of
 from services.orders.order.contacts import read_ship_to
-from services.orders.order.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
-from services.orders.order.records import DECODERS, Order, Part, Payment, Refund, decode_order, order_key, part_key
-from services.orders.order.unpaid_counts import over_budget
-from services.orders.prices.records import USES
+from services.orders.records.orders import DECODERS, Order, Part, Payment, Refund, decode_order, order_key, part_key
+from services.orders.records.prices import USES
+from services.orders.records.products import on_hand_key
+from services.orders.records.unpaid_counts import over_budget
+from services.orders.rules import staff_rights
+from services.orders.rules.bodies import order_body, part_body
+from services.orders.rules.draft import Draft, FullOrder, full_order, other_parts, parts_of, usual_keys
+from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode, read_keys
-from services.shared.web import tracing
-from services.shared.web.tokens import Caller
+from services.shared.telemetry import tracing
 
 # An attempt fails only if somebody else changed the same order in between: its customer, staff, or a worker.
 ATTEMPTS_MAX: Final = 8

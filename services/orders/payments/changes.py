@@ -17,8 +17,8 @@ import structlog
 import kvstore
 from kvstore import JobRun
 from services.orders.payments.inbox import Inbox
-from services.orders.payments.provider import Changes, Provider, ProviderUnknown
 from services.orders.payments.reconciliation_rounds import BEGUN
+from services.orders.providers.provider import Changes, Provider, ProviderUnknown
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs

@@ -10,7 +10,7 @@ while. A guest counts as a customer, by the network address (`order/contacts.py`
   page ends without a payment. The provider limits the attempts on one page.
 
 Each process counts in its memory, but it sees the payments of all processes by its watch (`results.py`). The
-declines are also in the store (`order/declined_cards.py`), and a process reads them when its watch begins. So a sale
+declines are also in the store (`records/declined_cards.py`), and a process reads them when its watch begins. So a sale
 without a decline costs the store nothing. Cards that reach several processes in the same moment may pass before these
 hear of each other. The sender then waits so much longer.
 """
@@ -21,10 +21,10 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
-from services.orders.order.declined_cards import COUNTED_MS, OPEN, sender_of
-from services.orders.order.records import Payment
+from services.orders.records.declined_cards import COUNTED_MS, OPEN, sender_of
+from services.orders.records.orders import Payment
+from services.shared.http.limits import Limit
 from services.shared.problems import Problem
-from services.shared.web.limits import Limit
 
 DECLINED_CARDS: Final = 10  # of a customer in an hour, unless the operator sets another limit
 _CUSTOMERS_AT_AN_ADDRESS: Final = 5  # who pay in the same hour, and have all their cards declined

@@ -6,12 +6,12 @@ from typing import Any, Final
 
 import kvstore
 from services.contracts.states import IN_FLIGHT, LIVE, RefundState
-from services.orders.order.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import InboxMark, decode_payment, decode_refund, inbox_key, order_key, part_key
-from services.orders.payments.provider import News, Operation, WebhookEvent, parts_of_key, payment_key
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENT_JOB
-from services.orders.shop.damage import DAMAGED, readable, report_damage
+from services.orders.providers.provider import News, Operation, WebhookEvent, parts_of_key, payment_key
+from services.orders.records.damage import DAMAGED, readable, report_damage
+from services.orders.records.orders import InboxMark, decode_payment, decode_refund, inbox_key, order_key, part_key
+from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, payment_subject
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service

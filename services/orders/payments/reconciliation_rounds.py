@@ -23,9 +23,9 @@ import kvstore
 from kvstore import JobRun
 from services.contracts.states import OrderState
 from services.orders.fulfilment.old_parcels import OLD_PARCELS_JOB, may_have_old_parcels
-from services.orders.order.draft import PAYMENT_JOB, payment_subject
-from services.orders.order.records import STATE_INDEX, decode_order, order_key
-from services.orders.shop.damage import readable
+from services.orders.records.damage import readable
+from services.orders.records.orders import STATE_INDEX, decode_order, order_key
+from services.orders.rules.draft import PAYMENT_JOB, payment_subject
 from services.shared.store.ids import ID_MAX, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import read_keys

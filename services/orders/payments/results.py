@@ -17,14 +17,14 @@ import structlog
 from aiohttp import web
 
 import kvstore
-from services.orders.order.declined_cards import DECLINED, WATCHED, declined_since
-from services.orders.order.records import Payment, decode_payment
 from services.orders.payments.declines import Declines
+from services.orders.records.declined_cards import DECLINED, WATCHED, declined_since
+from services.orders.records.orders import Payment, decode_payment
+from services.shared.http.connections import connections_max
+from services.shared.http.in_flight import STATE
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import now_ms
 from services.shared.store.records import revision_of
-from services.shared.web.connections import connections_max
-from services.shared.web.in_flight import STATE
 
 WAIT_MAX_S: Final = (
     15  # longer than a call to a provider may take, and shorter than the patience of clients and proxies

@@ -1,7 +1,7 @@
 """Finds the payments that a provider has taken for this shop, but of which the shop has no record.
 
 A restore loses the orders and payments since the backup, and the provider keeps their money. Such a payment is found by
-its next event (`inbox.py`), and by one pass through the providers' books after each restore (`order/restores.py`).
+its next event (`inbox.py`), and by one pass through the providers' books after each restore (`records/restores.py`).
 
 `orders/unknown-payment/{order}/{attempt}` has an `UnknownPaymentBody`. It goes when an event says that the money went
 back, and otherwise with its lease. The list leaves it out if the shop has learnt of the payment since.
@@ -18,11 +18,8 @@ from msgspec.structs import replace
 import kvstore
 from kvstore import Again, JobRun
 from services.contracts.shop import Alarm, UnknownPaymentBody
-from services.orders.order.draft import PAYMENT_JOB, payment_subject
-from services.orders.order.records import decode_payment, part_key
-from services.orders.order.restores import LIST_PAYMENTS_JOB, RESTORE_KEY, read_stored_restore
-from services.orders.payments.pace import Pace
-from services.orders.payments.provider import (
+from services.orders.providers.pace import Pace
+from services.orders.providers.provider import (
     Books,
     ChargeEntry,
     Lookup,
@@ -32,13 +29,16 @@ from services.orders.payments.provider import (
     is_request_key,
     parts_of_key,
 )
-from services.orders.shop.alarms import raise_alarm
-from services.orders.shop.damage import readable
+from services.orders.records.alerts import raise_alarm
+from services.orders.records.damage import readable
+from services.orders.records.orders import decode_payment, part_key
+from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_KEY, read_stored_restore
+from services.orders.rules.draft import PAYMENT_JOB, payment_subject
+from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.store.ids import first_id, order_number
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_keys
-from services.shared.web.paging import Page, PageQuery, page_of
 from services.shared.work import jobs
 
 UNKNOWN_PAYMENT_JOB: Final = "unknown-payment"  # its arguments are `provider`, `key` and `charge`

@@ -15,8 +15,9 @@ from msgspec import Meta
 
 import kvstore
 from services.contracts.price_tables import ONE_CODE, PriceTables
-from services.orders.invoices.records import SETTINGS_KEY, decode_settings
-from services.orders.prices.records import (
+from services.orders.prices.terms import Offer, Tables, Terms
+from services.orders.records.invoices import SETTINGS_KEY, decode_settings
+from services.orders.records.prices import (
     TABLES_KEY,
     VERSION_KEY,
     coupon_key,
@@ -25,12 +26,11 @@ from services.orders.prices.records import (
     decode_tables,
     uses_key,
 )
-from services.orders.prices.terms import Offer, Tables, Terms
+from services.shared.http.client_addresses import counted_address
+from services.shared.http.limits import Limit
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import read_keys, revision_of
-from services.shared.web.client_addresses import counted_address
-from services.shared.web.limits import Limit
 
 Code = Annotated[
     str,

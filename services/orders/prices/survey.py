@@ -11,12 +11,12 @@ from typing import Final
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.obstacles import Obstacle, ObstacleCode, Survey
+from services.contracts.catalogue.obstacles import Obstacle, ObstacleCode, Survey
 from services.contracts.prices import STANDARD_CLASS
-from services.orders.catalogue.records import ITEMS, PRODUCTS_CHANGED, Item, decode_item, on_hand_key
 from services.orders.prices.calculation import NO_DISCOUNT
 from services.orders.prices.pricing import Pricing
 from services.orders.prices.terms import Tables
+from services.orders.records.products import ITEMS, PRODUCTS_CHANGED, Item, decode_item, on_hand_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.records import read_keys, revision_of

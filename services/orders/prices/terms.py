@@ -13,9 +13,9 @@ import kvstore
 from services.contracts.currencies import amount_text
 from services.contracts.price_tables import CountriesBody, Coupon, PriceTables, ShippingRate
 from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS, PriceMode
-from services.orders.catalogue import records as catalogue
 from services.orders.prices.calculation import NO_DISCOUNT, Discount, Item, Priced, calculate, no_shipping
-from services.orders.prices.records import VERSION_KEY
+from services.orders.records import products as catalogue
+from services.orders.records.prices import VERSION_KEY
 from services.shared.problems import Problem, field_problem
 from services.shared.store.ids import parse_moment
 

@@ -36,9 +36,8 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.orders import PaymentFlow, WaitsFor
 from services.contracts.states import OrderState, PaymentState
-from services.orders.order.draft import Draft, FullOrder
-from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import (
+from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.orders import (
     Order,
     Refund,
     ReturnWait,
@@ -52,9 +51,10 @@ from services.orders.order.records import (
     order_key,
     part_key,
 )
-from services.orders.order.texts import open_texts
-from services.orders.payments.refund_parts import Refunded
-from services.orders.shop.damage import DAMAGED, report_damage
+from services.orders.records.public_events import EVENT_LOG
+from services.orders.records.texts import open_texts
+from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.refund_parts import Refunded
 from services.orders.staff.terms import FORM, Terms, forms_of_words, line_of
 from services.shared.events.envelope import sequence_of
 from services.shared.store.ids import ID_MAX

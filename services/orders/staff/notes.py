@@ -17,8 +17,8 @@ import kvstore
 from services.contracts import events
 from services.contracts.orders import NoteBody
 from services.orders.order.order_store import no_order
-from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import Note, Order, decode_order, note_key, notes_of, order_key
+from services.orders.records.orders import Note, Order, decode_order, note_key, notes_of, order_key
+from services.orders.records.public_events import EVENT_LOG
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest

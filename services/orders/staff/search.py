@@ -26,28 +26,21 @@ from msgspec import Meta, Struct
 import kvstore
 from services.contracts.orders import LINES_MAX, ListedOrderBody, OrderBody, OrderListBody, WaitsFor
 from services.contracts.states import OrderState
-from services.orders.catalogue.records import Sku
-from services.orders.invoices.records import decode_summary, summary_key
-from services.orders.order.bodies import order_of
 from services.orders.order.contacts import read_contacts
-from services.orders.order.id_indexes import id_at, indexes_of, read_places, span_of
-from services.orders.order.records import (
-    ATTENTION,
-    Order,
-    decode_order,
-    inverted,
-    order_key,
-    user_orders_of,
-)
-from services.orders.order.restores import read_restore
-from services.orders.shop.damage import readable
+from services.orders.records.damage import readable
+from services.orders.records.id_indexes import id_at, indexes_of, read_places, span_of
+from services.orders.records.invoices import decode_summary, summary_key
+from services.orders.records.orders import ATTENTION, Order, decode_order, inverted, order_key, user_orders_of
+from services.orders.records.products import Sku
+from services.orders.records.restores import read_restore
+from services.orders.rules.bodies import order_of
 from services.orders.staff.index import OrderIndex, Snapshot
+from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
+from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.audit_log import AuditLog, StaffRequest
 from services.shared.store.ids import ID_MAX, Moment, parse_order_number
 from services.shared.store.records import read_keys
-from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, moment_of
-from services.shared.web.tokens import Caller
 
 NUMBER_CHARS_MAX: Final = 40
 _INVOICE: Final = re.compile(r"#?([0-9]{10}-[0-9]{6}|[0-9]{1,16})")

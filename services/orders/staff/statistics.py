@@ -1,7 +1,7 @@
 """Statistics for staff: what happened in each interval of a period. An interval that is over does not change.
 
 Nothing is counted in advance, because that would make each order slower. The orders of the period are read from the
-index by state, and its movements by their times (`order/movements.py`): the newest first, and all at one revision. So
+index by state, and its movements by their times (`records/movements.py`): the newest first, and all at one revision. So
 an order that changes meanwhile counts exactly once.
 """
 
@@ -17,15 +17,15 @@ from msgspec import Meta, Struct, field
 import kvstore
 from services.contracts.orders import IntervalStatistics, StatisticsBody
 from services.contracts.states import OrderState
-from services.orders.order.id_indexes import id_at, indexes_of, read_places, span_of
-from services.orders.order.movements import SOON_MS, Movement, decode_movement, first_movement, movements_from
-from services.orders.order.records import STATE_INDEX, decode_order, order_key
-from services.orders.shop.damage import readable
+from services.orders.records.damage import readable
+from services.orders.records.id_indexes import id_at, indexes_of, read_places, span_of
+from services.orders.records.movements import SOON_MS, Movement, decode_movement, first_movement, movements_from
+from services.orders.records.orders import STATE_INDEX, decode_order, order_key
+from services.shared.api.endpoints import Query
+from services.shared.api.paging import moment_of
 from services.shared.problems import parameter_problem
 from services.shared.store.ids import Moment, timestamp
 from services.shared.store.records import read_ranges
-from services.shared.web.endpoints import Query
-from services.shared.web.paging import moment_of
 
 INTERVALS_MAX: Final = 200  # enough for a week by the hour; a plot cannot show many more
 # These limit the cost of one request. A usual order has less than 1 KB, but the largest have 270 KB.

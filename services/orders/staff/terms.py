@@ -30,7 +30,7 @@ from typing import Final
 
 from anyascii import anyascii
 
-from services.orders.order.records import Order, ShipTo
+from services.orders.records.orders import Order, ShipTo
 
 FORM: Final = 3
 # A usual line has 120 bytes. This is enough for 20 parcels and 100 SKUs. Further SKUs are left out.

@@ -9,7 +9,7 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
-from services.shared.mail.mailers import Mail
+from services.shared.emails.mailers import Mail
 
 RefusalCode = Literal["unknown_node", "node_down", "would_lose_quorum", "sale_running"]
 NodeRole = Literal["leader", "follower", "down"]

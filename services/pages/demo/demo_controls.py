@@ -22,7 +22,7 @@ from msgspec.structs import replace
 import kvstore
 from services.pages.demo.controls import ControlRefused, Node, Sale
 from services.pages.demo.local_cluster import DemoFailed, LocalCluster, dev_store
-from services.shared.mail.mailers import FileMailer, Mail
+from services.shared.emails.mailers import FileMailer, Mail
 
 _SALE_KEY: Final = "users"  # the sale creates an account for staff
 

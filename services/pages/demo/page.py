@@ -12,12 +12,12 @@ from collections.abc import AsyncGenerator
 from typing import Final
 
 from services.pages import plots
-from services.pages.backend import Refusal
 from services.pages.demo.controls import ControlRefused, Controls, Sale
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
-from services.pages.visit import Visit
-from services.shared.mail.writing import paragraphs_of
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
+from services.shared.emails.writing import paragraphs_of
 
 _REFRESH_S: Final = 0.5  # an election takes about a second, so the page shows it
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter

@@ -14,9 +14,9 @@ from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.checkout import saved_addresses
 from services.pages.shop.orders import ID
-from services.pages.visit import Visit
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
-from services.shared.web import paging
+from services.shared.api import paging
 
 ORDERS_SHOWN: Final = 20
 _ME: Final = "/v1/users/me"

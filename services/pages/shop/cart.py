@@ -8,18 +8,18 @@ from typing import Final
 
 from services.contracts.addresses import COUNTRIES
 from services.contracts.carts import CartBody, CartItemBody, CartState, LineProblem, QuoteBody
-from services.contracts.catalogue import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, escaped
+from services.contracts.catalogue.products import QUANTITY_MAX, SKU_CHARS_MAX, SKU_PATTERN, SkuBody, escaped
 from services.contracts.orders import LINES_MAX, LineItem, OrderBody
 from services.contracts.price_tables import ONE_CODE, CountriesBody
-from services.pages.backend import Refusal, wrong_field
-from services.pages.cookie import cart_fits
 from services.pages.order_view import order_path
 from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.shop.paying import unpaid_order
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.visitor.cookie import cart_fits
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, REFUSALS
-from services.shared.web import paging
+from services.shared.api import paging
 
 _CODE: Final = re.compile(ONE_CODE)
 _NOT_ALL_STAYED: Final = N_("Some products could not stay in your cart. Please check it.")

@@ -19,14 +19,14 @@ from services.contracts.addresses import COUNTRIES, PostalAddress
 from services.contracts.carts import CartBody, QuoteBody
 from services.contracts.orders import GuestOrderBody, OrderBody
 from services.contracts.users import AccountBody, AddressBody
-from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, redirect
 from services.pages.shop.cart import read_cart, read_countries, served_with, show_cart, take_coupon
 from services.pages.shop.paying import after_paying, chosen_payment, unpaid_order, ways_to_pay
-from services.pages.visit import ADDRESS_FIELDS, Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import ADDRESS_FIELDS, Visit
 from services.pages.wording import BILLING, N_
-from services.shared.web import paging
+from services.shared.api import paging
 
 
 async def saved_addresses(visit: Visit) -> list[AddressBody]:

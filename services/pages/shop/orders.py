@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from services.contracts.catalogue import SkuBody
+from services.contracts.catalogue.products import SkuBody
 from services.contracts.invoices import Invoicing
-from services.pages.backend import Refusal
 from services.pages.order_view import (
     cancel_order,
     change_address,
@@ -21,7 +20,8 @@ from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.cart import refill, sku_path
 from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_picture, ways_to_pay
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 ID: Final = "{id:[0-9]+}"

@@ -17,11 +17,11 @@ from aiohttp import web
 from services.contracts import credit
 from services.contracts.orders import OrderBody, PaymentBody, PaymentFlow, PaymentMethodBody
 from services.contracts.states import OrderState, PaymentState
-from services.pages.backend import Refusal
 from services.pages.order_view import order_path
 from services.pages.rendering import View
 from services.pages.routing import redirect
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, PAYMENT_FLOWS, PAYMENT_TITLES
 
 _RESULT_WITHIN_S: Final = 4  # a provider usually answers within two seconds

@@ -16,14 +16,14 @@ import nh3
 from aiohttp import web
 from markupsafe import Markup
 
-from services.contracts.catalogue import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, escaped
-from services.pages.backend import Refusal
+from services.contracts.catalogue.products import TEXT_CHARS_MAX, CategoryBody, ProductBody, VariantBody, escaped
 from services.pages.rendering import View
 from services.pages.routing import Page, redirect
 from services.pages.shop import cart
 from services.pages.shop.paying import unpaid_order
-from services.pages.visit import Visit
-from services.shared.web import paging
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
+from services.shared.api import paging
 
 
 class Choice(NamedTuple):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from services.pages.backend import Refusal
 from services.pages.product_list import read_listing
 from services.pages.rendering import View
 from services.pages.routing import Page
 from services.pages.shop import cart
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
 
 
 async def show_products(visit: Visit) -> View:

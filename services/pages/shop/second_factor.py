@@ -15,7 +15,7 @@ from aiohttp import web
 from services.contracts.users import AccountBody, EnrolmentBody, SecondFactorBody, SessionBody
 from services.pages.rendering import View
 from services.pages.routing import SECOND_FACTOR_PAGE, Page, Who
-from services.pages.visit import Visit
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 _FACTOR: Final = "/v1/users/me/second-factor"

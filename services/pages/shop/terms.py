@@ -10,7 +10,7 @@ from aiohttp import web
 from services.contracts.shop import TextBody, TextName, logo_hash
 from services.pages.rendering import View
 from services.pages.routing import Page
-from services.pages.visit import Visit
+from services.pages.visitor.visit import Visit
 from services.pages.wording import LEGAL_TEXTS
 
 

@@ -9,14 +9,14 @@ import asyncio
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.staff.overview import day_of
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
 from services.pages.wording import SERVICES
-from services.shared.web import paging
-from services.shared.web.audit_api import AuditEntryBody
+from services.shared.api import paging
+from services.shared.api.audit_api import AuditEntryBody
 
 _ENTRIES_SHOWN: Final = 25
 

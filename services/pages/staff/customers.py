@@ -12,14 +12,14 @@ from msgspec import Struct
 from services.contracts.credit import CreditBody
 from services.contracts.orders import OrderBody
 from services.contracts.users import GUEST_ORDERS_MAX, AccountForStaffBody, ErasureBody
-from services.pages.backend import Refusal, Reply, wrong_field
 from services.pages.data_export import export_account, export_guest, guest_orders
 from services.pages.rendering import View
 from services.pages.routing import Action, Page, Who
 from services.pages.shop.orders import ID
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal, Reply, wrong_field
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, ROLES
-from services.shared.web import paging
+from services.shared.api import paging
 
 _ACCOUNTS_SHOWN: Final = 25
 _ORDERS_SHOWN: Final = 10  # a link leads to the others

@@ -6,13 +6,13 @@ from typing import Final
 
 from aiohttp import web
 
+from services.contracts.catalogue.imports import FILE_BYTES_MAX, REASONS, ImportBody, ImportState, Remark, RemarkCode
 from services.contracts.currencies import MINOR_DIGITS
-from services.contracts.imports import FILE_BYTES_MAX, REASONS, ImportBody, ImportState, Remark, RemarkCode
-from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.staff.product import usual_currency
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 _REFRESH_S: Final = 2

@@ -12,7 +12,6 @@ from services.contracts import credit
 from services.contracts.orders import NoteBody, OrderListBody, PaymentMethodBody, ProofBody, is_guest
 from services.contracts.states import OrderState
 from services.contracts.users import AccountForStaffBody
-from services.pages.backend import Refusal, pointer_to
 from services.pages.order_view import (
     cancel_order,
     change_address,
@@ -27,9 +26,10 @@ from services.pages.routing import Action, Page, Who
 from services.pages.shop.orders import ID
 from services.pages.staff.overview import JOB_ACTIONS, day_of
 from services.pages.staff.packing import tracking_of
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal, pointer_to
+from services.pages.visitor.visit import Visit
 from services.pages.wording import BILLING, JOBS_OF_ORDERS, N_, STATES, WORK_LISTS
-from services.shared.web import paging
+from services.shared.api import paging
 from services.shared.work.api import ParkedJobBody, WaitingJobBody
 
 _ORDERS_SHOWN: Final = 25

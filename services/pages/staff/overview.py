@@ -10,13 +10,13 @@ from urllib.parse import quote
 
 from services.contracts.orders import OrderListBody, StatisticsBody, WaitsFor
 from services.contracts.shop import AlarmBody, RestoreBody
-from services.pages.backend import Refusal, Service
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.staff.setup import read_steps
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal, Service
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, WORK_LISTS
-from services.shared.web import paging
+from services.shared.api import paging
 from services.shared.work.api import DueJobsBody, ParkedJobBody, WaitingJobBody
 
 _OF_EACH_LIST: Final = 5  # a link leads to the others

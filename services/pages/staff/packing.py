@@ -6,10 +6,10 @@ from typing import Final
 
 from services.contracts.orders import SLIPS_MAX, OrderListBody, PackingSlipBody
 from services.contracts.shop import RestoreBody
-from services.pages.backend import Refusal
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 _ORDERS_SHOWN: Final = 25

@@ -11,18 +11,18 @@ from urllib.parse import urlencode
 from aiohttp import web
 from msgspec import Struct
 
-from services.contracts.catalogue import PICTURE_BYTES_MAX, AdjustmentBody, ProductBody, VariantBody
+from services.contracts.catalogue.products import PICTURE_BYTES_MAX, AdjustmentBody, ProductBody, VariantBody
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
-from services.pages.backend import Refusal, wrong_field
 from services.pages.rendering import View
 from services.pages.routing import Page, Who, redirect
 from services.pages.shop.cart import read_sku, sku_path
 from services.pages.shop.product import read_categories
 from services.pages.staff.product_form import EMPTY_OPTIONS, NEW, ProductForm, Row, checksums, key_of, refresh_untouched
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_, refusal_text
-from services.shared.web import paging
+from services.shared.api import paging
 
 _ADJUSTMENTS_SHOWN: Final = 10
 _VARIANTS_SHOWN: Final = 15  # each has a dozen fields, and the page stays under 100 KB

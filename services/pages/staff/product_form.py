@@ -15,11 +15,11 @@ from typing import Any, Final
 
 import msgspec
 
-from services.contracts.catalogue import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody, sku_start
+from services.contracts.catalogue.products import SKU_CHARS_MAX, VARIANTS_MAX, ProductBody, VariantBody, sku_start
 from services.contracts.currencies import MINOR_DIGITS
-from services.pages.backend import Refusal, wrong_field
-from services.pages.reader import Reader
-from services.pages.visit import Visit, as_typed
+from services.pages.visitor.backend import Refusal, wrong_field
+from services.pages.visitor.localization import Reader
+from services.pages.visitor.visit import Visit, as_typed
 
 NEW: Final = "-new"  # the key of the empty fields for one more variant
 EMPTY_OPTIONS: Final = 2  # one save can add size and colour

@@ -9,7 +9,7 @@ from services.pages.product_list import read_listing
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.product import read_categories
-from services.pages.visit import Visit
+from services.pages.visitor.visit import Visit
 
 _FILTERS: Final = {
     "active": {"is_active": "true"},

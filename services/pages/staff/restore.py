@@ -9,9 +9,9 @@ from services.contracts.shop import RestoreBody, UnknownPaymentBody
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.staff.packing import tracking_of
-from services.pages.visit import Visit
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
-from services.shared.web import paging
+from services.shared.api import paging
 
 _SHOWN: Final = 50
 

@@ -19,11 +19,11 @@ from services.contracts.shop import (
     TextBody,
     TextName,
 )
-from services.pages.backend import Refusal
-from services.pages.reader import LANGUAGES
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
-from services.pages.visit import Visit
+from services.pages.visitor.backend import Refusal
+from services.pages.visitor.localization import LANGUAGES
+from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 _SHOP: Final = "/v1/shop"

@@ -14,6 +14,9 @@ from aiohttp.hdrs import AUTHORIZATION
 from msgspec import Meta, Struct
 
 import kvstore
+from services.shared.api.endpoints import Access, Api, Call, EventStream, Query, delete, get, patch, post
+from services.shared.api.paging import Limit, Page, PageQuery
+from services.shared.auth.tokens import Role, Tokens
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event, EventId
 from services.shared.events.log import Batch, EventLog
@@ -28,15 +31,12 @@ from services.shared.events.subscriptions import (
     Subscriptions,
     SubscriptionSecretsBody,
 )
+from services.shared.http.responses import json_response
+from services.shared.http.streams import Frames, Streams, event_frame
 from services.shared.problems import Problem, parameter_problem
 from services.shared.store.idempotency import Answer
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
-from services.shared.web.answers import json_response
-from services.shared.web.endpoints import Access, Api, Call, EventStream, Query, delete, get, patch, post
-from services.shared.web.paging import Limit, Page, PageQuery
-from services.shared.web.streams import Frames, Streams, event_frame
-from services.shared.web.tokens import Role, Tokens
 
 _PAGE: Final = 100
 _GATHER_S: Final = 0.02  # between two reads of a stream, so that a busy shop has large reads and not many

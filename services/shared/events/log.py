@@ -35,7 +35,7 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, read_keys
-from services.shared.web.tracing import recorded
+from services.shared.telemetry.tracing import recorded
 
 # Longer than backups are kept (30 days). So a subscriber that was restored can get all that it has lost.
 KEPT_S: Final = 35 * 24 * 3600

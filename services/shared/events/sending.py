@@ -28,7 +28,7 @@ from services.shared.authorities import for_aiohttp
 from services.shared.events.envelope import CONTENT_TYPE, Event
 from services.shared.events.signatures import sign
 from services.shared.store.records import encode
-from services.shared.web import tracing
+from services.shared.telemetry import tracing
 
 TIMEOUT_S: Final = 10.0  # a receiver should store the event and answer, and do its work afterwards
 _ANSWER_BYTES_MAX: Final = 32 * 1024  # proxies allow less than this for the headers of an answer

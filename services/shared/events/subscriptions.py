@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from yarl import URL
 
 import kvstore
+from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event, EventId, sequence_of
 from services.shared.events.log import end_of_revision
@@ -36,14 +37,13 @@ from services.shared.events.records import (
 )
 from services.shared.events.sending import why_refused
 from services.shared.events.signatures import new_secret
+from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import Change
 from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
 from services.shared.store.ids import Ids, Timestamp, parse_id
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, read_keys
-from services.shared.web.bodies import Name, RequestBody
-from services.shared.web.paging import Page, PageQuery, page_of
 from services.shared.work import jobs
 
 # Each may keep one of a worker's 32 places busy, and each reads the whole log.

@@ -3,7 +3,7 @@
 The transaction that makes a change also writes the entry about it. So every change has exactly one entry. An event that
 changes nothing else, such as a wrong password, has a transaction of its own.
 
-Each service has its own log, and serves it (`services/shared/web/audit_api.py`).
+Each service has its own log, and serves it (`services/shared/api/audit_api.py`).
 
 | key, after the service's prefix | holds |
 |---|---|

@@ -27,7 +27,7 @@ its encryption by AES-SIV, which always gives the same text.
 again every `POLL_EVERY_S`.
 
 **After a restore**, a backup may hold keys of customers whose accounts were erased since. So the keys of customers are
-locked, until the user service has erased these accounts again (`services/users/erased_list.py`). Orders go on
+locked, until the user service has erased these accounts again (`services/users/erasure/erased_list.py`). Orders go on
 meanwhile. Each read of a customer's key tells a running process whether they are locked (`key_reads`).
 
 **Cost.** Less than 10 µs for a record, and one request for each customer in `KEPT_S`.

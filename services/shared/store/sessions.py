@@ -5,7 +5,7 @@ writes `signed-out/{session}` into its own store: the user service at once, and 
 `session.ended` arrives. The mark lasts until no token of the session is valid any more. A restore of the user
 service ends all sessions, also those that its backup does not know. Their mark is `signed-out-before/{time}`.
 
-Other processes learn of the mark within ten seconds (`services/shared/web/ended_sessions.py`). Until then, they accept
+Other processes learn of the mark within ten seconds (`services/shared/auth/ended_sessions.py`). Until then, they accept
 the session's tokens. That is soon enough for a look at one's own orders. It is too late for a request that gives
 somebody rights or money. So each transaction of staff compares that their session has no mark.
 """

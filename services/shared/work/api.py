@@ -10,14 +10,14 @@ from msgspec import Meta, Struct
 
 import kvstore
 from kvstore import Job, ParkedJob
+from services.shared.api.endpoints import Access, Call, get, post
+from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, page_of
+from services.shared.http.responses import json_response
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt
 from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode
-from services.shared.web.answers import json_response
-from services.shared.web.endpoints import Access, Call, get, post
-from services.shared.web.paging import Page, PageQuery, after_cursor, cursor_of, page_of
 from services.shared.work.jobs import queue_of
 from services.shared.work.waiting import due, run_now, waiting
 

@@ -22,7 +22,7 @@ from typing import Any, Final
 import kvstore
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.web import tracing
+from services.shared.telemetry import tracing
 
 DELIVER_JOB: Final = "deliver"
 FORGET_SUBSCRIBER_JOB: Final = "forget-subscriber"

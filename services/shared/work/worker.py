@@ -17,9 +17,9 @@ from prometheus_client import CollectorRegistry
 
 import kvstore
 from kvstore import Ending, JobRun
+from services.shared.serving.runner import GRACE_S
 from services.shared.store.leases import forget_lost
-from services.shared.web import tracing
-from services.shared.web.runner import GRACE_S
+from services.shared.telemetry import tracing
 from services.shared.work.metrics import WorkMetrics
 
 PAUSE_S: Final = 1.0  # before background work begins again after an error

@@ -17,7 +17,7 @@ from services.contracts.carts import CartState
 from services.contracts.orders import is_guest
 from services.contracts.states import ENDED_EARLY
 from services.orders.checkout.carts import Cart, decode_cart
-from services.orders.order.records import decode_order
+from services.orders.records.orders import decode_order
 from services.tools.audit.findings import Difference, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import READS_AT_ONCE, RECORD_KEY, View, batched

@@ -21,10 +21,10 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.orders.erasure import FORGET_CUSTOMER
-from services.orders.order.records import ADDRESSES
+from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.records.orders import ADDRESSES
+from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.store.ids import now_ms
-from services.shared.web.tokens import TOKEN_TTL_S
 from services.tools.audit import order_indexes
 from services.tools.audit.findings import declare
 from services.tools.audit.order_case import DurableJobs

@@ -20,8 +20,8 @@ from msgspec import Struct
 
 import kvstore
 from services.contracts.orders import Disputes
-from services.orders.order.records import Payment, Refund, decode_order, decode_payment, decode_refund
-from services.orders.payments.provider import Books, Charge, ChargeEntry, RefundEntry
+from services.orders.providers.provider import Books, Charge, ChargeEntry, RefundEntry
+from services.orders.records.orders import Payment, Refund, decode_order, decode_payment, decode_refund
 from services.tools.audit.findings import Findings, declare
 from services.tools.audit.view import View, batches
 

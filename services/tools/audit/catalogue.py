@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from services.orders.catalogue.records import (
+from services.orders.records.products import (
     CATEGORIES,
     HANDLES,
     ITEMS,

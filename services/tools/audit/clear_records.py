@@ -9,9 +9,9 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.orders.invoices.records import BUYERS, Buyer
-from services.orders.order.records import ADDRESSES, NOTES, Note, ShipTo
-from services.orders.shop.records import OWNER_KEY, StoredOwner
+from services.orders.records.invoices import BUYERS, Buyer
+from services.orders.records.orders import ADDRESSES, NOTES, Note, ShipTo
+from services.orders.records.settings import OWNER_KEY, StoredOwner
 from services.orders.staff.index import BLOCKS, Block
 from services.shared.events.records import Subscription, subscriptions_of
 from services.shared.store.audit_log import EntryOrigin, origins_of
@@ -19,9 +19,9 @@ from services.shared.store.owners import Service
 from services.shared.store.sealing import is_clear
 from services.tools.audit.findings import declare
 from services.tools.audit.view import View
+from services.users.authentication.signing_keys import SIGNING_KEYS, KeyRing
 from services.users.email_index import EMAILS
 from services.users.records import USERS, Address, EmailChange, KnownAddresses, MailedToken, SecondFactor, Session, User
-from services.users.signing_keys import SIGNING_KEYS, KeyRing
 
 IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key has personal data that is not encrypted.")
 

@@ -16,11 +16,11 @@ from rich.table import Column, Table
 from rich.text import Text
 
 import kvstore
-from services.orders.payments.loading import OpenProvider
-from services.orders.payments.provider import Books, Provider, ProviderUnknown
+from services.orders.providers.loading import OpenProvider
+from services.orders.providers.provider import Books, Provider, ProviderUnknown
+from services.shared.http.connections import outgoing
 from services.shared.store.connecting import connect_service
 from services.shared.store.owners import Service
-from services.shared.web.connections import outgoing
 from services.tools.audit.findings import CODES
 from services.tools.audit.run import CannotAudit, Report, audit
 

@@ -17,8 +17,8 @@ from typing import Final, TypeVar
 import msgspec
 
 from services.contracts.credit import Hold
-from services.orders.payments.adapters.credit import METHOD
-from services.orders.payments.provider import LIST_MAX, Charge, ChargeEntry, RefundEntry
+from services.orders.providers.credit import METHOD
+from services.orders.providers.provider import LIST_MAX, Charge, ChargeEntry, RefundEntry
 from services.tools.audit.findings import declare
 from services.tools.audit.view import View
 from services.users.credit import ACCOUNTS, ENTRIES, HOLDS, RECEIPTS, CreditAccount, CreditEntry, Receipt

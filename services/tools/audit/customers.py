@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from services.contracts.orders import is_guest
-from services.orders.order.unpaid_counts import COUNTS, counts_of
+from services.orders.records.unpaid_counts import COUNTS, counts_of
 from services.tools.audit.findings import Difference, Findings, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import View

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from services.contracts.orders import is_guest
-from services.orders.erasure import FORGET_CUSTOMER
-from services.orders.order.draft import FORGET_ORDER
+from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.rules.draft import FORGET_ORDER
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from services.contracts.orders import LineItem
-from services.orders.order.records import Shipment
+from services.orders.records.orders import Shipment
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case, is_cancelled_unpaid
 

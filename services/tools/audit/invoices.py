@@ -12,7 +12,7 @@ import kvstore
 from services.contracts.invoices import Document, begins_series
 from services.contracts.prices import Taxed
 from services.orders.invoices.issuing import FAILED_JOB
-from services.orders.invoices.records import (
+from services.orders.records.invoices import (
     COUNTER_KEY,
     DOCUMENTS,
     FAILED,
@@ -25,7 +25,7 @@ from services.orders.invoices.records import (
     decode_document,
     decode_summary,
 )
-from services.orders.order.movements import MOVEMENTS, decode_movement
+from services.orders.records.movements import MOVEMENTS, decode_movement
 from services.tools.audit.findings import Difference, declare
 from services.tools.audit.order_case import Case, DurableJobs
 from services.tools.audit.view import PAGE_RECORDS, View, batched

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from services.orders.order.records import Payment, Refund
+from services.orders.records.orders import Payment, Refund
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case, cancelled_worth, is_cancelled_unpaid
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from services.orders.erasure import FORGET_CUSTOMER
-from services.orders.order.records import NOTES, Note, decode_order
+from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.records.orders import NOTES, Note, decode_order
 from services.shared.store.sealing import outline
 from services.tools.audit.findings import declare
 from services.tools.audit.order_case import DurableJobs

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec import Struct
 
 from services.orders.checkout.carts import Cart
-from services.orders.order.records import EventRecord, Order, OrderLine, Payment, Refund, Return, Shipment
+from services.orders.records.orders import EventRecord, Order, OrderLine, Payment, Refund, Return, Shipment
 from services.tools.audit.findings import Checks
 
 

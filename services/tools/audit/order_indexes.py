@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from services.orders.order.records import Order, decode_order
+from services.orders.records.orders import Order, decode_order
 from services.tools.audit.findings import Difference
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import READS_AT_ONCE, View, batched

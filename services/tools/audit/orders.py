@@ -11,8 +11,8 @@ from typing import Any, Final
 import kvstore
 from services.contracts import credit
 from services.orders.checkout.carts import decode_cart
-from services.orders.invoices.records import DOCUMENTS
-from services.orders.order.records import (
+from services.orders.records.invoices import DOCUMENTS
+from services.orders.records.orders import (
     ADDRESSES,
     PROOFS,
     Order,

@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from services.orders.prices.records import decode_coupon, decode_tables
+from services.orders.records.prices import decode_coupon, decode_tables
 from services.tools.audit.findings import Difference, declare
 from services.tools.audit.order_case import ORDER_CHECKS, Case
 from services.tools.audit.view import RECORD_KEY, View

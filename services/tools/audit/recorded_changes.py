@@ -15,12 +15,12 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 from typing import Final, NamedTuple
 
-from services.orders.catalogue.records import decode_product, product_key
-from services.orders.order.records import decode_payment
+from services.orders.records.orders import decode_payment
+from services.orders.records.products import decode_product, product_key
+from services.shared.auth.tokens import Role
 from services.shared.store.audit_log import KEPT_S, AuditEntry, decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.web.tokens import Role
 from services.tools.audit.findings import declare
 from services.tools.audit.view import READS_AT_ONCE, View, batches
 from services.users.records import USERS, outline_user

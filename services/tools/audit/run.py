@@ -14,12 +14,12 @@ import msgspec
 from msgspec import Struct
 
 import kvstore
-from services.orders.catalogue.records import CATEGORIES, HANDLES, ITEMS, PICTURES, PRODUCTS, STOCK
-from services.orders.invoices.records import DOCUMENTS, FAILED, SUMMARIES, WAITING
-from services.orders.order.movements import MOVEMENTS
-from services.orders.order.records import ADDRESSES, NOTES
 from services.orders.payments.declines import DECLINED_CARDS
-from services.orders.payments.provider import Books
+from services.orders.providers.provider import Books
+from services.orders.records.invoices import DOCUMENTS, FAILED, SUMMARIES, WAITING
+from services.orders.records.movements import MOVEMENTS
+from services.orders.records.orders import ADDRESSES, NOTES
+from services.orders.records.products import CATEGORIES, HANDLES, ITEMS, PICTURES, PRODUCTS, STOCK
 from services.shared.store.audit_log import entries_of
 from services.shared.store.owners import Service
 from services.tools.audit import answers, missing_jobs, order_indexes, orders, stock

@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import Final
 
 from services.contracts.shop import Alarm, logo_hash
+from services.orders.emails.owner import decode_unsent
 from services.orders.fulfilment.blocks import BLOCKED, decode_block
-from services.orders.mails.owner import decode_unsent
-from services.orders.order.restores import RESTORE_KEY, decode_restore
 from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
-from services.orders.shop.records import (
+from services.orders.records.restores import RESTORE_KEY, decode_restore
+from services.orders.records.settings import (
     IDENTITY_KEY,
     LOGO_KEY,
     TEXTS,

@@ -8,8 +8,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import Order, address_key, decode_order, decode_refund, part_prefix
+from services.orders.records.orders import Order, address_key, decode_order, decode_refund, part_prefix
+from services.orders.records.public_events import EVENT_LOG
 from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, decode_position, is_held_by_refunds
 from services.shared.store.sealing import outline
 from services.tools.audit.findings import declare

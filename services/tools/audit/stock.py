@@ -12,7 +12,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from services.orders.catalogue.records import STOCK, decode_adjustment, item_key, on_hand_key, sku_in
+from services.orders.records.products import STOCK, decode_adjustment, item_key, on_hand_key, sku_in
 from services.tools.audit.findings import Checks, Difference, declare
 from services.tools.audit.goods import summed
 from services.tools.audit.order_case import Case

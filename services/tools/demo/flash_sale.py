@@ -29,9 +29,9 @@ import kvstore
 from services.contracts.states import OrderState
 from services.pages.demo.controls import Sale
 from services.pages.demo.local_cluster import DemoFailed
+from services.shared.auth.tokens import Role
 from services.shared.private_files import secret
 from services.shared.problems import Problem
-from services.shared.web.tokens import Role
 from services.tools.shoppers.accounts import ADDRESS, Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from services.tools.shoppers.tally import Tally

@@ -14,8 +14,8 @@ import uvloop
 import kvstore
 from services.shared.command_line import Command, endpoints_option, users_endpoints_option
 from services.shared.local_shop import ORDERS_URL, USERS_URL
+from services.shared.serving.serve import follow_parent, stopped_by_signal
 from services.shared.store.owners import Service
-from services.shared.web.serve import follow_parent, stopped_by_signal
 
 _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 

@@ -21,10 +21,10 @@ from urllib.parse import urlsplit
 import click
 
 import kvstore
-from services.contracts.emails import email_or_none
+from services.contracts.email_addresses import email_or_none
 from services.shared.local_shop import FIRST, LocalStore
 from services.shared.private_files import ADMIN, access_key, make_private_directory, new_file
-from services.shared.web.serve import is_loopback
+from services.shared.serving.serve import is_loopback
 from services.tools.supervisor import supervise
 
 _SETTINGS: Final = Path("settings.env")

@@ -17,9 +17,9 @@ from typing import Final
 import aiohttp
 
 import kvstore
+from services.shared.auth.tokens import Role
 from services.shared.local_shop import FIRST, LocalStore
 from services.shared.private_files import ADMIN, new_file
-from services.shared.web.tokens import Role
 from services.tools.access_keys import give_access
 
 _READY_WITHIN_S: Final = 300.0  # enough to read some 100,000 products on a busy machine
@@ -35,7 +35,7 @@ async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, 
         for url in (*service_urls, pages_url):
             await _until(url, partial(session.head, f"{url}/readyz"))
     if email:
-        from services.orders.shop.records import StoredOwner, owner_write
+        from services.orders.records.settings import StoredOwner, owner_write
         from services.users.service import create_staff
 
         password = secrets.token_urlsafe(12)

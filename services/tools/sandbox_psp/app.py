@@ -28,7 +28,7 @@ The first five requests need an `Idempotency-Key`. If such a request comes again
 `Idempotent-Replayed: true`. All requests need the API key as `Authorization: Bearer`, apart from those of the
 customer's browser. Errors are `{"error": {"code", "message"}}`.
 
-The sandbox stands for the system of another company. So it does not use `services/shared/web/endpoints.py`, which has
+The sandbox stands for the system of another company. So it does not use `services/shared/api/endpoints.py`, which has
 the rules of the shop. The shop's adapter has to cope with other rules, as it would with a real provider.
 """
 
@@ -43,7 +43,7 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from services.shared.private_files import Renewed, newest
-from services.shared.web import tracing
+from services.shared.telemetry import tracing
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.bodies import json_answer
 from services.tools.sandbox_psp.books import Books

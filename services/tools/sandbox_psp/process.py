@@ -19,12 +19,12 @@ import uvloop
 from aiohttp import web
 from msgspec import Struct
 
-from services.orders.payments.loading import sandbox_secrets
+from services.orders.providers.loading import sandbox_secrets
+from services.shared.http.connections import BoundedRunner, outgoing, raise_descriptor_limit
 from services.shared.private_files import Renewed
-from services.shared.web import tracing
-from services.shared.web.connections import BoundedRunner, outgoing, raise_descriptor_limit
-from services.shared.web.logs import configure_logs
-from services.shared.web.serve import CannotServe, check_host, collect_garbage_seldom, listening, stopped_by_signal
+from services.shared.serving.serve import CannotServe, check_host, collect_garbage_seldom, listening, stopped_by_signal
+from services.shared.telemetry import tracing
+from services.shared.telemetry.logs import configure_logs
 from services.tools.sandbox_psp.acquirer import Acquirer
 from services.tools.sandbox_psp.app import create_app
 from services.tools.sandbox_psp.books import Books

@@ -26,33 +26,33 @@ import kvstore
 from services.contracts import events
 from services.contracts.addresses import checked_address
 from services.contracts.shop import TextName
+from services.orders.api.invoices import InvoicingInput, checked_invoicing
+from services.orders.api.prices_and_coupons import CouponInput, PriceTablesInput, checked_coupon, checked_tables
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.inputs import PictureInput, input_of, product_of
-from services.orders.catalogue.records import Adjustment, decode_item, decode_product, item_key, product_key
 from services.orders.catalogue.resizing import Picture, picture_of
 from services.orders.catalogue.writes import ProductWrite, StoredProduct, product_write
-from services.orders.invoices.api import InvoicingInput, checked_invoicing
-from services.orders.invoices.records import SETTINGS_KEY
-from services.orders.prices.api import CouponInput, PriceTablesInput, checked_coupon, checked_tables
-from services.orders.prices.records import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
-from services.orders.shop.records import StoredText, texts_of
+from services.orders.records.invoices import SETTINGS_KEY
+from services.orders.records.prices import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
+from services.orders.records.products import Adjustment, decode_item, decode_product, item_key, product_key
+from services.orders.records.settings import StoredText, texts_of
+from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode, read_keys, read_values
-from services.shared.web.tokens import Role
 from services.tools.seed import prices
 from services.tools.seed.assortment import CATEGORIES
 from services.tools.seed.drawings import Motif, draw, motif_of
 from services.tools.seed.people import SeedUser, user
 from services.tools.seed.products import SeedProduct, product
-from services.users.accounts import account_absent, account_puts
-from services.users.address_list import new_address
+from services.users.accounts.accounts import account_absent, account_puts
+from services.users.accounts.address_list import new_address
 from services.users.audit_log import OPERATOR, Action
+from services.users.authentication.passwords import Passwords, check_length
 from services.users.email_index import email_key, find_account
-from services.users.passwords import Passwords, check_length
 from services.users.public_events import of_address
 from services.users.records import EVENTS, NOBODY, User, address_key, user_key
 

@@ -12,9 +12,9 @@ import msgspec
 from msgspec import Struct
 
 from services.contracts.addresses import AddressInput
-from services.orders.catalogue.words import words_of
+from services.orders.catalogue.search.words import words_of
 from services.tools.seed.products import tag_of
-from services.users.bodies import Registration
+from services.users.api.bodies import Registration
 
 _ADDRESSES: Final = (1, 1, 1, 2, 2, 3)
 

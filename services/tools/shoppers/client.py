@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import msgspec
 
-from services.contracts.catalogue import escaped
+from services.contracts.catalogue.products import escaped
+from services.shared.http.responses import PROBLEM_TYPE
 from services.shared.problems import PROBLEMS
-from services.shared.web.answers import PROBLEM_TYPE
 from services.tools.shoppers.tally import Tally
 
 # Without the store, the services answer after 5 s. Only a stopped process takes longer.

@@ -14,7 +14,7 @@ from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
 import kvstore
-from services.shared.web.tokens import Role
+from services.shared.auth.tokens import Role
 from services.tools.shoppers.client import Broken, GaveUp
 from services.tools.shoppers.simulation import Options, Simulation, StaffCredentials
 from services.tools.shoppers.tally import EndpointStatistics, Tally

@@ -19,7 +19,7 @@ import aiohttp
 from msgspec import Struct
 
 from services.contracts.orders import PaymentFlow
-from services.shared.mail.writing import SHOP_URL
+from services.shared.emails.writing import SHOP_URL
 from services.tools.sandbox_psp.failures import OF_ANSWERS, OF_WEBHOOKS
 from services.tools.shoppers.accounts import ADDRESSES, Account, Guest
 from services.tools.shoppers.client import Broken, GaveUp, Refused

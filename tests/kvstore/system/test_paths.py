@@ -13,7 +13,7 @@ from kvstore.cli.main import cli
 from kvstore.cli.options import AbsolutePath
 from kvstore.protocol.errors import StartupError
 from kvstore.system.paths import absolute_path
-from services.shared.mail.mailers import FileMailer, Mail
+from services.shared.emails.mailers import FileMailer, Mail
 from services.tools.sandbox_psp.books import Books
 
 

@@ -15,7 +15,7 @@ import pytest
 import kvstore
 from kvstore.cli.main import cli, run
 from services.__main__ import main as services
-from services.shared.mail.mailers import FileMailer, Mail
+from services.shared.emails.mailers import FileMailer, Mail
 from services.tools.sandbox_psp.books import Books
 from services.tools.supervisor import Output
 from tests.imports import name_of, sources

@@ -11,11 +11,11 @@ import pytest
 import kvstore
 from services.contracts.addresses import COUNTRIES, AddressInput, checked_address
 from services.contracts.currencies import amount_text
-from services.contracts.emails import checked_email, index_name, normalise_email
-from services.orders.catalogue.records import Product, Variant
+from services.contracts.email_addresses import checked_email, index_name, normalise_email
 from services.orders.catalogue.writes import product_write
+from services.orders.records.products import Product, Variant
+from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
-from services.shared.web.tokens import Role
 from services.users.email_index import email_key
 from services.users.records import User, encode, user_key
 from services.users.throttle import MAIL_ACCOUNT

@@ -23,11 +23,11 @@ from services.shared.store.audit_log import (
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
-from services.users.erasure import FORGET_KIND
-from services.users.mail_jobs import Mailing
-from services.users.passwords import Passwords
+from services.users.authentication.passwords import Passwords
+from services.users.authentication.sessions import Granted
+from services.users.email_jobs import Mailing
+from services.users.erasure.erasure import FORGET_KIND
 from services.users.service import Settings, UserService
-from services.users.sessions import Granted
 from services.users.throttle import Throttle
 from tests.services.helpers.job_runs import run_of
 from tests.services.helpers.shop import PASSWORD, Outbox

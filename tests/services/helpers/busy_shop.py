@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import kvstore
+from demo.sandbox.adapter import CARD
 from services.orders.invoices.issuing import issue_all
-from services.orders.payments.adapters.sandbox import CARD
-from services.orders.payments.provider import Capture, ChargeEntry, RefundEntry
+from services.orders.providers.provider import Capture, ChargeEntry, RefundEntry
 from services.tools.seed.prices import INVOICING
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
@@ -234,9 +234,9 @@ async def _with_tax_and_coupon(paid: PaidShop, orders: dict[str, int]) -> None:
 
 async def _expire(paid: PaidShop, order_id: int) -> None:
     """Let an order expire, as its job would do later."""
-    from services.orders.order import cancellation_rules
-    from services.orders.order.draft import Draft
     from services.orders.order.order_store import OrderStore
+    from services.orders.rules import cancellation_rules
+    from services.orders.rules.draft import Draft
 
     def expire(draft: Draft) -> None:
         draft.now_ms = draft.order.expires_ms

@@ -11,9 +11,9 @@ from typing import Any, Final
 import msgspec
 
 import kvstore
-from services.orders.catalogue.records import category_key, product_key
-from services.orders.order.records import ADDRESSES
-from services.orders.payments.provider import Charge, ChargeEntry, RefundEntry
+from services.orders.providers.provider import Charge, ChargeEntry, RefundEntry
+from services.orders.records.orders import ADDRESSES
+from services.orders.records.products import category_key, product_key
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of

@@ -7,9 +7,9 @@ from collections import Counter, defaultdict
 from urllib.parse import unquote
 
 import kvstore
-from services.contracts.catalogue import escaped
+from services.contracts.catalogue.products import escaped
 from services.contracts.events import ORDER_TYPES, USER_TYPES
-from services.orders.order.public_events import EVENT_LOG
+from services.orders.records.public_events import EVENT_LOG
 from services.users.records import EVENTS
 
 # The records whose changes have events. The group is the id in the subject.

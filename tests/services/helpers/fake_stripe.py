@@ -21,9 +21,9 @@ import aiohttp
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from services.orders.payments.adapters.stripe import API_VERSION, KEY_FIELD, StripeProvider
-from services.orders.payments.contract import Rig
-from services.orders.payments.provider import Authorise, Lookup, Operation, RequiresAction, request_key
+from services.orders.providers.contract import Rig
+from services.orders.providers.provider import Authorise, Lookup, Operation, RequiresAction, request_key
+from services.orders.providers.stripe import API_VERSION, KEY_FIELD, StripeProvider
 from tests.patience import PATIENCE_S
 
 API_KEY, WEBHOOK_SECRET = "sk_test_fake", "whsec_fake"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import kvstore
-from services.contracts.catalogue import ITEM_NAME_CHARS_MAX, SKU_BYTES_MAX
+from services.contracts.catalogue.products import ITEM_NAME_CHARS_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import ProductInput, VariantInput

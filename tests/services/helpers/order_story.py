@@ -10,24 +10,24 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 import kvstore
+from demo.sandbox.adapter import CARD
 from services.contracts.orders import CaptureMode
 from services.contracts.states import OrderState
 from services.orders.job_handlers import OrderJobs
-from services.orders.order.draft import Draft, FullOrder, creation, parts_of
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import DECODERS, EVENTS, Order, OrderLine, Payment, decode_event, order_key
-from services.orders.order.restores import RESTORE_KEY
-from services.orders.payments import payment_rules
-from services.orders.payments.adapters.sandbox import CARD
-from services.orders.payments.provider import Ability, Charge, Succeeded
+from services.orders.providers.provider import Ability, Charge, Succeeded
+from services.orders.records.orders import DECODERS, EVENTS, Order, OrderLine, Payment, decode_event, order_key
+from services.orders.records.restores import RESTORE_KEY
+from services.orders.rules import payment_rules
+from services.orders.rules.draft import Draft, FullOrder, creation, parts_of
+from services.shared.auth.tokens import Caller, Role
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Prepare
 from services.shared.store.owners import Service
-from services.shared.web.tokens import Caller, Role
 from services.shared.work import jobs
 from tests.services.helpers.job_runs import decode_job, run_of
 from tests.services.helpers.transcript import Transcript, changed_fields
-from tests.services.orders.order_shelf import Shelf
+from tests.services.orders.rules.order_shelf import Shelf
 
 ORDER_ID, PAY_BY_MS = 7, 60_000
 TRACE = "the trace of the request"

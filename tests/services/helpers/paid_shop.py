@@ -17,15 +17,15 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestServer, get_unused_port_socket
 
 import kvstore
+from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
 from services.orders.app import Settings
 from services.orders.job_handlers import OrderJobs
-from services.orders.order.records import decode_order, order_key
-from services.orders.payments.adapters.by_hand import BankTransfer, CashOnDelivery
-from services.orders.payments.adapters.credit import StoreCredit
-from services.orders.payments.adapters.sandbox import CARD, PAGE, QR_CODE, SandboxProvider
-from services.orders.payments.loading import OpenProvider
-from services.orders.payments.provider import Ability, Method, Provider
-from services.shared.mail.mailers import Mailer
+from services.orders.providers.by_hand import BankTransfer, CashOnDelivery
+from services.orders.providers.credit import StoreCredit
+from services.orders.providers.loading import OpenProvider
+from services.orders.providers.provider import Ability, Method, Provider
+from services.orders.records.orders import decode_order, order_key
+from services.shared.emails.mailers import Mailer
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, write

@@ -14,8 +14,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from multidict import CIMultiDictProxy
 
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.provider import Authorise, Charge, Operation, Succeeded, request_key
+from demo.sandbox.adapter import SandboxProvider
+from services.orders.providers.provider import Authorise, Charge, Operation, Succeeded, request_key
 from services.shared.events.signatures import secret_of
 from services.tools.sandbox_psp.failures import Settings
 from services.tools.sandbox_psp.process import Options, sandbox

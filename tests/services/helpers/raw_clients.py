@@ -13,16 +13,16 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 import kvstore
+from services.shared.api.endpoints import Api, Call, get, post
+from services.shared.auth.tokens import Tokens
+from services.shared.http.bodies import RequestBody
+from services.shared.http.in_flight import STATE, State
+from services.shared.http.responses import json_response
+from services.shared.serving.app import new_app
+from services.shared.serving.runner import ServiceRunner
 from services.shared.store import owners
 from services.shared.store.idempotency import Idempotency
-from services.shared.web.answers import json_response
-from services.shared.web.app import new_app
-from services.shared.web.bodies import RequestBody
-from services.shared.web.endpoints import Api, Call, get, post
-from services.shared.web.in_flight import STATE, State
-from services.shared.web.runner import ServiceRunner
-from services.shared.web.tokens import Tokens
-from services.users.signing_keys import SigningKeys
+from services.users.authentication.signing_keys import SigningKeys
 from tests.patience import PATIENCE_S
 
 

@@ -24,30 +24,30 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 import kvstore
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
-from services.orders.catalogue.records import decode_item, item_key
 from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
+from services.orders.records.products import decode_item, item_key
+from services.shared.auth.public_keys import COPY_KEY
+from services.shared.auth.tokens import ISSUER, TOKEN_TTL_S, Audience, Role
+from services.shared.emails.mailers import Mail
 from services.shared.events.delivery import Delivery
 from services.shared.events.signatures import new_secret
-from services.shared.mail.mailers import Mail
+from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.http.limits import Allowance
 from services.shared.store.audit_log import AuditLog
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, write
-from services.shared.web.client_addresses import PROXIES, Proxies
-from services.shared.web.limits import Allowance
-from services.shared.web.logs import AccessLog
-from services.shared.web.public_keys import COPY_KEY
-from services.shared.web.tokens import ISSUER, TOKEN_TTL_S, Audience, Role
-from services.users.accounts import move_role
+from services.shared.telemetry.logs import AccessLog
+from services.users.accounts.accounts import move_role
 from services.users.app import create_app as create_users
 from services.users.audit_log import OPERATOR, Action
-from services.users.credentials import read_user, write_user
-from services.users.erased_list import ErasedList
+from services.users.authentication.credentials import read_user, write_user
+from services.users.authentication.passwords import Passwords
+from services.users.authentication.signing_keys import SigningKey, SigningKeys
+from services.users.erasure.erased_list import ErasedList
 from services.users.orders_service import ORDERS, orders_subscriber
-from services.users.passwords import Passwords
 from services.users.records import EVENTS, Session, session_key
 from services.users.service import Settings, UserService
-from services.users.signing_keys import SigningKey, SigningKeys
 from tests.patience import PATIENCE_S
 from tests.services.helpers.programs import as_program
 

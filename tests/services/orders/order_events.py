@@ -8,10 +8,10 @@ import msgspec
 
 import kvstore
 from services.contracts.events import ORDER_TYPES
-from services.orders.order.bodies import order_of, part_body
-from services.orders.order.draft import Draft, parts_of
-from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import DECODERS, Part
+from services.orders.records.orders import DECODERS, Part
+from services.orders.records.public_events import EVENT_LOG
+from services.orders.rules.bodies import order_of, part_body
+from services.orders.rules.draft import Draft, parts_of
 
 
 def checked_operations(draft: Draft) -> list[kvstore.Operation]:

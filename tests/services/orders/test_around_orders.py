@@ -6,7 +6,7 @@ import asyncio
 import time
 from typing import Any
 
-from services.orders.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.shared.events.signatures import new_secret, sign
 from services.shared.store.owners import Service
 from services.shared.work import jobs

@@ -11,9 +11,9 @@ import pytest
 
 import kvstore
 from kvstore import Job
-from services.orders import erasure
-from services.orders.erasure import ADDRESS_ERASED, FORGET_CUSTOMER
-from services.orders.order.records import Order, address_key, decode_order, order_key
+from services.orders.privacy import erasure
+from services.orders.privacy.erasure import ADDRESS_ERASED, FORGET_CUSTOMER
+from services.orders.records.orders import Order, address_key, decode_order, order_key
 from services.shared.problems import PROBLEMS
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service

@@ -7,14 +7,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from demo.sandbox.adapter import CARD
 from services.contracts.orders import CaptureMode, LineItem
-from services.orders.fulfilment import fulfilment_rules
-from services.orders.order import cancellation_rules
-from services.orders.order.draft import Draft
-from services.orders.payments import payment_rules
-from services.orders.payments.adapters.sandbox import CARD
+from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules
+from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
-from tests.services.orders.order_rules import OrderRules
+from tests.services.orders.rules.order_rules import OrderRules
 
 CUP = LineItem("cup", 1)
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 import pytest
 
 import kvstore
-from services.orders.payments import payment_rules
+from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs as work_jobs
 from services.tools.audit.run import Report, audit

@@ -10,13 +10,13 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from services.orders.order.restores import RESTORE_KEY, read_restore
 from services.orders.payments.inbox import Inbox
-from services.orders.payments.provider import News, WebhookEvent
+from services.orders.providers.provider import News, WebhookEvent
+from services.orders.records.restores import RESTORE_KEY, read_restore
+from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms, parse_moment
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.web.tokens import Role
 from services.shared.work import jobs
 from services.tools.audit.run import audit
 from tests.cluster.harness import until

@@ -15,14 +15,15 @@ from aiohttp.test_utils import make_mocked_request
 
 import kvstore
 from services.contracts.states import OrderState
-from services.orders.event_stream import EventFeed
-from services.orders.order.records import Order
-from services.shared.web import ended_sessions, in_flight, streams
-from services.shared.web.answers import NOTES, Notes
-from services.shared.web.in_flight import STATE, State
-from services.shared.web.streams import HEARTBEAT_S, STREAMS_EACH_MAX, Streams
-from services.shared.web.tokens import Caller, Role, Tokens
-from services.users.signing_keys import SigningKeys
+from services.orders.api.event_stream import EventFeed
+from services.orders.records.orders import Order
+from services.shared.auth import ended_sessions
+from services.shared.auth.tokens import Caller, Role, Tokens
+from services.shared.http import in_flight, streams
+from services.shared.http.in_flight import STATE, State
+from services.shared.http.responses import NOTES, Notes
+from services.shared.http.streams import HEARTBEAT_S, STREAMS_EACH_MAX, Streams
+from services.users.authentication.signing_keys import SigningKeys
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop

@@ -9,7 +9,7 @@ import aiohttp
 import pytest
 
 from kvstore.embedded import EmbeddedClient
-from services.shared.web.public_keys import JWKS_PATH
+from services.shared.auth.public_keys import JWKS_PATH
 from tests.services.helpers.shop import Shop
 
 HOME = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}

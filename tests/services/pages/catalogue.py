@@ -10,9 +10,9 @@ import sys
 from babel.messages import Catalog, pofile
 from babel.messages.extract import extract_from_dir
 
-from services.contracts.imports import REASONS
-from services.contracts.obstacles import OBSTACLES
-from services.pages.reader import CATALOGUES, LANGUAGES
+from services.contracts.catalogue.imports import REASONS
+from services.contracts.catalogue.obstacles import OBSTACLES
+from services.pages.visitor.localization import CATALOGUES, LANGUAGES
 
 _READERS = [("**.py", "python"), ("**.html", "jinja2.ext:babel_extract")]
 

@@ -14,10 +14,10 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 import kvstore
-from services.pages import visit
 from services.pages.app import create_app
-from services.pages.visit import Site
-from services.shared.web.tokens import Role
+from services.pages.visitor import visit
+from services.pages.visitor.visit import Site
+from services.shared.auth.tokens import Role
 from services.users.service import create_staff
 from tests.patience import PATIENCE_S
 from tests.services.conftest import attacked, cheap_hashes, store

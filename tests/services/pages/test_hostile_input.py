@@ -22,9 +22,9 @@ from aiohttp.test_utils import TestServer
 
 from kvstore.server.telemetry import http as node_http
 from kvstore.system.env import system_environment
+from services.shared.auth.tokens import Role
 from services.shared.events.signatures import sign
-from services.shared.web.connections import BoundedRunner
-from services.shared.web.tokens import Role
+from services.shared.http.connections import BoundedRunner
 from tests.cluster.harness import ROOT
 from tests.kvstore.server.fakes import RecordingLog
 from tests.patience import PATIENCE_S

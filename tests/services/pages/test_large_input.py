@@ -6,7 +6,7 @@ import pytest
 from aiohttp import web
 from yarl import URL
 
-from services.pages import sent_forms
+from services.pages.visitor import sent_forms
 from tests.services.helpers.many_products import COOKIE_SKUS, SKUS
 from tests.services.pages.conftest import Pages
 

@@ -11,8 +11,8 @@ from types import SimpleNamespace
 import pytest
 
 import kvstore
-from services.pages import backend, visit
-from services.shared.web.tokens import Role
+from services.pages.visitor import backend, visit
+from services.shared.auth.tokens import Role
 from tests.patience import PATIENCE_S, until
 from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages

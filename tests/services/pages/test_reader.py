@@ -12,7 +12,7 @@ from services.contracts.addresses import COUNTRIES, PostalAddress
 from services.contracts.states import MACHINES
 from services.orders.staff.search import WaitsFor
 from services.pages import plots, wording
-from services.pages.reader import LANGUAGES, Reader
+from services.pages.visitor.localization import LANGUAGES, Reader
 from tests.services.pages import catalogue
 
 

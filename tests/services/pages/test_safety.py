@@ -12,12 +12,12 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 from yarl import URL
 
-from services.pages import visit
 from services.pages.app import checked_site
-from services.pages.cookie import needs_secure
 from services.pages.demo.controls import Node, Sale
-from services.shared.web.serve import CannotServe
-from services.shared.web.tokens import Role
+from services.pages.visitor import visit
+from services.pages.visitor.cookie import needs_secure
+from services.shared.auth.tokens import Role
+from services.shared.serving.serve import CannotServe
 from services.users.service import rotate_keys
 from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import PASSWORD

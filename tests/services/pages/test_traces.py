@@ -18,10 +18,10 @@ from aiohttp.test_utils import TestServer
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 import kvstore
-from services.orders.order.public_events import EVENT_LOG
+from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.sending import EVERYWHERE, send, webhook_session
 from services.shared.events.signatures import new_secret
-from services.shared.web import tracing
+from services.shared.telemetry import tracing
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S
 from tests.services.helpers.paid_shop import PaidShop
@@ -178,7 +178,7 @@ def test_a_wrong_variable_stops_the_start(record: Record, variables: dict[str, s
 
 
 def test_a_missing_extra_stops_the_start(record: Record, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "services.shared.web.otlp", raising=False)
+    monkeypatch.delitem(sys.modules, "services.shared.telemetry.otlp", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     with pytest.raises(kvstore.StartupError, match=r"pip install -e '\.\[traces\]'"):
         record()
@@ -187,7 +187,7 @@ def test_a_missing_extra_stops_the_start(record: Record, monkeypatch: pytest.Mon
 PROGRAM = """
 import os, sys, kvstore
 import services.orders.app, services.orders.worker, services.pages.app, services.users.app
-from services.shared.web import app, logs, tracing
+from services.shared.http import app, logs, tracing
 
 logs.configure_logs("orders")
 tracing.trace_store(store := kvstore.connect("127.0.0.1:1"))

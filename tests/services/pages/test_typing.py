@@ -8,10 +8,10 @@ import secrets
 import pytest
 
 from services.pages import routing, wording
-from services.pages.backend import Refusal
+from services.pages.visitor.backend import Refusal
+from services.shared.auth.tokens import Role
+from services.shared.http.limits import Limit
 from services.shared.problems import PROBLEMS
-from services.shared.web.limits import Limit
-from services.shared.web.tokens import Role
 from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor

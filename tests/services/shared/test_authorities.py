@@ -11,10 +11,10 @@ import pytest
 from aiohttp import test_utils, web
 
 from kvstore.system.tls.certificates import server_context
-from services.shared.mail.smtp import SmtpMailer
-from services.shared.web.connections import outgoing
+from services.shared.emails.smtp import SmtpMailer
+from services.shared.http.connections import outgoing
 from tests.fakes.pki import Pki
-from tests.services.shared.mail.test_mail import MAIL, MailServer, NotSent, with_password
+from tests.services.shared.emails.test_mail import MAIL, MailServer, NotSent, with_password
 
 
 @pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")

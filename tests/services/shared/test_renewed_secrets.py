@@ -10,10 +10,10 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 
-from services.orders.payments.loading import open_sandbox
-from services.orders.payments.provider import Authorise, InvalidWebhook, Operation, ProviderUnknown, request_key
+from services.orders.providers.loading import open_sandbox
+from services.orders.providers.provider import Authorise, InvalidWebhook, Operation, ProviderUnknown, request_key
 from services.pages.app import checked_site
-from services.pages.cookie import Cookies, Memory
+from services.pages.visitor.cookie import Cookies, Memory
 from services.shared.events.signatures import secret_of, sign
 from services.shared.private_files import secret_file
 

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 import kvstore
 from services.__main__ import main
-from services.orders.payments.provider import Charge, ChargeEntry
-from services.shared.web.tokens import Role
+from services.orders.providers.provider import Charge, ChargeEntry
+from services.shared.auth.tokens import Role
 from services.tools.audit import run
 from services.tools.audit.command import COULD_NOT, check_both_are_there, print_report
 from services.tools.audit.findings import CODES, KEPT_OF_CODE_MAX, Violation

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 from aiohttp import web
 
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.provider import (
+from demo.sandbox.adapter import SandboxProvider
+from services.orders.providers.provider import (
     Authorise,
     Capture,
     Declined,

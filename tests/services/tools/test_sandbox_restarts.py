@@ -14,8 +14,8 @@ from typing import Any
 import aiohttp
 import pytest
 
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.provider import (
+from demo.sandbox.adapter import SandboxProvider
+from services.orders.providers.provider import (
     Authorise,
     Capture,
     Lookup,
@@ -27,7 +27,7 @@ from services.orders.payments.provider import (
     Succeeded,
     Void,
 )
-from services.shared.web.serve import CannotServe
+from services.shared.serving.serve import CannotServe
 from services.tools.sandbox_psp.failures import Failure, Settings
 from services.tools.sandbox_psp.journal import FILE_NAME, Journal, JournalDamaged
 from services.tools.sandbox_psp.process import run, settings_of

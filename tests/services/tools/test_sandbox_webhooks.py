@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from standardwebhooks import Webhook
 
-from services.orders.payments.provider import Capture, Operation, Refund, RequiresAction, Void
+from services.orders.providers.provider import Capture, Operation, Refund, RequiresAction, Void
 from services.tools.sandbox_psp import webhooks
 from tests.services.helpers.psp import WEBHOOK_SECRET, Psp, a_payment, of
 

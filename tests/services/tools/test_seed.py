@@ -14,8 +14,8 @@ import pytest
 import kvstore
 from services.contracts.addresses import checked_address
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.records import decode_adjustment, decode_product
 from services.orders.catalogue.resizing import picture_of_upload
+from services.orders.records.products import decode_adjustment, decode_product
 from services.shared.problems import Problem
 from services.tools.seed.assortment import CATEGORIES
 from services.tools.seed.drawings import SHAPES, draw, motif_of, picture_for
@@ -29,7 +29,7 @@ from tests.cluster.harness import ClusterProcesses
 from tests.services.helpers.indexes import check_indexes
 from tests.services.helpers.processes import command
 from tests.services.helpers.shop import Shop
-from tests.services.orders.catalogue.test_pictures import RED, give
+from tests.services.orders.catalogue.test_images import RED, give
 
 PASSWORD = "walk-the-shop-42"
 

@@ -12,8 +12,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
+from services.shared.http.responses import problem_response
 from services.shared.problems import Problem
-from services.shared.web.answers import problem_response
 from services.tools.shoppers.accounts import Account
 from services.tools.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from services.tools.shoppers.ledger import THE_ORDER, Ledger, OrderNote

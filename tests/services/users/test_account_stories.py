@@ -9,16 +9,17 @@ from contextlib import closing
 import pytest
 
 import kvstore
+from services.shared.api.paging import Page
+from services.shared.auth.tokens import TOKEN_GONE_AFTER_S, Caller, Role
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.shared.web.paging import Page
-from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Caller, Role
-from services.users import credentials, erasure, sessions
-from services.users.administration import UsersQuery
-from services.users.mail_jobs import TOKEN_TTL_S
+from services.users.accounts.administration import UsersQuery
+from services.users.authentication import credentials, sessions
+from services.users.email_jobs import TOKEN_TTL_S
+from services.users.erasure import erasure
 from services.users.records import EVENTS, ErasedUser, User, session_key, user_key
 from tests.services.helpers.account_story import ADA, CAFE, HOME, AccountStory
 from tests.services.helpers.shop import PASSWORD

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 import kvstore
+from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 from services.shared.store.audit_log import KEPT_S, entries_of
 from services.shared.store.owners import Service
-from services.shared.web.tokens import Role
 from services.users.records import erased_key, user_key
 from services.users.service import create_staff, rotate_keys
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem

@@ -8,15 +8,16 @@ from typing import Any
 import pytest
 
 from services.contracts.orders import CLAIM_MS
-from services.orders.erasure import FORGET_CUSTOMER
+from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.shared.api.audit_api import AuditPages, AuditQuery
+from services.shared.auth.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.store.audit_log import origins_of
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, customer_key
 from services.shared.store.sealing import sealed_part
-from services.shared.web.audit_api import AuditPages, AuditQuery
-from services.shared.web.tokens import TOKEN_GONE_AFTER_S, Role
 from services.shared.work import jobs
+from services.users.erasure.retention import Retention
 from services.users.records import (
     addresses_of,
     decode_erased,
@@ -27,7 +28,6 @@ from services.users.records import (
     sessions_of,
     user_key,
 )
-from services.users.retention import Retention
 from tests.services.helpers.job_runs import decode_job
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 from tests.services.users.test_recovery import no_jobs
@@ -245,7 +245,7 @@ async def test_an_erased_customer_cannot_order_before_the_order_service_has_hear
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("POLL_EVERY_S", "AGE_MAX_S"):
-        monkeypatch.setattr(f"services.shared.web.ended_sessions.{name}", 3600.0)
+        monkeypatch.setattr(f"services.shared.auth.ended_sessions.{name}", 3600.0)
     ada = await shop.register()
     await shop.stock(await shop.staff(), "cup", 10)
     assert (await shop.order(ada, {"cup": 1})).status == 201

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from services.contracts.emails import email_or_none
-from services.users.mail_jobs import NOTICE_PASSWORD, mail_job
+from services.contracts.email_addresses import email_or_none
+from services.users.email_jobs import NOTICE_PASSWORD, mail_job
 from services.users.throttle import MAIL_ACCOUNT, MAIL_NOTICE
 from tests.services.helpers.shop import PASSWORD, Shop
 from tests.services.users.test_recovery import ask_reset, complete, mailed_token, no_jobs

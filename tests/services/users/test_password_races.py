@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from services.users.credentials import Checked, Credentials, read_user, stored_user, write_user
+from services.users.authentication.credentials import Checked, Credentials, read_user, stored_user, write_user
 from services.users.records import email_change_key, user_key
 from tests.services.helpers.shop import PASSWORD, Shop, problem
 

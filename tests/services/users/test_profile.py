@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from services.users.address_list import ADDRESSES_MAX
+from services.users.accounts.address_list import ADDRESSES_MAX
 from services.users.records import addresses_of
 from tests.services.helpers.shop import Person, Shop, problem
 

@@ -10,13 +10,13 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.shared.mail.mailers import FileMailer, Mail
+from services.shared.emails.mailers import FileMailer, Mail
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.email_index import find_account
-from services.users.mail_jobs import KIND, TOKEN_TTL_S, mail_job
+from services.users.email_jobs import KIND, TOKEN_TTL_S, mail_job
 from services.users.records import email_change_key, mailed_of, sessions_of
 from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import PASSWORD, Person, Shop, plain_headers, problem

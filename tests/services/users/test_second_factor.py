@@ -15,12 +15,12 @@ from aiohttp import ClientResponse
 
 import kvstore
 from kvstore.cli.main import run
-from services.contracts.emails import mailbox_of
+from services.contracts.email_addresses import mailbox_of
+from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
-from services.shared.web.tokens import Role
-from services.users.second_factor import ENROLS_WITHIN_S, STEP_S
+from services.users.authentication.second_factor import ENROLS_WITHIN_S, STEP_S
+from services.users.authentication.sessions import STAFF_LIFE_S
 from services.users.service import reset_second_factor
-from services.users.sessions import STAFF_LIFE_S
 from services.users.throttle import MAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_name
 from tests.services.helpers.shop import PASSWORD, Person, Shop, compare_erased, problem
 from tests.stores import embedded_store

@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 
 import kvstore
+from services.shared.auth.ended_sessions import AGE_MAX_S, ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key, ended_of
+from services.shared.auth.tokens import Role, Tokens
 from services.shared.problems import Problem
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.web import tracing
-from services.shared.web.ended_sessions import AGE_MAX_S, ALL_EVERY_S, POLL_EVERY_S, EndedSessions, ended_key, ended_of
-from services.shared.web.tokens import Role, Tokens
-from services.users.passwords import Passwords
+from services.shared.telemetry import tracing
+from services.users.authentication.passwords import Passwords
+from services.users.authentication.sessions import GRACE_S, IDLE_S, LIFE_S, SESSIONS_MAX
+from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import sessions_of
-from services.users.sessions import GRACE_S, IDLE_S, LIFE_S, SESSIONS_MAX
-from services.users.signing_keys import SigningKeys
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from services.shared.web.tokens import Role
-from services.users.mail_jobs import split_token
+from services.shared.auth.tokens import Role
+from services.users.email_jobs import split_token
 from services.users.records import mailed_key
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S

@@ -12,10 +12,10 @@ import pytest
 from yarl import URL
 from zxcvbn import matching  # type: ignore[import-untyped]
 
-from services.contracts.emails import normalise_email
+from services.contracts.email_addresses import normalise_email
 from services.shared.problems import Problem
-from services.users.credentials import read_user, stored_user, write_user
-from services.users.passwords import (
+from services.users.authentication.credentials import read_user, stored_user, write_user
+from services.users.authentication.passwords import (
     HASHING_MAX,
     PASSWORD_CHARS_MAX,
     PASSWORD_CHARS_MIN,

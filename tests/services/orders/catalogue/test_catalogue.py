@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.orders.catalogue.words import words_of
+from services.orders.catalogue.search.words import words_of
 from tests.services.helpers.shop import Person, Shop, problem
 
 

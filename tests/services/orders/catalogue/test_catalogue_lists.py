@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.orders.catalogue.api_stock import SKUS_MAX
+from services.orders.api.stock import SKUS_MAX
 from tests.services.helpers.shop import Person, Shop, problem
 
 

@@ -8,8 +8,8 @@ import pytest
 
 import kvstore
 from services.orders.catalogue import catalogue, writes
-from services.orders.catalogue.records import HANDLES
 from services.orders.checkout import placement
+from services.orders.records.products import HANDLES
 from services.shared.store import idempotency
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.owners import Service

@@ -11,13 +11,13 @@ import msgspec
 import pytest
 
 import kvstore
-from services.contracts.product_lists import Sort
-from services.orders.catalogue import search
+from services.contracts.catalogue.product_lists import Sort
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import Tree
 from services.orders.catalogue.inputs import ProductInput, VariantInput, input_of
-from services.orders.catalogue.records import product_key
-from services.orders.catalogue.search import ProductSearch, ProductsQuery
+from services.orders.catalogue.search import search
+from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
+from services.orders.records.products import product_key
 from services.shared.problems import Problem
 from tests.services.helpers.shop import Shop, problem
 
@@ -153,7 +153,7 @@ async def test_a_new_process_is_not_ready_before_it_can_list(
         await fill_index(searching)
 
     monkeypatch.setattr(ProductSearch, "_fill", held)
-    monkeypatch.setattr("services.shared.web.app.READY_AGE_S", 0)
+    monkeypatch.setattr("services.shared.serving.app.READY_AGE_S", 0)
     async with Shop(store, with_users=False) as shop:
         assert (await shop.orders.get("/readyz?exclude=writes")).status == 503
         assert (await shop.orders.get("/livez")).status == 200

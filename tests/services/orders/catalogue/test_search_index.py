@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from services.contracts.product_lists import Sort
-from services.orders.catalogue import search_index
-from services.orders.catalogue.records import Product, Variant
-from services.orders.catalogue.search_index import Found, SearchIndex
-from services.orders.catalogue.words import Analyser
+from services.contracts.catalogue.product_lists import Sort
+from services.orders.catalogue.search import index as search_index
+from services.orders.catalogue.search.index import Found, SearchIndex
+from services.orders.catalogue.search.words import Analyser
+from services.orders.records.products import Product, Variant
 
 
 def product(number: int, name: str, *variants: Variant, **fields: Any) -> Product:

@@ -10,14 +10,14 @@ import msgspec
 import pytest
 
 import kvstore
-from services.contracts.catalogue import PICTURES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, escaped
+from services.contracts.catalogue.products import PICTURES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, escaped
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import DEPTH_MAX, Categories
 from services.orders.catalogue.descriptions import clean_html, plain_text
 from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, handle_from
-from services.orders.catalogue.records import PICTURES
 from services.orders.catalogue.resizing import Picture
-from services.orders.order.public_events import EVENT_LOG
+from services.orders.records.products import PICTURES
+from services.orders.records.public_events import EVENT_LOG
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.owners import Service

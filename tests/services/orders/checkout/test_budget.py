@@ -14,9 +14,9 @@ from msgspec.structs import asdict
 
 import kvstore
 from services.contracts.shop import Alarm, Budget
-from services.orders.order import records
-from services.orders.order.unpaid_counts import ORDERS_KEY
-from services.orders.shop.alarms import recent_alarms
+from services.orders.records import orders as records
+from services.orders.records.alerts import recent_alarms
+from services.orders.records.unpaid_counts import ORDERS_KEY
 from services.tools.audit.run import audit
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S

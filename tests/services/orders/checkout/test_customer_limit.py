@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from services.orders.app import Settings
 from services.orders.catalogue.limits import Limits
-from services.orders.order.records import decode_order, order_key, user_order_key
+from services.orders.records.orders import decode_order, order_key, user_order_key
 from services.shared.store.records import encode
 from tests.services.helpers.shop import Shop, problem
 

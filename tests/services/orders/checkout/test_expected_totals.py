@@ -10,8 +10,8 @@ import pytest
 import kvstore
 from services.orders.app import Settings
 from services.orders.checkout.carts import CARTS_MAX
-from services.orders.order import cancellation_rules
 from services.orders.order.order_store import OrderStore
+from services.orders.rules import cancellation_rules
 from tests.services.helpers.shop import Person, Shop, problem
 
 

@@ -12,9 +12,9 @@ from aiohttp import ClientResponse, web
 
 import kvstore
 from services.orders.order import contacts
-from services.orders.order.records import address_key
 from services.orders.payments.declines import Declines
 from services.orders.payments.results import PaymentResults
+from services.orders.records.orders import address_key
 from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service

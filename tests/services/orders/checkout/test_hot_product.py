@@ -17,7 +17,7 @@ from typing import Any
 
 import aiohttp
 
-from services.shared.web.tokens import Role
+from services.shared.auth.tokens import Role
 from tests.cluster.harness import ClusterProcesses
 from tests.services.helpers.processes import ServiceProcess
 from tests.services.helpers.shop import NO_BUDGET, trusted_key

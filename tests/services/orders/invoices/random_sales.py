@@ -12,9 +12,9 @@ from services.contracts.orders import RefundLine
 from services.contracts.prices import PriceMode, first_pieces, pieces_of, price_without
 from services.contracts.states import OrderState, RefundState
 from services.orders.invoices.contents import document_of
-from services.orders.invoices.records import Cause, Counter
-from services.orders.order.records import Order, OrderLine, Refund
 from services.orders.prices.calculation import Discount, Item, calculate
+from services.orders.records.invoices import Cause, Counter
+from services.orders.records.orders import Order, OrderLine, Refund
 
 _NAMES = ("Lamp", "Tea <green> & black", "茶杯", "Odd \uffff sign")
 _RATES = (19000, 7000, 5500, 9975, 0)

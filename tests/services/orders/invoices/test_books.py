@@ -16,15 +16,15 @@ from services.contracts.invoices import Document, Invoicing, Reference
 from services.contracts.orders import CaptureMode
 from services.contracts.prices import Taxed, by_rate
 from services.orders.invoices.contents import document_of
-from services.orders.invoices.records import ISSUE_JOB, WAITING, Counter, decode_cause
-from services.orders.order.draft import Draft
-from services.orders.order.records import OrderLine, order_key
 from services.orders.prices.calculation import Item, calculate
+from services.orders.records.invoices import ISSUE_JOB, WAITING, Counter, decode_cause
+from services.orders.records.orders import OrderLine, order_key
+from services.orders.rules.draft import Draft
 from services.shared.store.records import encode
 from services.tools.audit.invoices import differences
 from tests.length import length
 from tests.services.orders.invoices.random_sales import SELLERS
-from tests.services.orders.order_rules import ORDER_ID, SKUS, OrderRules
+from tests.services.orders.rules.order_rules import ORDER_ID, SKUS, OrderRules
 
 _RATES: Final = (100_000, 50_000, 0)  # the amounts of these orders are a few cents
 

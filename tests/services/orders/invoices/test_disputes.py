@@ -8,8 +8,8 @@ from typing import Any
 from services.contracts.orders import RefundOrigin
 from services.contracts.states import RefundEvent
 from services.orders.order.order_store import OrderStore
-from services.orders.payments import payment_rules, reconciliation_rules
-from services.orders.payments.provider import Charge
+from services.orders.providers.provider import Charge
+from services.orders.rules import payment_rules, reconciliation_rules
 from services.tools.audit.run import audit
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import problem

@@ -9,14 +9,15 @@ from typing import Any
 import pytest
 
 import kvstore
+from services.orders.emails.owner import summary_values
 from services.orders.invoices import issuing
 from services.orders.invoices.contents import document_of
-from services.orders.invoices.records import BUYERS, WAITING, Cause, summary_key
 from services.orders.job_handlers import OrderJobs
-from services.orders.mails.owner import summary_values
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import address_key, order_key
-from services.orders.payments import payment_rules, reconciliation_rounds
+from services.orders.payments import reconciliation_rounds
+from services.orders.records.invoices import BUYERS, WAITING, Cause, summary_key
+from services.orders.records.orders import address_key, order_key
+from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit

@@ -17,20 +17,20 @@ from uuid import uuid4
 import pytest
 
 import kvstore
+from demo.sandbox.adapter import CARD
 from services.contracts.invoices import DocumentKind, Invoicing
 from services.contracts.orders import CaptureMode
-from services.orders import erasure
 from services.orders.invoices import issuing
 from services.orders.invoices.contents import document_of
 from services.orders.invoices.export import export
-from services.orders.invoices.records import WAITING, Cause, Counter, buyer_key
-from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import ShipTo, address_key
-from services.orders.payments import payment_rules, reconciliation_rules
-from services.orders.payments.adapters.sandbox import CARD
-from services.orders.payments.provider import Charge
-from services.orders.payments.reconciliation_rules import reconcile
+from services.orders.privacy import erasure
+from services.orders.providers.provider import Charge
+from services.orders.records.invoices import WAITING, Cause, Counter, buyer_key
+from services.orders.records.orders import ShipTo, address_key
+from services.orders.rules import payment_rules, reconciliation_rules
+from services.orders.rules.draft import Draft
+from services.orders.rules.reconciliation_rules import reconcile
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.orders.fulfilment import fulfilment_rules
-from services.orders.order.records import EventRecord, event_key, order_key, part_key
+from services.orders.records.orders import EventRecord, event_key, order_key, part_key
+from services.orders.rules import fulfilment_rules
 from services.shared.store.records import encode
 from tests.services.helpers.paid_shop import ADDRESS
 from tests.services.helpers.shop import Person, Shop, problem

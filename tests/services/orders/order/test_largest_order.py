@@ -10,14 +10,14 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.catalogue import QUANTITY_MAX
+from services.contracts.catalogue.products import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, LineItem
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.inputs import VariantInput, input_of
-from services.orders.fulfilment import fulfilment_rules as rules
-from services.orders.fulfilment.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
-from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
+from services.orders.rules import fulfilment_rules as rules
+from services.orders.rules.draft import Draft
+from services.orders.rules.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.staff import search
 from services.shared.problems import Problem
 from services.tools.audit.run import audit

@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import decode_order, order_key
-from services.orders.order.unpaid_counts import COUNTS
+from services.orders.records.orders import decode_order, order_key
+from services.orders.records.public_events import EVENT_LOG
+from services.orders.records.unpaid_counts import COUNTS
 from services.shared.store.records import encode
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import Shop

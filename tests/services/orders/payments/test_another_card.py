@@ -8,8 +8,8 @@ from typing import Any
 import aiohttp
 import pytest
 
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.provider import ProviderRefused, Result, Void
+from demo.sandbox.adapter import SandboxProvider
+from services.orders.providers.provider import ProviderRefused, Result, Void
 from services.tools.audit.run import audit
 from tests.cluster.harness import until
 from tests.patience import PATIENCE_S

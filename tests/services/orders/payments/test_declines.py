@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from services.contracts.orders import CaptureMode
 from services.contracts.states import PaymentState
-from services.orders.order.declined_cards import record_decline
-from services.orders.order.records import Payment
 from services.orders.payments.declines import Declines
+from services.orders.records.declined_cards import record_decline
+from services.orders.records.orders import Payment
 from services.shared.problems import Problem
 
 SENT = Payment(1, 1, 7, PaymentState.AUTHORISING, 100, "EUR", "tok", CaptureMode.AUTOMATIC, "key", 0, 0, "sandbox")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from services.orders.payments.provider import Capture, Refund
+from services.orders.providers.provider import Capture, Refund
 from services.tools.sandbox_psp.webhooks import Webhooks
 from tests.services.helpers.fake_stripe import RETURN_URL, fake_stripe
 from tests.services.helpers.paid_shop import PaidShop

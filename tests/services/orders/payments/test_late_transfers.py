@@ -10,18 +10,18 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
-from services.orders.erasure import forget
 from services.orders.fulfilment.blocks import block, block_keys
 from services.orders.invoices.issuing import issue_all
 from services.orders.order.order_store import OrderStore
-from services.orders.prices.records import uses_key
+from services.orders.privacy.erasure import forget
+from services.orders.records.prices import uses_key
+from services.shared.auth.tokens import mailbox_hash
 from services.shared.store.ids import now_ms, timestamp
-from services.shared.web.tokens import mailbox_hash
 from services.tools.audit.run import audit
 from services.tools.seed.prices import INVOICING
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import problem
-from tests.services.orders.payments.test_methods import PARCEL, Body, codes_become, path
+from tests.services.orders.providers.test_methods import PARCEL, Body, codes_become, path
 
 
 @pytest.fixture

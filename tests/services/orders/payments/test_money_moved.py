@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import kvstore
+from demo.sandbox.adapter import SandboxProvider
 from services.orders.payments import reconciliation_rounds
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.provider import DeclineCode, Declined, Lookup, Result, Succeeded
+from services.orders.providers.provider import DeclineCode, Declined, Lookup, Result, Succeeded
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
@@ -255,7 +255,7 @@ async def test_a_new_payment_covers_only_the_lines_that_are_not_cancelled(paid: 
 
 
 async def test_an_order_whose_hold_is_gone_expires(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("services.orders.payments.payment_rules.PAY_AGAIN_MS", 200)
+    monkeypatch.setattr("services.orders.rules.payment_rules.PAY_AGAIN_MS", 200)
     order = await _paid(paid, capture="manual")
     await _at_the_desk(paid, "lapse", at="control")
     await paid.becomes(order, state="expired")

@@ -10,14 +10,14 @@ from unittest.mock import patch
 import msgspec
 
 import kvstore
+from demo.sandbox.adapter import CARD, SandboxProvider
 from services.orders.order.order_store import OrderStore
-from services.orders.order.public_events import EVENT_LOG
 from services.orders.payments import inbox, results
-from services.orders.payments.adapters.sandbox import CARD, SandboxProvider
-from services.orders.payments.provider import Ability, Authorise, Capture, Refund
+from services.orders.providers.provider import Ability, Authorise, Capture, Refund
+from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.signatures import sign
+from services.shared.http.in_flight import STATE
 from services.shared.store.ids import now_ms
-from services.shared.web.in_flight import STATE
 from services.tools.audit.run import audit
 from tests.patience import until
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop

@@ -11,11 +11,11 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from demo.sandbox.adapter import SandboxProvider
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import attention_key
-from services.orders.payments import payment_rules
-from services.orders.payments.adapters.sandbox import SandboxProvider
-from services.orders.payments.provider import Capture, Operation, ProviderRefused, request_key
+from services.orders.providers.provider import Capture, Operation, ProviderRefused, request_key
+from services.orders.records.orders import attention_key
+from services.orders.rules import payment_rules
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs

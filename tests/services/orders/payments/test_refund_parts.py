@@ -12,15 +12,13 @@ from hypothesis import strategies as st
 
 from services.contracts.orders import CaptureMode, LineItem, RefundLine
 from services.contracts.prices import PriceMode, Taxed, by_rate, whole_line
-from services.orders.fulfilment import fulfilment_rules
-from services.orders.order import cancellation_rules
-from services.orders.order.draft import Draft
-from services.orders.order.records import OrderLine
-from services.orders.payments import payment_rules
-from services.orders.payments.refund_parts import Refunded
 from services.orders.prices.calculation import Discount, Item, calculate
+from services.orders.records.orders import OrderLine
+from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules
+from services.orders.rules.draft import Draft
+from services.orders.rules.refund_parts import Refunded
 from tests.length import length
-from tests.services.orders.order_rules import SKUS, OrderRules
+from tests.services.orders.rules.order_rules import SKUS, OrderRules
 
 
 @contextmanager

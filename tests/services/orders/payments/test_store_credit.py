@@ -23,9 +23,9 @@ from services.contracts.credit import (
     answer_id,
 )
 from services.orders.order.order_store import OrderStore
-from services.orders.payments.adapters.credit import StoreCredit
-from services.orders.payments.contract import CHECKS, Rig
-from services.orders.payments.provider import (
+from services.orders.providers.contract import CHECKS, Rig
+from services.orders.providers.credit import StoreCredit
+from services.orders.providers.provider import (
     Authorise,
     Capture,
     Declined,
@@ -38,9 +38,9 @@ from services.orders.payments.provider import (
 )
 from services.shared.events.signatures import sign
 from services.shared.problems import Problem
+from services.shared.serving.app import METRICS
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
-from services.shared.web.app import METRICS
 from services.tools.audit.run import audit
 from services.tools.reconcile_credit import reconcile_credit
 from services.users.credit import CreditLedger, LedgerClosed

@@ -11,8 +11,8 @@ from random import Random
 import pytest
 
 from services.contracts.prices import PERCENT, PriceMode, Taxed, by_rate, pieces_of, price_without, rate_text
-from services.orders.order.records import OrderLine
 from services.orders.prices.calculation import Discount, Item, Priced, calculate
+from services.orders.records.orders import OrderLine
 from tests.services.orders.prices import reference
 from tests.services.orders.prices.reference import Json
 

@@ -13,13 +13,13 @@ from aiohttp import ClientResponse
 import kvstore
 from services.contracts.price_tables import PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PriceMode
-from services.orders.catalogue.records import Item
-from services.orders.order import cancellation_rules
-from services.orders.order.draft import Draft
 from services.orders.order.order_store import OrderStore
 from services.orders.prices.calculation import NO_DISCOUNT
 from services.orders.prices.pricing import GUESSES_OF_ADDRESS, GUESSES_OF_CUSTOMER, Asker, Pricing
 from services.orders.prices.terms import Tables
+from services.orders.records.products import Item
+from services.orders.rules import cancellation_rules
+from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.ids import timestamp
 from services.tools.audit.run import audit

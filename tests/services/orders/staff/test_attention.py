@@ -8,9 +8,9 @@ import pytest
 
 import kvstore
 from services.contracts.states import OrderState
-from services.orders.order.draft import ATTENTION_CODES_MAX, Draft, FullOrder
 from services.orders.order.order_store import OrderStore
-from services.orders.order.records import Order, attention_key, order_key
+from services.orders.records.orders import Order, attention_key, order_key
+from services.orders.rules.draft import ATTENTION_CODES_MAX, Draft, FullOrder
 from services.tools.audit.run import audit
 from tests.services.helpers.shop import Person, Shop, problem
 

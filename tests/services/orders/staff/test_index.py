@@ -15,11 +15,11 @@ import pytest
 import kvstore
 from services.contracts.orders import WaitsFor
 from services.contracts.states import OrderState
-from services.orders.erasure import FORGET_CUSTOMER, forget_customer
-from services.orders.order.draft import creation
 from services.orders.order.order_store import OrderStore
-from services.orders.order.public_events import EVENT_LOG
-from services.orders.order.records import Order, OrderLine, ShipTo, address_key, order_key
+from services.orders.privacy.erasure import FORGET_CUSTOMER, forget_customer
+from services.orders.records.orders import Order, OrderLine, ShipTo, address_key, order_key
+from services.orders.records.public_events import EVENT_LOG
+from services.orders.rules.draft import creation
 from services.orders.staff import index
 from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, OrderIndex
 from services.shared.store.audit_log import entries_of

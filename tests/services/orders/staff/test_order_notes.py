@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from services.orders.order.records import NOTES, Note, note_key
+from services.orders.records.orders import NOTES, Note, note_key
 from services.orders.staff.notes import NOTES_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data

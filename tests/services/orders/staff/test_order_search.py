@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from services.contracts.states import OrderState
-from services.orders.order.records import Order, OrderLine, order_key, order_state_key, user_order_key
+from services.orders.records.orders import Order, OrderLine, order_key, order_state_key, user_order_key
 from services.orders.staff.search import SCANNED_MAX
 from services.shared.store.ids import Ids, first_id, order_number, parse_moment, timestamp
 from services.shared.store.records import encode

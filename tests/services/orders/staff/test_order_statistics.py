@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.states import OrderState
-from services.orders.order.movements import Movement, movements_from, record_movement
-from services.orders.order.records import Order, order_key, order_state_key
+from services.orders.records.movements import Movement, movements_from, record_movement
+from services.orders.records.orders import Order, order_key, order_state_key
 from services.orders.staff import statistics
 from services.shared.store.ids import first_id, order_number, timestamp
 from services.shared.store.records import encode, read_ranges

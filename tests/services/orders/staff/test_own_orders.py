@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.shared.web.tokens import Role
+from services.shared.auth.tokens import Role
 from services.tools.audit.run import audit
 from services.tools.seed.prices import INVOICING
 from tests.services.helpers.paid_shop import ADDRESS, PaidShop
 from tests.services.helpers.shop import Person, problem
-from tests.services.orders.payments.test_methods import PARCEL, TOTAL, Body, path
+from tests.services.orders.providers.test_methods import PARCEL, TOTAL, Body, path
 
 MONEY = {"amount": TOTAL, "reference": "statement 1"}
 AS_CREDIT = {"reason": "x", "to_credit": True}
@@ -134,7 +134,7 @@ async def test_the_decision_of_an_admin_on_their_own_order_is_flagged(paid: Paid
 async def test_the_auditor_finds_staff_who_got_around_these_rules(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("services.orders.order.staff_rights.check", lambda *_, **__: False)
+    monkeypatch.setattr("services.orders.rules.staff_rights.check", lambda *_, **__: False)
     thief = await paid.shop.register(Role.STAFF)
     await paid.did(thief, path(await ordered(paid, thief), "/payments/1/mark-paid"), MONEY)
     order = await ordered(paid, await paid.shop.register())

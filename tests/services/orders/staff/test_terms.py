@@ -8,7 +8,7 @@ from phonenumbers import PhoneNumberFormat, PhoneNumberType
 
 from services.contracts.addresses import PostalAddress
 from services.contracts.states import OrderState
-from services.orders.order.records import Order, OrderLine, ShipTo
+from services.orders.records.orders import Order, OrderLine, ShipTo
 from services.orders.staff.index import Snapshot, _Kept
 from services.orders.staff.terms import LINE_BYTES_MAX, Terms, line_of
 

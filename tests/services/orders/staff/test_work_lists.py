@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from services.orders.order.records import OPEN_RETURNS
+from services.orders.records.orders import OPEN_RETURNS
 from services.orders.staff.search import SCANNED_MAX, WaitsFor
 from services.shared.store.ids import now_ms
 from tests.services.helpers.paid_shop import PaidShop

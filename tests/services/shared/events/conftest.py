@@ -12,7 +12,7 @@ from aiohttp import ClientResponse, web
 from aiohttp.test_utils import RawTestServer
 
 import kvstore
-from services.orders.order.public_events import EVENT_LOG
+from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import delivery
 from services.shared.events.delivery import Delivery
 from services.shared.events.records import SubscriberKeys, decode_progress

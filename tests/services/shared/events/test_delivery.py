@@ -16,7 +16,7 @@ from standardwebhooks import Webhook, WebhookVerificationError
 from yarl import URL
 
 import kvstore
-from services.orders.order.public_events import EVENT_LOG
+from services.orders.records.public_events import EVENT_LOG
 from services.shared.events import delivery, rounds, sending
 from services.shared.events.delivery import Delivery
 from services.shared.events.envelope import Event
@@ -25,9 +25,9 @@ from services.shared.events.records import Progress, SubscriberKeys
 from services.shared.events.rounds import RETRIES_S, Subscriber
 from services.shared.events.sending import EVERYWHERE, is_allowed, send, webhook_session, why_refused
 from services.shared.events.signatures import new_secret
+from services.shared.serving.app import METRICS
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
-from services.shared.web.app import METRICS
 from tests.cluster import harness
 from tests.patience import PATIENCE_S, until
 from tests.services.helpers.shop import problem

@@ -13,12 +13,12 @@ from aiohttp import ClientResponse
 import kvstore
 from examples import takings
 from kvstore.cli.main import run
-from services.orders.order.public_events import EVENT_LOG
+from services.orders.records.public_events import EVENT_LOG
+from services.shared.auth.tokens import Role
 from services.shared.events import api, subscriptions
 from services.shared.events.log import KEPT_S
+from services.shared.http import streams
 from services.shared.problems import Problem
-from services.shared.web import streams
-from services.shared.web.tokens import Role
 from tests.patience import PATIENCE_S
 from tests.services.helpers.shop import PASSWORD, Shop, problem
 from tests.services.shared.events.conftest import Publisher

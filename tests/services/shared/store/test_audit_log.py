@@ -11,7 +11,9 @@ import msgspec
 import pytest
 
 import kvstore
-from services.orders.catalogue.records import Item
+from services.orders.records.products import Item
+from services.shared.api.paging import after_cursor
+from services.shared.auth.tokens import Role
 from services.shared.store.audit_log import (
     TEXT_CHARS_MAX,
     about,
@@ -22,8 +24,6 @@ from services.shared.store.audit_log import (
     origins_of,
 )
 from services.shared.store.owners import Service
-from services.shared.web.paging import after_cursor
-from services.shared.web.tokens import Role
 from services.tools.audit.recorded_changes import Present, Trail
 from tests.services.helpers.paid_shop import PaidShop
 from tests.services.helpers.shop import PASSWORD, Person, Shop, problem

@@ -15,9 +15,9 @@ from aiohttp.test_utils import TestClient, TestServer
 import kvstore
 from kvstore import JobRun
 from kvstore.cli.data.history import forget_history
+from services.shared.serving.app import operators_app
 from services.shared.store.owners import Service
 from services.shared.store.refusals import problem_of
-from services.shared.web.app import operators_app
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
 from tests.cluster.harness import until

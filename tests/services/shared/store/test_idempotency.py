@@ -13,10 +13,10 @@ from aiohttp import ClientResponse
 
 import kvstore
 from kvstore import Job, ParkedJob
-from services.contracts.catalogue import QUANTITY_MAX
-from services.orders.catalogue.records import Item, item_key
+from services.contracts.catalogue.products import QUANTITY_MAX
 from services.orders.checkout import carts
-from services.orders.order.records import ShipTo
+from services.orders.records.orders import ShipTo
+from services.orders.records.products import Item, item_key
 from services.shared.problems import Problem
 from services.shared.store.idempotency import Answer, Attempt, Idempotency
 from services.shared.store.ids import now_ms

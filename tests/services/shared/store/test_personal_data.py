@@ -15,6 +15,8 @@ import pytest
 import kvstore
 from kvstore.cli.main import run
 from services.shared.problems import Problem
+from services.shared.serving.app import METRICS
+from services.shared.serving.runner import ServiceRunner
 from services.shared.store import master_keys
 from services.shared.store.master_keys import MASTER_KEY, SecretMasterKey, add_master_key
 from services.shared.store.owners import Service
@@ -28,15 +30,13 @@ from services.shared.store.personal_data import (
     personal_data,
 )
 from services.shared.store.sealing import Personal, Unreadable, outline, personal_fields
-from services.shared.web.app import METRICS
-from services.shared.web.runner import ServiceRunner
 from services.tools.audit import clear_records
 from services.tools.seed.load import load_users
 from services.users.app import create_app as create_users
-from services.users.credentials import stored_user
+from services.users.authentication.credentials import stored_user
+from services.users.authentication.passwords import Passwords
 from services.users.email_index import find_account
-from services.users.erased_list import ErasedList
-from services.users.passwords import Passwords
+from services.users.erasure.erased_list import ErasedList
 from services.users.records import erased_key, user_key
 from services.users.service import Settings, UserService
 from tests.cluster.harness import ClusterProcesses, until

@@ -16,11 +16,11 @@ from prometheus_client.parser import text_string_to_metric_families
 import kvstore
 from kvstore import Again, JobRun, Park
 from kvstore.client.queue.worker import LEASE_S
+from services.shared.http.in_flight import STATE
+from services.shared.serving.app import operators_app
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
-from services.shared.web.app import operators_app
-from services.shared.web.in_flight import STATE
-from services.shared.web.metrics import Metrics
+from services.shared.telemetry.metrics import Metrics
 from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics

@@ -1,0 +1,396 @@
+"""The adapter of the sandbox (`services/tools/sandbox_psp`), over HTTP. Use it as an example for other adapters.
+
+| answer to a request | meaning |
+|---|---|
+| 2xx with a valid body | a result |
+| 4xx with the provider's own error body | `ProviderRefused`: no effect. 401, 403 and 429 are retryable |
+| 408, or 4xx without such a body | `ProviderUnknown`: the answer may come from a proxy |
+| anything else, or no answer | `ProviderUnknown`, even if there was no connection: so the caller has only one case |
+
+The adapter never retries. (aiohttp itself sends a GET again if a reused connection turns out to be dead, but never a
+POST.)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeVar
+from urllib.parse import quote
+
+import aiohttp
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+from services.contracts.orders import HoldReason, PaymentFlow
+from services.orders.providers.provider import (
+    LIST_MAX,
+    Ability,
+    Authorise,
+    Capture,
+    Charge,
+    ChargeEntry,
+    DeclineCode,
+    Declined,
+    InvalidWebhook,
+    Lookup,
+    Method,
+    News,
+    Pending,
+    ProviderRefused,
+    ProviderUnknown,
+    Refund,
+    RefundEntry,
+    RequiresAction,
+    Result,
+    Succeeded,
+    Void,
+    Webhook,
+    WebhookEvent,
+    is_request_key,
+    payment_key,
+)
+from services.shared.events import signatures
+from services.shared.private_files import Renewed, newest
+from services.shared.strict_json import decode_strictly
+
+# A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
+TIMEOUT_S: Final = 10.0
+CONNECT_TIMEOUT_S: Final = 3.0  # a lost SYN packet is sent again after a second, so two may be lost
+ANSWER_BYTES_MAX: Final = 256 * 1024  # a page of a list has about 40 KiB
+
+_STATUS_UNCLEAR: Final = 408  # "request timeout" may come from a proxy
+# 429: too many requests. 401 and 403: the provider does not accept the shop's API key. The operator can correct that,
+# and then the same request succeeds.
+_STATUS_RETRYABLE: Final = (401, 403, 429)
+# The events with which a charge or a refund stops waiting.
+_RESULTS: Final = ("charge.authorised", "charge.captured", "charge.declined", "refund.succeeded", "refund.failed")
+
+CARD: Final = Method(
+    name="sandbox",
+    title="Test card",
+    flow=PaymentFlow.TOKEN,
+    abilities=frozenset(Ability),
+    keys_kept_ms=24 * 3_600_000,
+    same_books=frozenset({"sandbox", "sandbox_page", "sandbox_qr"}),
+    is_test=True,
+)
+# These two behave as most real providers do: they have a least amount. A QR code cannot hold money.
+PAGE: Final = replace(
+    CARD,
+    name="sandbox_page",
+    title="Test payment page",
+    flow=PaymentFlow.REDIRECT,
+    least={"": 50},
+)
+QR_CODE: Final = replace(
+    PAGE,
+    name="sandbox_qr",
+    title="Test QR code",
+    flow=PaymentFlow.QR,
+    abilities=PAGE.abilities - {Ability.CAPTURE_LATER},
+)
+_MODES: Final = {PaymentFlow.REDIRECT: "page", PaymentFlow.QR: "qr"}
+
+
+class _Charge(Struct, frozen=True):
+    """The fields of the provider's charge that the adapter uses."""
+
+    id: str
+    key: str
+    status: str
+    currency: str
+    authorised: int
+    captured: int
+    refunded: int
+    decline_code: str
+    action_url: str
+    charged_back: int = 0
+    lost: int = 0
+    mode: str = "token"
+
+
+class _Refund(Struct, frozen=True):
+    id: str
+    key: str
+    charge: str
+    amount: int
+    currency: str
+    status: str
+
+
+class _Operation(Struct, frozen=True):
+    kind: str
+    http_status: int
+    charge: _Charge | None
+    refund: _Refund | None
+
+
+class _ErrorDetail(Struct, frozen=True):
+    code: str
+    message: str
+
+
+class _Error(Struct, frozen=True):
+    error: _ErrorDetail
+
+
+class _Charges(Struct, frozen=True):
+    data: list[_Charge]
+
+
+class _Refunds(Struct, frozen=True):
+    data: list[_Refund]
+
+
+class _Event(Struct, frozen=True):
+    id: str
+    type: str
+    key: str
+    charge: str
+    created_ms: int
+    charge_key: str = ""
+    in_answer: bool = False
+
+
+_event_decoder = msgspec.json.Decoder(_Event)
+T = TypeVar("T")
+
+
+class SandboxProvider:
+    """A `Provider` and its `Books`. The caller closes the session."""
+
+    def __init__(
+        self,
+        session: aiohttp.ClientSession,
+        url: str,
+        api_key: Renewed[str],
+        webhook_secrets: Renewed[Sequence[str]],
+        *,
+        timeout_s: float = TIMEOUT_S,
+        method: Method = CARD,
+    ) -> None:
+        """`url` is the provider's address, without a path. Raises ValueError if there is no webhook secret, or a
+        malformed one."""
+        if not [signatures.key_of(secret) for secret in newest(webhook_secrets)]:
+            raise ValueError("give at least one webhook secret")
+        self.method = method
+        self._session = session
+        self._url = url.rstrip("/")
+        self._api_key = api_key
+        self._secrets = webhook_secrets
+        self._timeout = aiohttp.ClientTimeout(total=timeout_s, connect=min(timeout_s, CONNECT_TIMEOUT_S))
+
+    # --- operations ---------------------------------------------------------------------------------------------------
+
+    async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
+        body = {
+            "amount": request.amount,
+            "currency": request.currency,
+            "token": request.token,
+            "reference": request.reference,
+            "return_url": request.return_url,
+            "capture": request.capture,
+        }
+        if self.method.flow in _MODES:
+            body["mode"] = _MODES[self.method.flow]
+        return await self._operate("/v1/charges", request.key, body, traceparent)
+
+    async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
+        body = {"amount": request.amount, "currency": request.currency}
+        return await self._operate(_path(request.charge, "captures"), request.key, body, traceparent)
+
+    async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
+        if not request.charge:
+            return await self._operate("/v1/voids", request.key, {"payment": payment_key(request.key)}, traceparent)
+        return await self._operate(_path(request.charge, "void"), request.key, {}, traceparent)
+
+    async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
+        body = {"amount": request.amount, "currency": request.currency}
+        return await self._operate(_path(request.charge, "refunds"), request.key, body, traceparent)
+
+    async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        status, raw = await self._send("GET", "/v1/operations", traceparent, parameters={"key": lookup.key})
+        if status == 404 and _error(raw) is not None:
+            return None
+        if status != 200:
+            raise ProviderUnknown("lookup_failed", f"the provider answered the look-up with {status}")
+        operation = _decode(raw, _Operation)
+        if operation.http_status >= 400:
+            return None
+        return _result(operation)
+
+    # --- webhooks -----------------------------------------------------------------------------------------------------
+
+    async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
+        try:
+            signatures.verify(headers, newest(self._secrets), body, now_s)
+            event = decode_strictly(_event_decoder, body)
+        except signatures.BadSignature as error:
+            raise InvalidWebhook(error.code, str(error)) from None
+        except msgspec.DecodeError as error:
+            raise InvalidWebhook("body_invalid", str(error)[:200]) from None
+        # An operation that a person made at the provider's desk has another key. Then use the key of the charge. If
+        # that is not a key of the shop either, the charge belongs to another program with the same account.
+        key = event.key if is_request_key(event.key) else event.charge_key
+        if not is_request_key(key):
+            return Webhook()
+        news = News.CHANGE
+        if key == event.key and (event.in_answer or event.type in _RESULTS):
+            news = News.ANSWER if event.in_answer else News.RESULT
+        warning = HoldReason.FRAUD_WARNING if event.type == "charge.fraud_warning" else None
+        return Webhook((WebhookEvent(event.id, event.type, key, event.charge, event.created_ms, news, warning),))
+
+    # --- lists for the auditor ----------------------------------------------------------------------------------------
+
+    async def charges(self, after: str = "") -> list[ChargeEntry]:
+        page = await self._list("/v1/charges", after, _Charges)
+        return [ChargeEntry(one.key, _charge(one)) for one in page.data]
+
+    async def refunds(self, after: str = "") -> list[RefundEntry]:
+        page = await self._list("/v1/refunds", after, _Refunds)
+        return [RefundEntry(one.id, one.key, one.charge, one.amount, one.currency, one.status) for one in page.data]
+
+    # --- one request --------------------------------------------------------------------------------------------------
+
+    async def _operate(self, path: str, key: str, body: dict[str, Any], traceparent: str | None) -> Result:
+        status, raw = await self._send("POST", path, traceparent, key=key, body=msgspec.json.encode(body))
+        if 200 <= status < 300:
+            return _result(_decode(raw, _Operation))
+        error = _error(raw)
+        if 400 <= status < 500 and status != _STATUS_UNCLEAR and error is not None:
+            raise ProviderRefused(error.code, error.message, is_retryable=status in _STATUS_RETRYABLE)
+        raise ProviderUnknown("provider_failed", f"the provider answered with {status}")
+
+    async def _list(self, path: str, after: str, kind: type[T]) -> T:
+        parameters = {"limit": str(LIST_MAX), "starting_after": after}
+        status, raw = await self._send("GET", path, None, parameters=parameters)
+        if status != 200:
+            raise ProviderUnknown("lookup_failed", f"the provider answered the list with {status}")
+        return _decode(raw, kind)
+
+    async def _send(
+        self,
+        method: str,
+        path: str,
+        traceparent: str | None,
+        *,
+        parameters: dict[str, str] | None = None,
+        key: str = "",
+        body: bytes | None = None,
+    ) -> tuple[int, bytes]:
+        """Send one request. Return the status and body of the answer. Raises `ProviderUnknown`."""
+        headers = {"Authorization": f"Bearer {newest(self._api_key)}", "Accept-Encoding": "identity"}
+        if key:
+            headers |= {"Idempotency-Key": key, "Content-Type": "application/json"}
+        if traceparent is not None:
+            headers["traceparent"] = traceparent
+        try:
+            async with self._session.request(
+                method,
+                self._url + path,
+                params=parameters,
+                data=body,
+                headers=headers,
+                timeout=self._timeout,
+                allow_redirects=False,  # another address must not get the API key
+            ) as answer:
+                return answer.status, await _read(answer)
+        except TimeoutError:
+            raise ProviderUnknown("timeout", f"no answer within {self._timeout.total:g} s") from None
+        except (aiohttp.ClientError, OSError) as error:
+            raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
+
+
+async def _read(answer: aiohttp.ClientResponse) -> bytes:
+    parts, size = [], 0
+    async for part in answer.content.iter_any():
+        parts.append(part)
+        size += len(part)
+        if size > ANSWER_BYTES_MAX:
+            raise ProviderUnknown("answer_too_large", f"the answer has more than {ANSWER_BYTES_MAX} bytes")
+    return b"".join(parts)
+
+
+# --- from the provider's answers to results ---------------------------------------------------------------------------
+
+
+def _path(charge: str, operation: str) -> str:
+    return f"/v1/charges/{quote(charge, safe='')}/{operation}"
+
+
+def _decode(raw: bytes, kind: type[T]) -> T:
+    """Return the decoded body. Raises `ProviderUnknown` if it cannot be read: then nobody knows what happened."""
+    try:
+        return msgspec.json.decode(raw, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProviderUnknown("answer_invalid", str(error)[:200]) from None
+
+
+def _error(raw: bytes) -> _ErrorDetail | None:
+    try:
+        return msgspec.json.decode(raw, type=_Error).error
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        return None
+
+
+def _charge(charge: _Charge) -> Charge:
+    try:
+        return Charge(
+            charge.id,
+            charge.currency,
+            charge.authorised,
+            charge.captured,
+            charge.refunded,
+            charge.status in ("voided", "expired"),
+            charge.charged_back,
+            charge.lost,
+        )
+    except ValueError as error:
+        raise ProviderUnknown("answer_invalid", str(error)) from None
+
+
+def _result(operation: _Operation) -> Result:
+    charge, refund = operation.charge, operation.refund
+    if charge is None and operation.kind == "void":  # the payment has not arrived
+        return Succeeded(Charge("", "", 0, 0, 0, is_voided=True))
+    if charge is None or (operation.kind == "refund") != (refund is not None):
+        raise ProviderUnknown("answer_invalid", f"the answer to {operation.kind} has no charge, or no refund")
+    if refund is not None:
+        return _refunded(charge, refund)
+    if operation.kind == "authorise":
+        return _authorised(charge)
+    return Succeeded(_charge(charge))  # the sandbox carries out a capture or a void at once, or refuses it
+
+
+def _authorised(charge: _Charge) -> Result:
+    if charge.authorised > 0:  # also if it was captured or voided since then
+        return Succeeded(_charge(charge))
+    if charge.status == "declined":
+        return Declined(_decline_code(charge.decline_code), charge.decline_code, charge.id)
+    if charge.status == "voided":
+        return Declined(DeclineCode.VOIDED, charge.status, charge.id)
+    if charge.status == "requires_action" and charge.action_url:
+        if charge.mode == "qr":
+            return RequiresAction(charge.id, qr=charge.action_url)
+        return RequiresAction(charge.id, charge.action_url)
+    if charge.status == "pending":
+        return Pending(charge.id)
+    raise ProviderUnknown("answer_invalid", f"the charge has the unknown status {charge.status[:50]}")
+
+
+def _refunded(charge: _Charge, refund: _Refund) -> Result:
+    if refund.status == "succeeded":
+        return Succeeded(_charge(charge), refund.id, refund.amount)
+    if refund.status == "pending":
+        return Pending(charge.id, refund.id, refund.amount)
+    if refund.status == "failed":
+        return Declined(DeclineCode.REFUND_FAILED, refund.status, charge.id)
+    raise ProviderUnknown("answer_invalid", f"the refund has the unknown status {refund.status[:50]}")
+
+
+def _decline_code(code: str) -> DeclineCode:
+    try:
+        return DeclineCode(code)
+    except ValueError:
+        return DeclineCode.OTHER

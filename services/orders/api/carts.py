@@ -1,0 +1,190 @@
+"""Endpoints of carts. A customer sees only their own carts; for others the answer is 404. Staff may read every cart."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, ClassVar
+
+from aiohttp import web
+from msgspec import Meta
+
+import kvstore
+from services.contracts.carts import CartBody, CartItemBody, QuoteBody
+from services.contracts.catalogue.products import QUANTITY_MAX
+from services.contracts.orders import LINES_BYTES_MAX, LINES_MAX, LineItem, added
+from services.orders.api.prices_and_coupons import Country
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.checkout.bodies import Quotes, cart_body, cart_item
+from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
+from services.orders.checkout.placement import LineItemInput
+from services.orders.prices.pricing import NOBODY, Asker, Code
+from services.orders.records.products import Sku
+from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, patch, post, put
+from services.shared.api.etags import check_match, etag
+from services.shared.api.paging import Page, PageQuery
+from services.shared.http.bodies import RequestBody
+from services.shared.http.client_addresses import client_address
+from services.shared.http.responses import json_response
+from services.shared.store.idempotency import Answer
+from services.shared.store.ids import Id
+from services.shared.store.records import encode
+
+
+class QuoteInput(RequestBody, frozen=True):
+    """The goods to price. A SKU has the capitals of the list of products. The quantities of the same SKU are added.
+    Without a `country`, the goods go to the shop's own."""
+
+    lines: Annotated[tuple[LineItemInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
+    country: Country | None = None
+    coupon: Code | None = None
+
+
+class CartQuery(Query, frozen=True):
+    country: Country | None = None
+    coupon: Code | None = None
+
+
+class CartLineInput(RequestBody, frozen=True):
+    """The new quantity of a product. 0 removes it."""
+
+    sku: Sku
+    quantity: Annotated[int, Meta(ge=0, le=QUANTITY_MAX, examples=[2])]
+
+
+class CartLinesInput(RequestBody, frozen=True):
+    """The lines to change. If a product is named twice, the later quantity counts. If one line is refused, nothing
+    changes. With `skip_refused`, the other lines change."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
+
+    lines: Annotated[tuple[CartLineInput, ...], Meta(min_length=1, max_length=LINES_MAX)]
+    skip_refused: bool = False
+
+
+class QuantityInput(RequestBody, frozen=True):
+    quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[2])]
+
+
+class CartApi:
+    def __init__(self, store: kvstore.Client, carts: Carts, catalogue: Catalogue, quotes: Quotes) -> None:
+        self._store = store
+        self._catalogue = catalogue
+        self._carts = carts
+        self._quotes = quotes
+
+    @post("/v1/quote", {200: QuoteBody}, reads_token=False)
+    async def read_quote(self, call: Call, body: QuoteInput) -> web.Response:
+        """Price goods without a cart
+
+        This is for a guest, whose cart the client keeps. Nothing is stored, and nothing is reserved. If a line could
+        not be ordered, its `problem` says why.
+        """
+        wanted = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
+        lines = [CartLine(one.sku, one.quantity) for one in wanted]
+        guest = Asker(0, client_address(call.request))
+        return json_response(encode(await self._quotes.of_goods(lines, body.country or "", body.coupon or "", guest)))
+
+    @post(
+        "/v1/carts", {201: CartBody}, access=Access.SIGNED_IN, idempotent=True, problems=("too_many_carts",)
+    )  # fmt: skip
+    async def create_cart(self, call: Call) -> Answer:
+        """Create a cart
+
+        A customer may have at most 20 active carts. A cart is deleted 30 days after its last change.
+        """
+        user_id = call.caller.user_id
+        return await self._carts.create(call.command, user_id, lambda cart: encode(cart_body(cart)))
+
+    @get("/v1/carts", {200: Page[CartItemBody]}, access=Access.SIGNED_IN)
+    async def list_carts(self, call: Call, query: PageQuery) -> web.Response:
+        """List your carts
+
+        Newest first. The list also has the carts that were ordered, until 30 days after their last change.
+        """
+        page = await self._carts.page(call.caller.user_id, query)
+        return json_response(encode(page.showing(map(cart_item, page.data))))
+
+    @get("/v1/carts/{id}", {200: CartBody}, access=Access.SIGNED_IN)
+    async def read_cart(self, call: Call, id: Id, query: CartQuery) -> web.Response:
+        """Read a cart
+
+        Prices and stock are those of this moment. If a line cannot be ordered, its `problem` says why. Use the ETag
+        with `If-Match` when you change the cart. The ETag does not change with prices and stock, so `If-None-Match` has
+        no effect here.
+
+        The total is that for `country`, or for the shop's own, and with `coupon`. The cart stores neither of them.
+        """
+        owner = None if call.caller.is_staff else call.caller.user_id
+        asker = Asker(call.caller.user_id, client_address(call.request))
+        return await self._response(
+            await read_cart(self._store, owner, id), query.country or "", query.coupon or "", asker
+        )
+
+    @patch(
+        "/v1/carts/{id}",
+        {200: CartBody},
+        access=Access.SIGNED_IN,
+        condition=Condition.OFFERED,
+        problems=("cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts"),
+    )
+    async def change_cart_lines(self, call: Call, id: Id, body: CartLinesInput) -> web.Response:
+        """Set the quantities of many products in a cart
+
+        The rules are those for one product. Products that you do not name stay in the cart. To move the goods of a
+        guest into a cart, send `skip_refused`, and look in the answer for those that are missing.
+        """
+        skus = await self._catalogue.canonical_skus([line.sku for line in body.lines])
+        quantities = {sku: line.quantity for sku, line in zip(skus, body.lines, strict=True)}
+        check = partial(check_match, call.request)
+        stored = await self._carts.put_lines(call.caller.user_id, id, quantities, check, skip_refused=body.skip_refused)
+        call.count_bytes(len(encode([line for line in stored.cart.lines if line.sku in quantities])))
+        return await self._response(stored)
+
+    @put(
+        "/v1/carts/{id}/lines/{sku}",
+        {200: CartBody},
+        access=Access.SIGNED_IN,
+        condition=Condition.OFFERED,
+        problems=("cart_ordered", "product_unavailable", "mixed_currencies", "too_many_lines", "too_many_carts"),
+    )
+    async def put_cart_line(self, call: Call, id: Id, sku: Sku, body: QuantityInput) -> web.Response:
+        """Set the quantity of a product in a cart
+
+        The product is added if it is not in the cart. All products of a cart must have the same currency. A cart
+        reserves no stock, so the quantity may be larger than the stock. If the cart's order has expired or was
+        cancelled, this makes the cart active again.
+        """
+        check = partial(check_match, call.request)
+        sku = await self._catalogue.canonical_sku(sku)
+        return await self._response(await self._carts.put_lines(call.caller.user_id, id, {sku: body.quantity}, check))
+
+    @delete(
+        "/v1/carts/{id}/lines/{sku}",
+        {200: CartBody},
+        access=Access.SIGNED_IN,
+        condition=Condition.OFFERED,
+        problems=("cart_ordered", "too_many_carts"),
+    )
+    async def delete_cart_line(self, call: Call, id: Id, sku: Sku) -> web.Response:
+        """Remove a product from a cart"""
+        check = partial(check_match, call.request)
+        sku = await self._catalogue.canonical_sku(sku)
+        return await self._response(await self._carts.delete_line(call.caller.user_id, id, sku, check))
+
+    @delete(
+        "/v1/carts/{id}",
+        {204: None},
+        access=Access.SIGNED_IN,
+        condition=Condition.OFFERED,
+        problems=("cart_ordered",),
+    )
+    async def delete_cart(self, call: Call, id: Id) -> web.Response:
+        """Delete a cart"""
+        await self._carts.delete(call.caller.user_id, id, partial(check_match, call.request))
+        return web.Response(status=204)
+
+    async def _response(
+        self, stored: StoredCart, country: str = "", code: str = "", asker: Asker = NOBODY
+    ) -> web.Response:
+        body = encode(await self._quotes.of_cart(stored.cart, country, code, asker))
+        return json_response(body, headers={"ETag": etag(stored.revision)})

@@ -1,0 +1,101 @@
+"""Streams of an order's events, live: server-sent events (WHATWG).
+
+**Clients.** A browser's `EventSource` cannot read a stream, because it sends no Authorization header. (A token in the
+address would end up in logs.) Clients use `fetch` and read the body as it comes (`response.body.getReader()`), or a
+library that does this. When a stream ends, the client opens a new one. It sends the id of its last event as
+`Last-Event-ID`, and a new token if the old one was refused.
+
+**No event is lost or sent twice.** The events of an order are numbered, and the number is the event's id. A stream
+first reads the events after `Last-Event-ID`, and then watches the store from the next revision. The server remembers
+nothing about a client. If the order has no event with the given id, the request is refused.
+
+**A stream ends** when its token expires, and soon after the user's session ends. `shared/http/streams.py` has the
+other reasons.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from aiohttp import web
+
+import kvstore
+from services.orders.records.orders import (
+    EventRecord,
+    Order,
+    decode_event,
+    decode_order,
+    event_key,
+    events_of,
+    first_events,
+    order_key,
+)
+from services.orders.records.texts import open_texts
+from services.orders.rules.bodies import event_of
+from services.shared.auth.tokens import Caller, Tokens
+from services.shared.http.streams import Frames, Streams, event_frame
+from services.shared.problems import Problem
+from services.shared.store.records import encode
+
+_SEQ_DIGITS: Final = 6
+_PAGE: Final = 500
+
+
+class EventFeed:
+    """Serves the streams. One per process."""
+
+    def __init__(self, store: kvstore.Client, tokens: Tokens, streams: Streams) -> None:
+        self._store = store
+        self._tokens = tokens
+        self._streams = streams
+
+    async def stream(self, request: web.Request, caller: Caller, order: Order) -> web.StreamResponse:
+        """Serve a stream until the client leaves or may no longer read it, or until the process stops. Raises
+        `Problem`: `overloaded`, `too_many_streams`, `malformed_request`."""
+        frames = self._frames(order, _last_event_id(request))
+        may_go_on = partial(self._tokens.is_still_good, caller)
+        return await self._streams.serve(request, f"users/{caller.user_id}", frames, may_go_on)
+
+    async def _frames(self, order: Order, after: int) -> Frames:
+        if after > order.events:
+            raise Problem("malformed_request", f"The order has no event {after}, which Last-Event-ID names")
+        if order.is_first_paying:
+            yield b"".join(map(_frame, first_events(order)[after:]))
+            after, order = order.events, await self._after_first_paying(order.id)
+        prefix = events_of(order.id)
+        events = first_events(order)[after:]
+        while True:
+            found = await self._store.range(event_key(order.id, after + 1), kvstore.prefix_end(prefix), limit=_PAGE)
+            events += [decode_event(record.value) for record in found.records]
+            yield await open_texts(self._store, b"".join(map(_frame, events)))
+            if not found.more:  # the length of a page does not tell: large events make it shorter
+                break
+            after, events = events[-1].seq, []
+        async with self._store.watch(prefix=prefix, from_revision=found.revision + 1, deletes=False) as changes:
+            async for change in changes:
+                assert change.record is not None  # deletes are not watched
+                yield await open_texts(self._store, _frame(decode_event(change.record.value)))
+
+    async def _after_first_paying(self, order_id: int) -> Order:
+        """Return the order when something has happened to it. Its next events may have no records (`first_events`)."""
+        async with self._store.watch(order_key(order_id), deletes=False) as changes:
+            record = await self._store.get(order_key(order_id))
+            while True:
+                assert record is not None  # orders are never deleted
+                if not (order := decode_order(record.value)).is_first_paying:
+                    return order
+                record = (await anext(changes)).record
+
+
+def _frame(event: EventRecord) -> bytes:
+    return event_frame(event.seq, event.type, encode(event_of(event)))
+
+
+def _last_event_id(request: web.Request) -> int:
+    text = request.headers.get("Last-Event-ID", "").strip()
+    if not text:
+        return 0
+    if not (text.isascii() and text.isdigit() and len(text) <= _SEQ_DIGITS):
+        raise Problem("malformed_request", "Last-Event-ID must be the id of an event of this order")
+    return int(text)

@@ -1,0 +1,117 @@
+"""The endpoints of import and export."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Annotated, Final
+
+from aiohttp import web
+from msgspec import Meta
+
+import kvstore
+from services.contracts.catalogue.imports import FILE_BYTES_MAX, ImportBody
+from services.contracts.currencies import MINOR_DIGITS
+from services.orders.catalogue.import_export.export import REMARKS_HEADER, export, remark_lines
+from services.orders.catalogue.import_export.image_sources import file_name
+from services.orders.catalogue.import_export.imports import Import, Imports
+from services.orders.catalogue.inputs import KnownCurrency
+from services.shared.api.endpoints import Access, Call, Query, get, post
+from services.shared.api.uploads import Media, Upload
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem, parameter_problem
+from services.shared.store.ids import Id
+from services.shared.store.records import encode
+
+_CSV: Final = "text/csv"
+_FILES_MAX: Final = 2  # that one process makes at a time. Each is in memory until it is sent
+
+
+class ImportQuery(Query, frozen=True):
+    """`currency` is that of the prices, unless the file names one. A dry run only reports what would happen."""
+
+    currency: KnownCurrency
+    dry_run: bool = False
+
+
+class CatalogueExportQuery(Query, frozen=True):
+    """With `shop_url`, the file names each picture by its address at these pages. Otherwise it has file names."""
+
+    shop_url: Annotated[str, Meta(max_length=200, pattern=r"\A(https?://[!-~]+)?\Z")] = ""
+
+
+class TransferApi:
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._imports = Imports(store)
+        self._files = 0
+
+    @post(
+        "/v1/imports",
+        {202: ImportBody},
+        access=Access.STAFF,
+        upload=Upload((_CSV,), FILE_BYTES_MAX),
+        problems=("invalid_file", "import_running"),
+    )
+    async def create_import(self, call: Call, query: ImportQuery, body: bytes) -> web.Response:
+        """Import products from a CSV file of Shopify, of WooCommerce, or of this shop.
+
+        A worker does it, while your session lasts. A shop has one import at a time. To import the same file again
+        doubles nothing."""
+        if query.currency not in MINOR_DIGITS:
+            raise parameter_problem("currency", "invalid_value", f"ISO 4217 has no currency {query.currency} today")
+        return _answer(await self._imports.create(body, query.currency, call.staff, is_dry_run=query.dry_run), 202)
+
+    @get("/v1/imports/latest", {200: ImportBody}, access=Access.STAFF, problems=("not_found",))
+    async def read_latest_import(self, call: Call) -> web.Response:
+        """Read the progress or the result of the latest import."""
+        latest, _ = await self._imports.latest()
+        if latest is None:
+            raise Problem("not_found", "Nobody has sent a file to import yet")
+        return _answer(latest)
+
+    @post("/v1/imports/{id}/start", {200: ImportBody}, access=Access.STAFF)
+    async def start_import(self, call: Call, id: Id) -> web.Response:
+        """Import the file of a finished dry run, or continue a stopped import.
+
+        Any other import stays as it is."""
+        return _answer(await self._imports.start(id, call.staff))
+
+    @post("/v1/imports/{id}/stop", {200: ImportBody}, access=Access.STAFF)
+    async def stop_import(self, call: Call, id: Id) -> web.Response:
+        """Stop an import.
+
+        It ends within seconds. The products that it has written stay, and each of them is whole."""
+        return _answer(await self._imports.stop(id, call.staff))
+
+    @get("/v1/imports/{id}/remarks", {200: Media(_CSV)}, access=Access.STAFF)
+    async def read_import_remarks(self, call: Call, id: Id) -> web.Response:
+        """Read all refusals and warnings of an import, and its changes, as a CSV file."""
+        await self._imports.read(id)
+        return await self._file((remark_lines(part) async for part in self._imports.remarks(id)), REMARKS_HEADER)
+
+    @get("/v1/catalogue/export", {200: Media(_CSV)}, access=Access.STAFF)
+    async def export_catalogue(self, call: Call, query: CatalogueExportQuery) -> web.Response:
+        """Export all products as a CSV file, which an import can read."""
+
+        def name_picture(picture_hash: str) -> str:
+            address = f"{query.shop_url.rstrip('/')}/pictures/{picture_hash}/large"
+            return address if query.shop_url else file_name(picture_hash, "large")
+
+        return await self._file(export(self._store, name_picture))
+
+    async def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
+        """Answer with a whole file. A stream that breaks off would look like a smaller catalogue."""
+        if self._files >= _FILES_MAX:
+            raise Problem("overloaded", "Other files are being made; try again in a moment")
+        self._files += 1
+        try:
+            content = bytearray(header)
+            async for part in parts:
+                content += part
+        finally:
+            self._files -= 1
+        return web.Response(body=content, content_type=_CSV, charset="utf-8")
+
+
+def _answer(found: Import, status: int = 200) -> web.Response:
+    return json_response(encode(found.body()), status)

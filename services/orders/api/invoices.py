@@ -1,0 +1,225 @@
+"""Endpoints of invoices and credit notes, of their settings, and of the export."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Annotated, Any, ClassVar, Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import asdict, astuple
+
+import kvstore
+from services.contracts.addresses import COUNTRIES, AddressInput, PostalAddress, checked_address
+from services.contracts.invoices import DocumentBody, Invoicing, Seller, Summary
+from services.contracts.orders import OrderBody
+from services.orders.catalogue.categories import PUT_ATTEMPTS
+from services.orders.invoices.buyers import read_buyer
+from services.orders.invoices.e_invoice import xml_of
+from services.orders.invoices.export import export
+from services.orders.invoices.issuing import issue_some, summaries_of
+from services.orders.order.order_store import OrderStore
+from services.orders.records.damage import readable
+from services.orders.records.invoices import (
+    SETTINGS_KEY,
+    SUMMARIES,
+    Buyer,
+    StoredInvoicing,
+    decode_document,
+    decode_settings,
+    decode_summary,
+    document_key,
+)
+from services.orders.records.prices import NEW_VERSION
+from services.orders.rules.draft import Draft
+from services.shared.api.endpoints import Access, Call, Condition, Query, get, post, put
+from services.shared.api.etags import check_match, etag, tagged_response
+from services.shared.api.paging import Page, PageQuery, moment_of, page_of
+from services.shared.api.uploads import Media
+from services.shared.http.bodies import LongText, Name, RequestBody, Text
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem, field_problem, unusable_value
+from services.shared.store.audit_log import AuditLog, Change, difference
+from services.shared.store.idempotency import Answer
+from services.shared.store.ids import ID_MAX, Id, Moment
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.store.records import body_of, encode, revision_of
+
+_XML: Final = "application/xml"
+_CSV: Final = "text/csv"
+_VAT_COUNTRIES: Final = COUNTRIES | {"EL", "XI"}  # Greece and Northern Ireland have other prefixes
+DocumentNumber = Annotated[int, Meta(ge=1, le=ID_MAX)]
+
+
+class InvoicingInput(RequestBody, frozen=True):
+    """The seller's details, and the other settings of `Invoicing`. Send a `vat_id`, a `tax_number`, or both."""
+
+    schema_adds: ClassVar[dict[str, Any]] = {
+        "anyOf": [{"required": [name], "properties": {name: {"type": "string"}}} for name in ("vat_id", "tax_number")]
+    }
+
+    address: AddressInput
+    vat_id: Annotated[str, Meta(pattern=r"\A[A-Z]{2}[A-Z0-9+*.-]{2,20}\Z", examples=["DE123456789"])] | None = None
+    tax_number: Name | None = None
+    exemption: Text | None = None
+    footer: LongText | None = None
+    is_on: bool = True
+    time_zone: Annotated[str, Meta(pattern=r"\A[A-Za-z][A-Za-z0-9/_+-]{0,63}\Z", examples=["Europe/Berlin"])] = "UTC"
+    keep_years: Annotated[int, Meta(ge=1, le=50)] = 10
+
+
+class PeriodQuery(Query, frozen=True):
+    issued_from: Annotated[Moment, Meta(description="The period begins here. Send the + of an offset as %2B.")]
+    issued_to: Annotated[Moment, Meta(description="The period ends before this moment.")]
+
+
+class InvoiceApi:
+    def __init__(self, store: kvstore.Client, orders: OrderStore) -> None:
+        self._store = store
+        self._orders = orders
+        self._audit = AuditLog(store, Service.ORDERS)
+        self._issuing = asyncio.Lock()
+
+    @get("/v1/invoicing", {200: Invoicing, 304: None}, reads_token=False, problems=("not_found",))
+    async def read_invoicing(self, call: Call) -> web.Response:
+        """Read the seller's details, and how long invoices are kept
+
+        If the shop has never had invoices, the answer is 404.
+        """
+        record = await self._store.get(SETTINGS_KEY)
+        if record is None:
+            raise Problem("not_found", "The shop writes no invoices. An admin switches them on with PUT /v1/invoicing")
+        return tagged_response(call.request, _shown(decode_settings(record.value)), record.mod_revision)
+
+    @put(
+        "/v1/invoicing",
+        {200: Invoicing},
+        access=Access.ADMIN,
+        condition=Condition.OFFERED,
+        problems=("unusable_value",),
+    )
+    async def put_invoicing(self, call: Call, body: InvoicingInput) -> web.Response:
+        """Set the seller's details, and switch invoices on or off
+
+        `is_on` holds for each order that is placed after the answer. An order that was placed while it was true gets
+        all its documents. Existing documents never change.
+        """
+        settings, by = checked_invoicing(body), call.staff
+        new = _flat(settings)
+        for _ in range(PUT_ATTEMPTS):
+            old = await self._store.get(SETTINGS_KEY)
+            check_match(call.request, revision_of(old))
+            before, after = difference(old and _flat(decode_settings(old.value)), new, vars(new))
+            entry = await self._audit.puts_by(by, Change(target="invoicing", before=before, after=after))
+            compare = [*by.signed_in, kvstore.unchanged(SETTINGS_KEY, revision_of(old))]
+            writes = [kvstore.Put(SETTINGS_KEY, encode(settings)), NEW_VERSION, *entry]
+            if result := await self._store.txn(compare, writes, by.marks):
+                return json_response(_shown(settings), headers={"ETag": etag(result.revision)})
+            by.check(result.ranges)
+        raise Problem("contended", "Somebody else kept changing this: try again")
+
+    @get("/v1/documents", {200: Page[Summary]}, access=Access.STAFF)
+    async def list_documents(self, call: Call, query: PageQuery) -> web.Response:
+        """List all invoices and credit notes, the newest first"""
+        page = await page_of(self._store, SUMMARIES, query, reverse=True)
+        found = await readable(self._store, page.data, decode_summary)
+        return json_response(encode(page.showing(Summary(*astuple(one)) for one in found)))
+
+    @get("/v1/document-export", {200: Media(_CSV)}, access=Access.STAFF, problems=("documents_waiting",))
+    async def export_documents(self, call: Call, query: PeriodQuery) -> web.Response:
+        """Export the documents of a period as CSV
+
+        A document has a row for each tax rate. Money that went back is negative. A file has at most 100,000 documents.
+        """
+        period = moment_of("issued_from", query.issued_from) or 0, moment_of("issued_to", query.issued_to) or 0
+        return web.Response(body=await export(self._store, *period), content_type=_CSV, charset="utf-8")
+
+    @get("/v1/orders/{id}/documents", {200: list[Summary]}, access=Access.SIGNED_IN)
+    async def list_order_documents(self, call: Call, id: Id) -> web.Response:
+        """List an order's invoices and credit notes, the oldest first"""
+        order = (await self._orders.read_for(call.caller, id)).order
+        found = (await summaries_of(self._store, [id]))[id]
+        if len(found) < order.documents:  # the customer has paid a moment ago, and is faster than the job
+            async with self._issuing:
+                found = (await summaries_of(self._store, [id]))[id]
+                if len(found) < order.documents:
+                    await issue_some(self._store)
+                    found = (await summaries_of(self._store, [id]))[id]
+        return json_response(encode([one for one in found if one.kind.is_for_customer or call.caller.is_staff]))
+
+    @post(
+        "/v1/orders/{id}/reissue-invoice",
+        {200: OrderBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "customer_erased", "too_many_reissues", "unusable_value"),
+    )
+    async def reissue_invoice(self, call: Call, id: Id, body: AddressInput) -> Answer:
+        """Cancel an order's invoice, and issue it again with this name and address
+
+        Its credit notes are issued again too. The new documents have the same figures, and the seller's present
+        details. No money moves, and the order's own addresses stay. This is possible five times.
+        """
+        buyer = body_of(Buyer, checked_address(body), phone="")
+        stored = await personal_data(self._store, Service.ORDERS).encode(buyer, SHOP)
+        return await self._orders.change(call.command, call.caller, id, Draft.reissue_invoice, stored)
+
+    @get("/v1/orders/{id}/documents/{number}", {200: DocumentBody}, access=Access.SIGNED_IN)
+    async def read_document(self, call: Call, id: Id, number: DocumentNumber) -> web.Response:
+        """Read an invoice or a credit note"""
+        return json_response(encode(await self._document(call, id, number)))
+
+    @get(
+        "/v1/orders/{id}/documents/{number}/xml",
+        {200: Media(_XML)},
+        access=Access.SIGNED_IN,
+        problems=("no_e_invoice",),
+    )
+    async def read_document_xml(self, call: Call, id: Id, number: DocumentNumber) -> web.Response:
+        """Read an invoice or a credit note as XML (EN 16931)"""
+        xml = await asyncio.to_thread(xml_of, await self._document(call, id, number))
+        return web.Response(body=xml, content_type=_XML, charset="utf-8")
+
+    async def _document(self, call: Call, order_id: int, number: int) -> DocumentBody:
+        """Return a document that the caller may read. Raises `Problem` `not_found`."""
+        order = (await self._orders.read_for(call.caller, order_id)).order
+        record = await self._store.get(document_key(order_id, number))
+        document = record and decode_document(record.value)
+        if not document or not (document.summary.kind.is_for_customer or call.caller.is_staff):
+            raise Problem("not_found", "The order has no such document")
+        buyer = await read_buyer(self._store, order_id, document.edition)
+        if buyer is not None and call.caller.is_staff and order.user_id != call.caller.user_id:
+            await self._audit.record_view(call.staff, order.user_id)
+        return DocumentBody(**asdict(document), buyer=buyer)
+
+
+def checked_invoicing(given: InvoicingInput) -> StoredInvoicing:
+    """Return the settings as they are stored. Raises `Problem`: `invalid_body`, `unusable_value`."""
+    if not (given.vat_id or given.tax_number):
+        raise field_problem("/vat_id", "needs_tax_id", "An invoice needs the seller's VAT id or tax number")
+    if given.vat_id and given.vat_id[:2] not in _VAT_COUNTRIES:
+        raise unusable_value("/vat_id", "invalid_value", "A VAT id begins with the code of its country")
+    try:
+        ZoneInfo(given.time_zone)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        raise unusable_value("/time_zone", "invalid_value", "Give a time zone like Europe/Berlin") from None
+    address = body_of(PostalAddress, checked_address(given.address, "/address"))
+    seller = Seller(address, given.vat_id or "", given.tax_number or "", given.exemption or "", given.footer or "")
+    return StoredInvoicing(seller, given.is_on, given.time_zone, given.keep_years)
+
+
+def _shown(settings: StoredInvoicing) -> bytes:
+    return encode(Invoicing(*astuple(settings)))
+
+
+def _flat(settings: Invoicing) -> SimpleNamespace:
+    """Return all fields, also those of the seller, for the audit log."""
+    fields: dict[str, Any] = msgspec.to_builtins(settings)
+    fields |= fields.pop("seller")
+    fields |= fields.pop("address")
+    return SimpleNamespace(**fields)

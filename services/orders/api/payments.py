@@ -1,0 +1,499 @@
+"""Endpoints of payments and refunds, and of the provider's webhooks.
+
+No endpoint calls the provider. It stores a job and answers, and a worker does the job. Clients wait for the result
+(`results.py`), or follow the order's events. A webhook, and a customer who comes back from the bank, have the same
+effect: a worker asks the provider about the payment now.
+
+Most webhooks only repeat the provider's answer to a request of the shop. They need nothing, not even a read, also if
+they come before that answer: the job that sent the request stays until the answer is stored.
+"""
+
+from __future__ import annotations
+
+import hmac
+import time
+from typing import Annotated, Any, ClassVar, Final
+
+from aiohttp import web
+from msgspec import Meta
+
+import kvstore
+from services.contracts import credit
+from services.contracts.catalogue.products import QUANTITY_MAX
+from services.contracts.orders import (
+    LINES_BYTES_MAX,
+    LINES_MAX,
+    CaptureMode,
+    HoldReason,
+    OrderBody,
+    PaymentBody,
+    PaymentFlow,
+    PaymentMethodBody,
+    RefundBody,
+    RefundLine,
+)
+from services.contracts.states import AT_THE_PROVIDER
+from services.orders.checkout.budget import UnpaidBudget
+from services.orders.fulfilment.blocks import is_customer_blocked
+from services.orders.order.contacts import confirmation_code, is_own_mailbox, network_number, read_ship_to
+from services.orders.order.order_store import OrderStore, may_see
+from services.orders.payments.inbox import Inbox
+from services.orders.payments.results import WAIT_MAX_S, PaymentResults
+from services.orders.providers.methods import PaymentMethods
+from services.orders.providers.provider import AMOUNT_MAX, InvalidWebhook, News, ProviderUnknown
+from services.orders.records.orders import Payment, Refund, Reservation, part_key
+from services.orders.records.prices import coupon_key, decode_coupon
+from services.orders.records.products import Currency, Sku
+from services.orders.rules import payment_rules
+from services.orders.rules.bodies import part_body
+from services.orders.rules.draft import PAYMENT_JOB, Draft, payment_subject
+from services.shared.api.endpoints import Access, Call, Condition, Query, get, post
+from services.shared.api.etags import client_has, etag, tagged_response
+from services.shared.auth.tokens import Caller
+from services.shared.http.bodies import RequestBody, Text
+from services.shared.http.client_addresses import client_address
+from services.shared.http.in_flight import read_body
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem, unusable_value
+from services.shared.store.idempotency import Answer
+from services.shared.store.ids import Id, now_ms
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode
+
+# If a webhook that repeats an answer is older than this, the provider or the shop was away. Then the request's job may
+# be in a long pause, or parked.
+_ANSWER_FRESH_MS: Final = 30_000
+
+Number = Annotated[int, Meta(ge=1, le=999_999)]
+Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
+ReturnUrl = Annotated[
+    str,
+    Meta(
+        max_length=500,
+        pattern=r"\Ahttps?://[!-~]+\Z",
+        description="The page to which the provider sends the customer back. The order's id takes the place of "
+        "`{order_id}` in it. It must be a page of the shop. Some providers need it, such as `stripe`.",
+    ),
+]
+
+
+class PaymentInput(RequestBody, frozen=True):
+    """An attempt to pay an order. `provider` is one of `GET /v1/payment-methods`. Without it, the shop's first provider
+    is used. Send `token` only if the provider's flow is `token`. It stands for the customer's card, and the customer's
+    browser gets it from the provider."""
+
+    provider: Annotated[str, Meta(max_length=40, examples=["sandbox"])] = ""
+    token: Annotated[str, Meta(max_length=200, pattern=r"\A[!-~]*\Z", examples=["tok_ok"])] = ""
+    capture: CaptureMode = CaptureMode.AUTOMATIC
+    return_url: ReturnUrl | None = None
+
+    def check_allowed(self, caller: Caller | None) -> None:
+        """Raise `Problem` `forbidden` if the caller may not pay in this way. None is a guest."""
+        if self.capture is CaptureMode.MANUAL and not (caller and caller.is_staff):
+            raise Problem("forbidden", "Only staff may use manual capture")
+
+
+class EmailConfirmationInput(RequestBody, frozen=True):
+    """`code` is the parameter `confirm` of the link in the order's first email."""
+
+    code: Annotated[str, Meta(max_length=100, pattern=r"\A[0-9a-f]*\Z")] = ""
+
+
+class MethodsQuery(Query, frozen=True):
+    amount: Annotated[Amount, Meta(description="The amount to pay, in minor units.", examples=[1000])]
+    currency: Currency
+
+
+class WaitQuery(Query, frozen=True):
+    wait: Annotated[
+        int, Meta(ge=0, le=WAIT_MAX_S, description="How many seconds to wait for the payment's result, at most.")
+    ] = 0
+
+
+class CaptureInput(RequestBody, frozen=True):
+    """A capture. It has no fields."""
+
+
+class PaidInput(RequestBody, frozen=True):
+    """Money that has come by bank transfer or in cash. `amount` is in minor units. `reference` names the proof, such as
+    the number of the bank statement. The customer sees it. Write no name and no bank account: it is never erased."""
+
+    amount: Amount
+    reference: Text
+
+
+class RefundLineInput(RequestBody, frozen=True):
+    """A line to refund. Give either `quantity`, a number of shipped pieces, or `amount`, which reduces the price of the
+    line. If pieces of the line are returned or cancelled later, this money is not refunded again."""
+
+    sku: Sku
+    quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX)] | None = None
+    amount: Amount | None = None
+
+
+def _given(name: str) -> dict[str, Any]:
+    """Return the JSON Schema of an object in which this number is neither missing nor null."""
+    return {"required": [name], "properties": {name: {"type": "integer"}}}
+
+
+_RefundLine = Annotated[RefundLineInput, Meta(extra_json_schema={"oneOf": [_given("quantity"), _given("amount")]})]
+
+
+class RefundInput(RequestBody, frozen=True):
+    """A refund. It names `lines`, an amount of the `shipping` costs, or both. Or it has only an `amount`. That is
+    goodwill, for example for a parcel that came late: the customer keeps it even if goods are returned. Without any of
+    them, all money goes back that was not refunded yet. Amounts are in minor units, with tax.
+
+    With `to_credit` the customer gets store credit. For a bank transfer or cash, that needs an admin."""
+
+    bytes_max: ClassVar[int] = LINES_BYTES_MAX
+
+    schema_adds: ClassVar[dict[str, Any]] = {
+        "anyOf": [
+            {"properties": {"amount": {"type": "null"}}},
+            {"properties": {"lines": {"type": "null"}, "shipping": {"type": "null"}}},
+        ]
+    }
+
+    reason: Text
+    lines: Annotated[tuple[_RefundLine, ...], Meta(min_length=1, max_length=LINES_MAX)] | None = None
+    shipping: Amount | None = None
+    amount: Amount | None = None
+    to_credit: bool = False
+
+
+class SettlementInput(RequestBody, frozen=True):
+    """How the money was given back."""
+
+    note: Text
+
+
+class FailureInput(RequestBody, frozen=True):
+    """Why the money came back."""
+
+    note: Text
+
+
+class PaymentEndpoints:
+    def __init__(
+        self,
+        store: kvstore.Client,
+        orders: OrderStore,
+        results: PaymentResults,
+        methods: PaymentMethods,
+        budget: UnpaidBudget,
+    ) -> None:
+        self._store = store
+        self._budget = budget
+        self._personal = personal_data(store, Service.ORDERS)
+        self._methods = methods
+        self._orders = orders
+        self._results = results
+
+    @get("/v1/payment-methods", {200: list[PaymentMethodBody]}, reads_token=False)
+    async def list_payment_methods(self, call: Call, query: MethodsQuery) -> web.Response:
+        """List the ways to pay an amount
+
+        A provider is left out if it does not take the currency, or if the amount is too small or too large for it. So
+        the list may be empty.
+        """
+        return json_response(encode(self._methods.offered(query.amount, query.currency)))
+
+    @post(
+        "/v1/orders/{id}/payments",
+        {201: PaymentBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        problems=(
+            "forbidden",
+            "order_state",
+            "payment_in_progress",
+            "too_many_payments",
+            "too_many_declines",
+            "unpaid_budget",
+            "email_not_verified",
+            "payment_needs_account",
+            "payment_method_unavailable",
+            "amount_too_small",
+            "unusable_value",
+        ),
+    )
+    async def pay_order(self, call: Call, id: Id, body: PaymentInput) -> Answer:
+        """Pay an order
+
+        This begins an attempt to pay the whole order. To learn the result, read the payment with `wait`, or follow the
+        order's events. The request that places an order can also begin to pay it.
+
+        The customer may try another card at any time until the order is paid. The earlier attempt is voided, and the
+        new one is sent after that. If the earlier one has taken the money by then, it pays the order, and the new one
+        fails as `withdrawn`. So the customer is never charged twice. While a card is being charged, the same card is
+        refused (`payment_in_progress`).
+
+        With `capture` `manual`, which is for staff, the money is only authorised. Staff capture it later. Only the
+        customer can pay with the customer's store credit.
+        """
+        flow = self._methods.flow_of(body.provider)
+        has_card = flow is not None and flow.takes_cards
+        limits, is_proved = None, False
+        if flow is not None and flow.is_by_hand:
+            order = (await self._orders.read_for(call.caller, id)).order
+            limits = await self._budget.limits(order, Reservation.DAYS)
+            is_proved = call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))
+        network = await network_number(self._personal, client_address(call.request)) if has_card else 0
+
+        def pay(draft: Draft) -> Payment:
+            body.check_allowed(call.caller)
+            method = self._methods.chosen(body.provider, body.token, body.capture, body.return_url)
+            if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
+                raise Problem("forbidden", f"Only the customer may pay with {method.name}: pay in another way")
+            if is_proved:
+                payment_rules.prove(draft)
+            if limits is not None and draft.order.reservation is not Reservation.DAYS:
+                draft.reserve(Reservation.DAYS, limits)
+            payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
+            return draft.put(payment, network=network)
+
+        async def change() -> Answer:
+            return await self._budget.with_alarm(self._orders.change(call.command, call.caller, id, pay))
+
+        return await (self._results.with_card(call.caller.user_id, network, change) if has_card else change())
+
+    @post(
+        "/v1/orders/{id}/confirm-email",
+        {200: OrderBody},
+        access=Access.SIGNED_IN,
+        idempotent=True,
+        problems=("order_state", "unusable_value"),
+    )
+    async def confirm_email(self, call: Call, id: Id, body: EmailConfirmationInput) -> Answer:
+        """Confirm the email of an unpaid order
+
+        Until then, a bank transfer does not extend the time to pay, and the order gets only one email. This is not
+        needed if the contact is the verified email of the customer's account. Staff need no `code`.
+        """
+        is_right = hmac.compare_digest(body.code.encode(), (await confirmation_code(self._personal, id)).encode())
+        if not (is_right or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
+            raise unusable_value("/code", "invalid_value", "Open the link in the email about this order")
+        return await self._orders.change(call.command, call.caller, id, payment_rules.prove)
+
+    @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
+    async def list_payments(self, call: Call, id: Id) -> web.Response:
+        """List the attempts to pay an order, the oldest first"""
+        found = await self._orders.read_for(call.caller, id)
+        return json_response(encode(list(map(part_body, found.payments.values()))))
+
+    @get("/v1/orders/{id}/payments/{attempt}", {200: PaymentBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_payment(self, call: Call, id: Id, attempt: Number, query: WaitQuery) -> web.Response:
+        """Read an attempt to pay an order
+
+        With `wait`, the answer comes as soon as the payment has a result, or needs the customer (`requires_action`).
+        With `If-None-Match` as well, it also waits while the payment has that ETag. After `wait` seconds, the answer is
+        the payment as it is. That may also happen earlier, for example if the process stops. Then ask again after a
+        second.
+        """
+        caller, request = call.caller, call.request
+
+        def is_enough(payment: Payment, revision: int) -> bool:
+            is_open = payment.state in AT_THE_PROVIDER or client_has(request, etag(revision))
+            return not (is_open and may_see(caller, payment.user_id))
+
+        found = await self._results.wait(
+            request, caller.user_id, part_key("payment", id, attempt), query.wait, is_enough
+        )
+        if found is None or not may_see(caller, found[0].user_id):
+            raise Problem("not_found", "There is no such payment, or you may not read it")
+        return tagged_response(request, encode(part_body(found[0])), found[1])
+
+    @post("/v1/orders/{id}/payments/{attempt}/complete", {200: PaymentBody}, access=Access.SIGNED_IN, idempotent=True)
+    async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Answer:
+        """Check a payment after the customer has confirmed it
+
+        Call this when the customer comes back from the provider's page. Then a worker asks the provider for the result
+        at once. Without this call it asks a little later.
+        """
+
+        def ask(draft: Draft) -> Payment:
+            draft.schedule(PAYMENT_JOB, payment_subject(id, attempt), once=True)
+            return draft.find(Payment, attempt)
+
+        return await self._orders.change(call.command, call.caller, id, ask)
+
+    @post(
+        "/v1/orders/{id}/payments/{attempt}/capture",
+        {200: PaymentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state",),
+    )
+    async def capture_payment(self, call: Call, id: Id, attempt: Number, body: CaptureInput) -> Answer:
+        """Capture an authorised payment
+
+        This takes all that is owed. To take less, cancel lines first. The provider releases the rest.
+        """
+        return await self._orders.change(call.command, call.caller, id, payment_rules.capture, attempt)
+
+    @post(
+        "/v1/orders/{id}/payments/{attempt}/mark-paid",
+        {200: PaymentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "amount_not_due"),
+    )
+    async def mark_paid(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
+        """Mark a bank transfer or cash on delivery as paid
+
+        The amount must be the one that is due. If more has come, send the difference back. If less has come, wait for
+        the rest. Then mark the amount that is due.
+
+        If a transfer comes after its order has ended, use `accept-late`. Or mark it all the same: then the order gets a
+        refund, which staff have to send.
+        """
+        rule = payment_rules.mark_paid
+        return await self._orders.change(call.command, call.caller, id, rule, attempt, body.amount, body.reference)
+
+    @post(
+        "/v1/orders/{id}/payments/{attempt}/accept-late",
+        {200: PaymentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state", "amount_not_due", "insufficient_stock", "coupon_used_up", "customer_erased"),
+    )
+    async def accept_late_transfer(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
+        """Accept a bank transfer that came after its order had ended
+
+        The order must have expired, or the shop must have cancelled it. It is confirmed and paid, at its old prices,
+        and takes its goods and its coupon again. If they are gone, nothing changes. Then use `mark-paid`, and send the
+        money back.
+        """
+        order = (await self._orders.read_for(call.caller, id)).order
+        coupon = await self._store.get(coupon_key(order.quote.coupon)) if order.quote.coupon else None
+        limit = decode_coupon(coupon.value).limit if coupon else 0
+        is_blocked = await is_customer_blocked(self._store, order.user_id, await read_ship_to(self._store, id))
+
+        def accept(draft: Draft) -> Payment:
+            payment = payment_rules.accept_late(draft, attempt, body.amount, body.reference, limit)
+            if is_blocked:  # a block does not hold the orders that have ended
+                draft.hold(HoldReason.CUSTOMER_BLOCKED)
+            return payment
+
+        return await self._orders.change(call.command, call.caller, id, accept)
+
+    @post(
+        "/v1/orders/{id}/refunds",
+        {201: RefundBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=(
+            "order_state",
+            "not_in_order",
+            "amount_too_large",
+            "too_many_refunds",
+            "customer_erased",
+            "payment_method_unavailable",
+        ),
+    )
+    async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Answer:
+        """Refund an order, or part of its price
+
+        If the whole price of a line is refunded, the line cannot be shipped any more. To refund pieces that are not
+        shipped, cancel them.
+        """
+        lines = [RefundLine(one.sku, one.quantity or 0, one.amount or 0) for one in body.lines or ()]
+
+        def refund(draft: Draft) -> Refund:
+            if body.to_credit and credit.PROVIDER not in self._methods.providers:
+                raise Problem("payment_method_unavailable", "The shop has no store credit: refund the payment instead")
+            new = payment_rules.refund(draft, body.amount, body.reason, lines, body.shipping or 0)
+            return payment_rules.to_credit(draft, new) if body.to_credit else new
+
+        return await self._orders.change(call.command, call.caller, id, refund)
+
+    @post(
+        "/v1/orders/{id}/refunds/{number}/settle-outside",
+        {200: RefundBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state",),
+    )
+    async def settle_refund_outside(self, call: Call, id: Id, number: Number, body: SettlementInput) -> Answer:
+        """Settle a refund outside the provider
+
+        This is for a refund that has failed, and for each refund of a bank transfer or of cash. Call it after you have
+        given the money back, for example by transfer. It counts as refunded then.
+
+        If the order is `cancelling`, this can complete the cancellation.
+        """
+        return await self._orders.change(call.command, call.caller, id, payment_rules.settle_outside, number, body.note)
+
+    @post(
+        "/v1/orders/{id}/refunds/{number}/mark-failed",
+        {200: RefundBody},
+        access=Access.STAFF,
+        idempotent=True,
+        condition=Condition.REQUIRED,
+        problems=("order_state",),
+    )
+    async def mark_refund_failed(self, call: Call, id: Id, number: Number, body: FailureInput) -> Answer:
+        """Mark a refund that staff have sent as failed
+
+        Call this if the money of a refund that was settled outside the provider comes back, for example because the
+        customer's account is closed. The customer is owed the money again, and the order needs attention.
+        """
+        return await self._orders.change(call.command, call.caller, id, payment_rules.mark_failed, number, body.note)
+
+    @get("/v1/orders/{id}/refunds", {200: list[RefundBody]}, access=Access.SIGNED_IN)
+    async def list_refunds(self, call: Call, id: Id) -> web.Response:
+        """List an order's refunds, the oldest first"""
+        found = await self._orders.read_for(call.caller, id)
+        shown = [one for one in found.refunds.values() if one.is_for_customer or call.caller.is_staff]
+        return json_response(encode(list(map(part_body, shown))))
+
+    @get("/v1/orders/{id}/refunds/{number}", {200: RefundBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_refund(self, call: Call, id: Id, number: Number) -> web.Response:
+        """Read a refund"""
+        return tagged_response(call.request, *await self._orders.read_part_for(call.caller, id, Refund, number))
+
+
+class WebhookEndpoints:
+    def __init__(self, store: kvstore.Client, methods: PaymentMethods) -> None:
+        self._inbox = Inbox(store)
+        self._methods = methods
+
+    @post(
+        "/v1/webhooks/{provider}",
+        {204: None, 200: None},
+        reads_token=False,
+        signed=True,
+        problems=("invalid_webhook", "body_timeout", "provider_unavailable"),
+    )
+    async def take_webhook(self, call: Call, provider: Annotated[str, Meta(max_length=40)]) -> web.Response:
+        """Receive a webhook of a payment provider
+
+        Only for the provider: the request must have its signature. If an event comes twice, the second one has no
+        effect. The answer is the one that the provider expects.
+        """
+        found = self._methods.providers.get(provider)
+        if found is None:
+            raise Problem("not_found", "There is no provider of this name")
+        body = await read_body(call.request)
+        try:
+            webhook = await found.verify(call.request.headers, body, time.time())
+        except InvalidWebhook as error:
+            raise Problem("invalid_webhook", str(error)) from None
+        except ProviderUnknown:
+            raise Problem("provider_unavailable", "The event could not be checked now: send it again") from None
+        for event in webhook.events:
+            if not (event.news is News.ANSWER and now_ms() - event.created_ms < _ANSWER_FRESH_MS):
+                try:
+                    await self._inbox.take(provider, event)
+                except kvstore.Again:
+                    raise Problem("contended", "Others kept changing the order: send the event again") from None
+        if webhook.body:
+            return web.Response(status=webhook.status, body=webhook.body, content_type="text/plain")
+        return web.Response(status=webhook.status)

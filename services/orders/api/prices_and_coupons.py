@@ -1,0 +1,314 @@
+"""Endpoints of the tables of tax and shipping, and of coupons.
+
+They are money. So a change takes effect only while the member of staff is signed in, and the same transaction writes
+it into the audit log.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Annotated, ClassVar, Final
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import asdict, replace
+
+import kvstore
+from services.contracts.addresses import COUNTRIES
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.price_tables import CountriesBody, Coupon, CouponBody, PriceTables, ShippingRate, TaxRate
+from services.contracts.prices import PERCENT, STANDARD_CLASS, PriceMode
+from services.orders.catalogue.categories import PUT_ATTEMPTS
+from services.orders.prices.pricing import Code, Pricing
+from services.orders.records.damage import readable
+from services.orders.records.prices import (
+    COUPONS,
+    NEW_VERSION,
+    TABLES_KEY,
+    StoredCoupon,
+    StoredTables,
+    coupon_key,
+    decode_coupon,
+    decode_tables,
+    uses_key,
+)
+from services.orders.records.products import Currency, Price, TaxClass
+from services.shared.api.endpoints import Access, Call, Condition, get, put
+from services.shared.api.etags import check_match, etag, tagged_response
+from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.http.bodies import RequestBody
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem, field_problem
+from services.shared.store.audit_log import TEXT_CHARS_MAX, AuditLog, Change, difference
+from services.shared.store.ids import Moment, parse_moment, timestamp
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, read_keys, revision_of
+
+# The 27 countries of the EU with five classes and their past rates need half as many. Each process arranges the tables
+# again after a change, so their size is also limited in bytes.
+ROWS_MAX: Final = 500
+_ROWS_RECORDED: Final = 10  # of each table in one entry of the audit log, which has at most some kilobytes
+_LAST_MS: Final = 32_503_680_000_000  # the year 3000
+
+Country = Annotated[
+    str,
+    Meta(
+        pattern=r"\A[A-Z]{2}\Z",
+        description="Two-letter country code (ISO 3166-1).",
+        examples=["DE"],
+        extra_json_schema={"enum": sorted(COUNTRIES)},
+    ),
+]
+_Countries = Annotated[tuple[Country, ...], Meta(min_length=1, max_length=len(COUNTRIES))]
+_Currency = Annotated[Currency, Meta(extra_json_schema={"enum": sorted(MINOR_DIGITS)})]
+_Count = Annotated[int, Meta(ge=0, le=1_000_000_000)]
+
+
+class TaxRateInput(RequestBody, frozen=True):
+    """A `TaxRate`. 19 % is 19000."""
+
+    countries: _Countries
+    rate: Annotated[int, Meta(ge=0, le=100 * PERCENT, examples=[19000])]
+    tax_class: TaxClass = STANDARD_CLASS
+    starts_at: Moment | None = None
+
+
+class ShippingRateInput(RequestBody, frozen=True):
+    """A `ShippingRate`."""
+
+    countries: _Countries
+    currency: _Currency
+    price: Price
+    weight_max_g: Annotated[int, Meta(ge=1, le=10**12)] | None = None
+    goods_min: Price = 0
+
+
+class PriceTablesInput(RequestBody, frozen=True):
+    """`PriceTables`. If a table has a row, `home` is required. A country has either tax rates, or is one of
+    `export_countries`."""
+
+    bytes_max: ClassVar[int] = 256 * 1024
+
+    prices: PriceMode = PriceMode.GROSS
+    home: Country | None = None
+    tax_rates: Annotated[tuple[TaxRateInput, ...], Meta(max_length=ROWS_MAX)] = ()
+    export_countries: Annotated[tuple[Country, ...], Meta(max_length=len(COUNTRIES))] = ()
+    shipping_rates: Annotated[tuple[ShippingRateInput, ...], Meta(max_length=ROWS_MAX)] = ()
+
+
+class CouponInput(RequestBody, frozen=True):
+    """A `Coupon`. Send either `percent` or `amount`. An `amount` and a `goods_min` need a `currency`."""
+
+    percent: Annotated[int, Meta(ge=0, le=100, examples=[10])] = 0
+    amount: Price = 0
+    currency: _Currency | None = None
+    goods_min: Price = 0
+    starts_at: Moment | None = None
+    ends_at: Moment | None = None
+    limit: _Count = 0
+    customer_limit: _Count = 0
+    is_active: bool = True
+
+
+class PriceApi:
+    def __init__(self, store: kvstore.Client, pricing: Pricing) -> None:
+        self._store = store
+        self._pricing = pricing
+        self._audit = AuditLog(store, Service.ORDERS)
+
+    @get("/v1/countries", {200: CountriesBody}, reads_token=False)
+    async def read_countries(self, call: Call) -> web.Response:
+        """List the countries to which the shop sells"""
+        return json_response(encode((await self._pricing.read()).tables.countries))
+
+    @get("/v1/price-tables", {200: PriceTables, 304: None}, access=Access.STAFF)
+    async def read_price_tables(self, call: Call) -> web.Response:
+        """Read the tables of tax and shipping"""
+        record = await self._store.get(TABLES_KEY)
+        return tagged_response(call.request, encode(_tables_in(record)), revision_of(record))
+
+    @put("/v1/price-tables", {200: PriceTables}, access=Access.STAFF, condition=Condition.OFFERED)
+    async def put_price_tables(self, call: Call, body: PriceTablesInput) -> web.Response:
+        """Replace the tables of tax and shipping
+
+        They hold for each order that is placed after the answer. Earlier orders keep their figures. While the ETag is
+        "0", send `If-None-Match: *` in the place of `If-Match`.
+        """
+        tables = checked_tables(body)
+        stored = StoredTables(**asdict(tables))
+        _, revision = await self._put(call, TABLES_KEY, stored, lambda old: (_change(_tables_in(old), tables), []))
+        return json_response(encode(tables), headers={"ETag": etag(revision)})
+
+    @get("/v1/coupons", {200: Page[CouponBody]}, access=Access.STAFF)
+    async def list_coupons(self, call: Call, query: PageQuery) -> web.Response:
+        """List the coupons
+
+        Ordered by code.
+        """
+        page = await page_of(self._store, COUPONS, query)
+        coupons = await readable(self._store, page.data, decode_coupon)
+        uses = await read_keys(self._store, [uses_key(coupon.code) for coupon in coupons])
+        return json_response(encode(page.showing(map(_coupon_body, coupons, uses))))
+
+    @get("/v1/coupons/{code}", {200: CouponBody}, access=Access.STAFF)
+    async def read_coupon(self, call: Call, code: Code) -> web.Response:
+        """Read a coupon
+
+        The ETag does not change with `used`, so `If-None-Match` has no effect here.
+        """
+        record, uses = await read_keys(self._store, (coupon_key(code.upper()), uses_key(code.upper())))
+        if record is None:
+            raise Problem("not_found", f"There is no coupon {code}")
+        body = _coupon_body(decode_coupon(record.value), uses)
+        return json_response(encode(body), headers={"ETag": etag(record.mod_revision)})
+
+    @put(
+        "/v1/coupons/{code}",
+        {200: CouponBody, 201: CouponBody},
+        access=Access.STAFF,
+        condition=Condition.OFFERED,
+        problems=("limit_below_uses",),
+    )
+    async def put_coupon(self, call: Call, code: Code, body: CouponInput) -> web.Response:
+        """Create or replace a coupon
+
+        A coupon cannot be deleted, because orders refer to it. To end it, set `is_active` to false. `customer_limit`
+        counts only the orders that were placed while the coupon had one.
+        """
+        coupon = checked_coupon(code, body)
+
+        def change(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            before, after = difference(old and decode_coupon(old.value), coupon, Coupon.__struct_fields__)
+            within = kvstore.Add(uses_key(coupon.code), 0, max=coupon.limit or None)
+            return Change(target=f"coupons/{coupon.code}", before=before, after=after), [within]
+
+        try:
+            is_new, revision = await self._put(call, coupon_key(coupon.code), coupon, change)
+        except kvstore.Refused as refusal:
+            if refusal.code != "out_of_range":
+                raise
+            detail = f"More than {coupon.limit} orders have the coupon already. To end it, set is_active to false"
+            raise field_problem("/limit", "limit_below_uses", detail, problem="limit_below_uses") from None
+        shown = _coupon_body(coupon, await self._store.get(uses_key(coupon.code)))
+        headers = {"ETag": etag(revision)} | ({"Location": f"/v1/coupons/{coupon.code}"} if is_new else {})
+        return json_response(encode(shown), 201 if is_new else 200, headers=headers)
+
+    async def _put(
+        self,
+        call: Call,
+        key: bytes,
+        record: StoredTables | StoredCoupon,
+        change_from: Callable[[kvstore.Record | None], tuple[Change, list[kvstore.Operation]]],
+    ) -> tuple[bool, int]:
+        """Write a record. `change_from` gets the old one, and returns the change for the audit log and further writes.
+        Return whether the record is new, and its revision. Raises `Problem`: `precondition_failed`, `invalid_token`,
+        `contended`."""
+        by = call.staff
+        for _ in range(PUT_ATTEMPTS):
+            old = await self._store.get(key)
+            check_match(call.request, revision_of(old))
+            change, writes = change_from(old)
+            writes += [kvstore.Put(key, encode(record)), *await self._audit.puts_by(by, change)]
+            if old is not None or key == TABLES_KEY:  # no process has a new coupon in its cache
+                writes.append(NEW_VERSION)
+            result = await self._store.txn([*by.signed_in, kvstore.unchanged(key, revision_of(old))], writes, by.marks)
+            if result.succeeded:
+                return old is None, result.revision
+            by.check(result.ranges)
+        raise Problem("contended", "Somebody else kept changing this: try again")
+
+
+def checked_tables(given: PriceTablesInput) -> PriceTables:
+    """Return the tables as they are stored. Raises `Problem` `invalid_body`."""
+    if given.home is None and (given.tax_rates or given.shipping_rates or given.export_countries):
+        raise field_problem("/home", "needs_home", "Name the shop's own country")
+    _countries([given.home] if given.home else [], "/home")
+    exports = _countries(given.export_countries, "/export_countries")
+    if exports and (not given.tax_rates or given.home in exports):
+        raise field_problem("/export_countries", "needs_home_tax", "An export needs tax rates in the shop's country")
+    tax_rates: list[TaxRate] = []
+    seen: set[tuple[str, str, str | None]] = set()
+    for place, tax in enumerate(given.tax_rates):
+        at = f"/tax_rates/{place}"
+        countries, start = _countries(tax.countries, f"{at}/countries"), _moment(tax.starts_at, f"{at}/starts_at")
+        if both := set(countries).intersection(exports):
+            raise field_problem(f"{at}/countries", "taxed_export", f"{min(both)} has a tax rate, and is for export")
+        own = {(country, tax.tax_class, start) for country in countries}
+        if twice := own & seen:
+            detail = f"{min(twice)[0]} has another rate of this class with the same start"
+            raise field_problem(f"{at}/countries", "rate_twice", detail)
+        seen |= own
+        tax_rates.append(TaxRate(countries, tax.tax_class, tax.rate, start))
+    shipping_rates: list[ShippingRate] = []
+    for place, row in enumerate(given.shipping_rates):
+        at = f"/shipping_rates/{place}"
+        _check_currency(row.currency, f"{at}/currency")
+        shipping_rates.append(
+            replace(ShippingRate(**asdict(row)), countries=_countries(row.countries, f"{at}/countries"))
+        )
+    return PriceTables(given.prices, given.home, tuple(tax_rates), exports, tuple(shipping_rates))
+
+
+def checked_coupon(code: str, given: CouponInput) -> StoredCoupon:
+    """Return the coupon as it is stored. Raises `Problem` `invalid_body`."""
+    if bool(given.percent) is bool(given.amount):
+        raise field_problem("/percent", "percent_or_amount", "Send either a percent or an amount")
+    if given.currency is not None:
+        _check_currency(given.currency, "/currency")
+    elif given.amount or given.goods_min:
+        raise field_problem("/currency", "needs_currency", "An amount needs a currency")
+    starts_at, ends_at = _moment(given.starts_at, "/starts_at"), _moment(given.ends_at, "/ends_at")
+    if starts_at and ends_at and ends_at <= starts_at:
+        raise field_problem("/ends_at", "ends_too_early", "The coupon would end before it begins")
+    return replace(StoredCoupon(code.upper(), **asdict(given)), starts_at=starts_at, ends_at=ends_at)
+
+
+def _countries(codes: Iterable[str], pointer: str) -> tuple[str, ...]:
+    if unknown := set(codes) - COUNTRIES:
+        raise field_problem(pointer, "invalid_countries", f"{min(unknown)} is not a country of ISO 3166-1")
+    return tuple(sorted(set(codes)))
+
+
+def _check_currency(currency: str, pointer: str) -> None:
+    if currency not in MINOR_DIGITS:
+        raise field_problem(pointer, "invalid_value", f"ISO 4217 has no currency {currency} today")
+
+
+def _moment(text: str | None, pointer: str) -> str | None:
+    if text is None:
+        return None
+    moment_ms = parse_moment(text)
+    if moment_ms is None or not 0 < moment_ms < _LAST_MS:
+        raise field_problem(pointer, "invalid_moment", "Send a day of the calendar, between the years 1970 and 3000")
+    return timestamp(moment_ms)
+
+
+def _tables_in(record: kvstore.Record | None) -> PriceTables:
+    return PriceTables() if record is None else PriceTables(**asdict(decode_tables(record.value)))
+
+
+def _coupon_body(coupon: Coupon, uses: kvstore.Record | None) -> CouponBody:
+    return CouponBody(**asdict(coupon), used=int(uses.value) if uses else 0)
+
+
+def _change(old: PriceTables, new: PriceTables) -> Change:
+    """Return the change for the audit log: the rows that went, and those that came."""
+    before, after = difference(old, new, ("prices", "home", "export_countries"))
+    for name in ("tax_rates", "shipping_rates"):
+        was, now_is = getattr(old, name), getattr(new, name)
+        if set(was) != set(now_is):
+            before[name], after[name] = _rows_only_in(was, now_is), _rows_only_in(now_is, was)
+    return Change(target="prices/tables", before=before, after=after)
+
+
+def _rows_only_in(rows: Sequence[TaxRate | ShippingRate], others: Sequence[TaxRate | ShippingRate]) -> list[str]:
+    known = set(others)
+    texts = []
+    for row in rows:
+        if row not in known:
+            fields = msgspec.to_builtins(row)
+            countries = " ".join(fields.pop("countries"))
+            texts.append(" ".join([*(f"{name}={value}" for name, value in fields.items()), countries])[:TEXT_CHARS_MAX])
+    more = len(texts) - _ROWS_RECORDED
+    return texts if more <= 0 else [*texts[:_ROWS_RECORDED], f"and {more} more"]

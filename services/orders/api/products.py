@@ -1,0 +1,347 @@
+"""Endpoints of products, and of their pictures and categories."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, ClassVar, Final
+
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.catalogue.product_lists import ProductList
+from services.contracts.catalogue.products import (
+    PICTURE_BYTES_MAX,
+    CategoryBody,
+    PictureBody,
+    ProductBody,
+    SkuBody,
+    VariantBody,
+    escaped,
+)
+from services.contracts.prices import STANDARD_CLASS
+from services.orders.catalogue.catalogue import Catalogue, no_product, refusal_of
+from services.orders.catalogue.categories import Categories
+from services.orders.catalogue.images import Pictures
+from services.orders.catalogue.inputs import (
+    CustomerLimit,
+    Description,
+    Handle,
+    IsCounted,
+    KnownCurrency,
+    Label,
+    Line,
+    NeedsShipping,
+    PictureHash,
+    ProductInput,
+    VariantInput,
+    Weight,
+    input_of,
+)
+from services.orders.catalogue.resizing import Size
+from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
+from services.orders.catalogue.writes import ProductWrite, StoredProduct
+from services.orders.records.products import Category, Price, Product, Sku, TaxClass, item_of, on_hand_key
+from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
+from services.shared.api.etags import check_match, etag, tagged_response
+from services.shared.api.paging import Page
+from services.shared.api.uploads import Media, Upload
+from services.shared.http.bodies import RequestBody
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem
+from services.shared.store.idempotency import Answer, Attempt
+from services.shared.store.ids import ID_MAX, Id
+from services.shared.store.records import body_of, encode, read_keys
+
+_WEBP: Final = "image/webp"
+_FOR_EVER: Final = "public, max-age=31536000, immutable"  # a year: caches need not keep anything longer
+_OF_WRITES: Final = ("sku_taken", "handle_taken", "product_too_large")
+_OF_TREE: Final = ("category_taken", "too_many_categories")
+
+
+class SkuInput(RequestBody, frozen=True):
+    """A product without options. `category` is the name of a category, which is created if it is missing. With
+    `is_active` false the product is archived: it cannot be ordered any more, and only staff see it."""
+
+    bytes_max: ClassVar[int] = ProductInput.bytes_max
+
+    name: Annotated[Label, Meta(examples=["A blue mug"])]
+    price: Annotated[Price, Meta(examples=[1250])]
+    currency: KnownCurrency
+    description: Description = ""
+    category: Annotated[Line, Meta(examples=["Kitchen"])] = ""
+    is_active: bool = True
+    is_counted: IsCounted = True
+    customer_limit: CustomerLimit = 0
+    tax_class: TaxClass = STANDARD_CLASS
+    weight_g: Weight = 0
+    needs_shipping: NeedsShipping = True
+
+
+class CategoryInput(RequestBody, frozen=True):
+    """A category. With `parent_id` 0 it is at the top of the tree."""
+
+    name: Annotated[Label, Meta(examples=["Home & Garden"])]
+    parent_id: Annotated[int, Meta(ge=0, le=ID_MAX, examples=[0])] = 0
+
+
+class ProductApi:
+    def __init__(self, store: kvstore.Client, catalogue: Catalogue, pictures: Pictures) -> None:
+        self._store = store
+        self._catalogue = catalogue
+        self._pictures = pictures
+
+    @post("/v1/catalogue/products", {201: ProductBody}, access=Access.STAFF, idempotent=True, problems=_OF_WRITES)
+    async def create_product(self, call: Call, body: ProductInput) -> Answer:
+        """Create a product with its variants"""
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            write = await self._catalogue.prepare(body, None, call.staff)
+
+            def refused(refusal: kvstore.Refused) -> Problem:
+                problem = refusal_of(write, refusal)
+                if not isinstance(problem, Problem):
+                    raise problem
+                return problem
+
+            shown = encode(await self._body(write.product, is_staff=True))
+            answer = Answer(201, shown, f"/v1/catalogue/products/{write.product.id}")
+            return Attempt(answer, write.compare, write.operations, refused=refused, change=write.change)
+
+        return await call.command.run(self._store, prepare)
+
+    @get("/v1/catalogue/products/{id}", {200: ProductBody})
+    async def read_product(self, call: Call, id: Id) -> web.Response:
+        """Read a product with its variants
+
+        Only staff can read a product that is not for sale. Use the ETag with `If-Match` when you change the product.
+        It does not change with the stock, so `If-None-Match` has no effect.
+        """
+        return await self._response(call, await self._catalogue.product(id), str(id))
+
+    @get("/v1/catalogue/handles/{handle}", {200: ProductBody})
+    async def find_product(self, call: Call, handle: Handle) -> web.Response:
+        """Read a product by its handle"""
+        return await self._response(call, await self._catalogue.by_handle(handle), handle)
+
+    @put(
+        "/v1/catalogue/products/{id}",
+        {200: ProductBody},
+        access=Access.STAFF,
+        condition=Condition.OFFERED,
+        problems=_OF_WRITES,
+    )
+    async def replace_product(self, call: Call, id: Id, body: ProductInput) -> web.Response:
+        """Replace a product with its variants
+
+        A product cannot be deleted, because orders refer to it. To archive it, set `is_active` to false. If a variant
+        is left out, it is no longer sold. Its SKU keeps its stock and its orders, and any product may take the SKU.
+        """
+
+        async def prepare() -> ProductWrite:
+            before = await self._catalogue.product(id)
+            if before is None:
+                raise no_product(str(id))
+            check_match(call.request, before.revision)
+            return await self._catalogue.prepare(body, before, call.staff)
+
+        return await self._response(call, await self._catalogue.change(prepare, call.staff), str(id))
+
+    @post(
+        "/v1/catalogue/products/{id}/pictures",
+        {200: ProductBody},
+        access=Access.STAFF,
+        upload=Upload(("image/jpeg", "image/png", _WEBP), PICTURE_BYTES_MAX),
+        problems=("invalid_picture", "product_too_large"),
+    )
+    async def add_picture(self, call: Call, id: Id, body: bytes) -> web.Response:
+        """Add a picture to a product
+
+        The body is a JPEG, PNG or WebP file with at most 25 million pixels. The shop keeps only its pixels, in two
+        sizes. Transparent parts become white. Of an animation, the first frame is kept. The picture comes last, unless
+        the product has it already. To sort or remove pictures, replace the product.
+        """
+        return await self._response(call, await self._pictures.add(id, body, call.staff), str(id))
+
+    @get("/v1/pictures/{hash}/{size}", {200: Media(_WEBP)})
+    async def read_picture(self, call: Call, hash: PictureHash, size: Size) -> web.Response:
+        """Read a picture
+
+        `small` fits into 400 × 400 pixels, and `large` into 1000 × 1000. A picture never changes, so caches may keep
+        it. Everybody who knows its hash can read it.
+        """
+        file = await self._pictures.file(hash, size)
+        if file is None:
+            raise Problem("not_found", "There is no such picture")
+        return web.Response(body=file, content_type=_WEBP, headers={"Cache-Control": _FOR_EVER})
+
+    async def _response(self, call: Call, stored: StoredProduct | None, name: str) -> web.Response:
+        """Return the product with its ETag, if the caller may see it. Raises `Problem` `not_found`."""
+        is_staff = is_from_staff(call)
+        if stored is None or not (is_staff or _is_for_sale(stored.product)):
+            raise no_product(name)
+        response = json_response(encode(await self._body(stored.product, is_staff=is_staff)))
+        response.headers["ETag"] = etag(stored.revision)
+        return response
+
+    async def _body(self, product: Product, *, is_staff: bool) -> ProductBody:
+        shown = [one for one in product.variants if one.is_active or is_staff]
+        levels = await read_keys(self._store, (on_hand_key(one.sku) for one in shown))
+        variants = tuple(
+            body_of(VariantBody, one, available=(int(level.value) if level else 0) if one.is_counted else None)
+            for one, level in zip(shown, levels, strict=True)
+        )
+        pictures = tuple(body_of(PictureBody, one) for one in product.pictures)
+        categories = await _categories_of(self._catalogue, product)
+        return body_of(ProductBody, product, categories=categories, pictures=pictures, variants=variants)
+
+
+class SearchApi:
+    def __init__(self, search: ProductSearch) -> None:
+        self._search = search
+
+    @get("/v1/products", {200: ProductList}, problems=("search_not_ready",))
+    async def list_products(self, call: Call, query: ProductsQuery) -> web.Response:
+        """List and search products
+
+        A product comes once, for all its variants. A page may have fewer products than `limit`, or none, though more
+        follow: it reads the stock of a limited number of variants. Continue while there is a `next_cursor`.
+        """
+        return json_response(encode(await self._search.page(query, is_staff=is_from_staff(call))))
+
+
+class SkuApi:
+    def __init__(self, catalogue: Catalogue) -> None:
+        self._catalogue = catalogue
+
+    @put(
+        "/v1/products/{sku}",
+        {200: SkuBody, 201: SkuBody},
+        access=Access.STAFF,
+        condition=Condition.OFFERED,
+        problems=("product_has_options", "too_many_categories", *_OF_WRITES),
+    )
+    async def put_product(self, call: Call, sku: Sku, body: SkuInput) -> web.Response:
+        """Create or replace a product that has no options
+
+        Fields that are left out get their default values. The product keeps its pictures, its brand and its
+        tags. If the shop has `Mug-1`, then `mug-1` names the same product.
+        """
+        is_new = False
+
+        async def prepare() -> ProductWrite:
+            nonlocal is_new
+            own, same_spellings = await self._catalogue.spelling(sku)
+            before = await self._catalogue.by_sku(own)
+            check_match(call.request, before.revision if before else 0)
+            is_new = before is None
+            given = await self._whole(call, own, body, before.product if before else None)
+            write = await self._catalogue.prepare(given, before, call.staff)
+            write.compare.append(same_spellings)
+            return write
+
+        stored = await self._catalogue.change(prepare, call.staff)
+        shown = await self._body(stored.product, stored.product.variants[0].sku)
+        response = json_response(encode(shown), 201 if is_new else 200)
+        response.headers["ETag"] = etag(stored.revision)
+        if is_new:
+            response.headers["Location"] = f"/v1/products/{escaped(shown.sku)}"
+        return response
+
+    @get("/v1/products/{sku}", {200: SkuBody, 304: None})
+    async def read_sku(self, call: Call, sku: Sku) -> web.Response:
+        """Read a variant by its SKU
+
+        Only staff can read one that is not for sale.
+        """
+        sku = await self._catalogue.canonical_sku(sku)
+        stored = await self._catalogue.by_sku(sku)
+        shown = None if stored is None else await self._body(stored.product, sku)
+        if stored is None or shown is None or not (shown.is_active or is_from_staff(call)):
+            raise no_product(sku)
+        return tagged_response(call.request, encode(shown), stored.revision)
+
+    async def _whole(self, call: Call, sku: str, body: SkuInput, before: Product | None) -> ProductInput:
+        """Return the product `before` with the fields of `body`. Raises `Problem` `product_has_options`."""
+        if before is not None and before.options:
+            raise Problem("product_has_options", f"Change it at /v1/catalogue/products/{before.id}")
+        held = await _categories_of(self._catalogue, before) if before else ()
+        category_ids = tuple(one.id for one in held)
+        if not body.category.strip():
+            category_ids = ()
+        elif not held or held[0].name != body.category:
+            category_ids = (await self._catalogue.categories.ensure([body.category], call.staff),)
+        given = input_of(before) if before else ProductInput(body.name, body.currency, (VariantInput(sku, 0),))
+        own = {name: getattr(body, name) for name in ("price", "is_counted", "customer_limit", "tax_class", "weight_g")}
+        shared = {name: getattr(body, name) for name in ("name", "currency", "description", "is_active")}
+        variant = replace(given.variants[0], is_active=True, needs_shipping=body.needs_shipping, **own)
+        return replace(given, variants=(variant,), category_ids=category_ids, **shared)
+
+    async def _body(self, product: Product, sku: str) -> SkuBody:
+        item = item_of(product, next(one for one in product.variants if one.sku == sku))
+        categories = await _categories_of(self._catalogue, product)
+        own = (
+            "sku",
+            "product_id",
+            "name",
+            "price",
+            "tax_class",
+            "is_active",
+            "is_counted",
+            "customer_limit",
+            "picture",
+        )
+        fields = {name: getattr(item, name) for name in (*own, "weight_g", "needs_shipping")}
+        return body_of(SkuBody, product, category=categories[0].name if categories else "", **fields)
+
+
+class CategoryApi:
+    def __init__(self, categories: Categories) -> None:
+        self._categories = categories
+
+    @get("/v1/categories", {200: Page[CategoryBody]})
+    async def list_categories(self, call: Call) -> web.Response:
+        """List the categories
+
+        The whole tree is one page. It is sorted by name, and each category comes before those below it.
+        """
+        tree = await self._categories.tree()
+        return json_response(encode(Page(list(tree.bodies(list(tree.in_order()))), False, None)))
+
+    @post("/v1/categories", {201: CategoryBody}, access=Access.STAFF, idempotent=True, problems=_OF_TREE)
+    async def create_category(self, call: Call, body: CategoryInput) -> Answer:
+        """Create a category"""
+        return await self._categories.create(call.command, body.name, body.parent_id)
+
+    @put("/v1/categories/{id}", {200: CategoryBody}, access=Access.STAFF, problems=_OF_TREE)
+    async def replace_category(self, call: Call, id: Id, body: CategoryInput) -> web.Response:
+        """Rename or move a category
+
+        Its products, and the categories below it, go with it.
+        """
+        category = Category(id, body.name, body.parent_id)
+        tree = await self._categories.change(id, category, call.staff)
+        return json_response(encode(tree.body(category)))
+
+    @delete("/v1/categories/{id}", {204: None}, access=Access.STAFF, problems=("category_not_empty",))
+    async def delete_category(self, call: Call, id: Id) -> web.Response:
+        """Delete a category
+
+        Its products stay in the shop, and in their other categories.
+        """
+        await self._categories.change(id, None, call.staff)
+        return web.Response(status=204)
+
+
+async def _categories_of(catalogue: Catalogue, product: Product) -> tuple[CategoryBody, ...]:
+    return (await catalogue.categories.tree()).bodies(product.category_ids) if product.category_ids else ()
+
+
+def _is_for_sale(product: Product) -> bool:
+    return product.is_active and any(one.is_active for one in product.variants)
+
+
+def is_from_staff(call: Call) -> bool:
+    """Return whether a request that anybody may send comes from staff."""
+    return call.caller_if_any is not None and call.caller_if_any.is_staff

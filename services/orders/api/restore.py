@@ -1,0 +1,76 @@
+"""Endpoints for the time after a restore (`records/restores.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from aiohttp import web
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.shop import LostBody, RestoreBody, UnknownPaymentBody
+from services.orders.payments.unknown_payments import unknown_payments
+from services.orders.records.restores import RESTORE_KEY, Restore, read_restore, read_stored_restore
+from services.shared.api.endpoints import Access, Call, get, post
+from services.shared.api.paging import Page, PageQuery
+from services.shared.http.bodies import RequestBody
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem
+from services.shared.store.idempotency import Answer, Attempt
+from services.shared.store.ids import Moment, now_ms, parse_moment, timestamp
+from services.shared.store.records import encode
+
+
+class ConfirmationInput(RequestBody, frozen=True):
+    """The `noticed_at` of the restore that the admin has checked."""
+
+    noticed_at: Moment
+
+
+class RestoreEndpoints:
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+
+    @get("/v1/restore", {200: RestoreBody}, access=Access.STAFF)
+    async def read_last_restore(self, call: Call) -> web.Response:
+        """Read what the shop has lost in a restore
+
+        While `is_open` is true, no order can be shipped.
+        """
+        return json_response(_body(await read_restore(self._store)))
+
+    @post(
+        "/v1/restore/confirm", {200: RestoreBody}, access=Access.ADMIN, idempotent=True, problems=("restore_changed",)
+    )
+    async def confirm_restore(self, call: Call, body: ConfirmationInput) -> Answer:
+        """Confirm that the shop was checked after a restore
+
+        Orders can be shipped again, and unpaid ones expire again. Orders that are on hold stay so.
+        """
+
+        async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
+            restore, unchanged = await read_stored_restore(self._store)
+            if not restore.is_open or parse_moment(body.noticed_at) != restore.noticed_ms:
+                raise Problem("restore_changed", "This restore is confirmed, or another has followed: read it again")
+            restore = replace(restore, orders=None, accounts=None, confirmed_ms=now_ms())
+            return Attempt(Answer(200, _body(restore)), [unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
+
+        return await call.command.run(self._store, prepare)
+
+    @get("/v1/unknown-payments", {200: Page[UnknownPaymentBody]}, access=Access.STAFF)
+    async def list_unknown_payments(self, call: Call, query: PageQuery) -> web.Response:
+        """List the payments that a provider has, and the shop does not know
+
+        Refund each at its provider, or ask the customer what they ordered. A payment leaves the list when it is
+        refunded, or after 120 days.
+        """
+        return json_response(encode(await unknown_payments(self._store, query)))
+
+
+def _body(restore: Restore) -> bytes:
+    orders, accounts = (
+        None if one is None else LostBody(timestamp(one.from_ms) if one.from_ms else None, timestamp(one.until_ms))
+        for one in (restore.orders, restore.accounts)
+    )
+    noticed_at = timestamp(restore.noticed_ms) if restore.is_open else None
+    return encode(RestoreBody(restore.is_open, noticed_at, orders, accounts, restore.are_payments_listed))

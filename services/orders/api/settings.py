@@ -1,0 +1,381 @@
+"""Endpoints of the shop's name, logo and legal texts, of the test mail, and of the state of all first steps.
+
+Customers take these for the owner's own words. So only admins change them, and each change is in the audit log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import secrets
+from collections.abc import Callable
+from typing import Annotated, ClassVar, Final
+
+from aiohttp import web
+from msgspec import Meta
+from msgspec.structs import asdict, replace
+from PIL import Image
+
+import kvstore
+from services.contracts import credit
+from services.contracts.catalogue.obstacles import OF_SHIPPING, OF_TAX
+from services.contracts.catalogue.products import PICTURE_BYTES_MAX
+from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email
+from services.contracts.shop import (
+    NAME_CHARS_MAX,
+    TEXT_CHARS_MAX,
+    AlarmBody,
+    Budget,
+    KnownShop,
+    MailDelivery,
+    OwnerMailKind,
+    OwnerMailsBody,
+    SetupBody,
+    ShopBody,
+    TestMailBody,
+    TextBody,
+    TextName,
+    logo_hash,
+)
+from services.orders.catalogue.categories import PUT_ATTEMPTS
+from services.orders.catalogue.resizing import image_of_upload
+from services.orders.checkout.budget import BUDGET_KEY, StoredBudget, budget_in
+from services.orders.emails.template_values import TEST_MAIL
+from services.orders.prices.pricing import Pricing
+from services.orders.prices.survey import ShopSurvey
+from services.orders.providers.methods import PaymentMethods
+from services.orders.records.alerts import recent_alarms
+from services.orders.records.invoices import SETTINGS_KEY, decode_settings
+from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
+from services.orders.records.settings import (
+    IDENTITY_KEY,
+    LOGO_KEY,
+    OWNER_KEY,
+    TEST_MAIL_KEY,
+    TEXTS,
+    StoredOwner,
+    StoredShop,
+    StoredTestMail,
+    StoredText,
+    decode_test_mail,
+    decode_text,
+    owner_write,
+    read_owner,
+    read_text,
+    shop_in,
+    texts_of,
+)
+from services.shared.api.endpoints import Access, Call, Condition, delete, get, post, put
+from services.shared.api.etags import check_match, etag, tagged_response
+from services.shared.api.uploads import Media, Upload
+from services.shared.emails.mailers import Mailer, NotSent
+from services.shared.emails.smtp import SmtpMailer
+from services.shared.emails.writing import Templates
+from services.shared.http.bodies import ANY_LINES, PRINTABLE, RequestBody
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Change, difference
+from services.shared.store.ids import now_ms, timestamp
+from services.shared.store.owners import Service
+from services.shared.store.records import body_of, encode, read_keys, read_ranges, revision_of
+
+_PNG: Final = "image/png"  # some mail programs show no WebP
+_LOGO_PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file has at most 175 KB
+_TEST_MAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for an answer
+_FAILURE_CHARS_MAX: Final = 300
+
+Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
+# From the old record: the change for the audit log, and the writes.
+_Plan = Callable[[kvstore.Record | None], tuple[Change, list[kvstore.Operation]]]
+
+
+class ShopInput(RequestBody, frozen=True):
+    name: Annotated[str, Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=PRINTABLE, examples=["Lamps"])]
+
+
+class BudgetInput(RequestBody, frozen=True):
+    """The fields of `Budget`."""
+
+    stock_percent: Annotated[int, Meta(ge=1, le=100, examples=[25])]
+    orders: Annotated[int, Meta(ge=1, le=1_000_000_000, examples=[1000])]
+    emails_per_hour: Annotated[int, Meta(ge=1, le=1_000_000_000, examples=[50])]
+
+
+class TextInput(RequestBody, frozen=True):
+    """Plain text. It may have line feeds."""
+
+    bytes_max: ClassVar[int] = 6 * TEXT_CHARS_MAX + 100  # JSON may write a character as six
+
+    text: Annotated[str, Meta(min_length=1, max_length=TEXT_CHARS_MAX, pattern=ANY_LINES)]
+
+
+class TestMailInput(RequestBody, frozen=True):
+    email: Annotated[
+        str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
+    ]
+    language: Language = "en"
+
+
+class OwnerMailsInput(RequestBody, frozen=True):
+    """Without an `email`, the owner gets no emails."""
+
+    email: Annotated[str, Meta(max_length=254, examples=["owner@example.com"], extra_json_schema=EMAIL_SCHEMA)] | None
+    language: Language = "en"
+    kinds: Annotated[tuple[OwnerMailKind, ...], Meta(max_length=len(OwnerMailKind))] = tuple(OwnerMailKind)
+
+
+class ShopApi:
+    def __init__(
+        self,
+        store: kvstore.Client,
+        known: KnownShop,
+        methods: PaymentMethods,
+        pricing: Pricing,
+        mailer: Mailer | None,
+        templates: Templates,
+    ) -> None:
+        self._store = store
+        self._known = known
+        self._methods = methods
+        self._survey = ShopSurvey(store, pricing, self._can_pay)
+        self._mailer = mailer
+        self._templates = templates
+        self._route = mailer.route if isinstance(mailer, SmtpMailer) else ""
+        self._audit = AuditLog(store, Service.ORDERS)
+        self._resizing = asyncio.Lock()  # one image at a time: it may need some hundred MB
+
+    @get("/v1/shop", {200: ShopBody, 304: None}, reads_token=False)
+    async def read_shop(self, call: Call) -> web.Response:
+        """Read the shop's name, and the hash of its logo"""
+        record = await self._store.get(IDENTITY_KEY)
+        return tagged_response(call.request, encode(shop_in(record)), revision_of(record))
+
+    @put("/v1/shop", {200: ShopBody}, access=Access.ADMIN)
+    async def put_shop(self, call: Call, body: ShopInput) -> web.Response:
+        """Set the shop's name
+
+        All pages and mails have it after about ten seconds.
+        """
+        return await self._change_shop(call, [], name=body.name)
+
+    @get("/v1/shop/logo", {200: Media(_PNG)}, reads_token=False, problems=("not_found",))
+    async def read_logo(self, call: Call) -> web.Response:
+        """Read the shop's logo"""
+        record = await self._store.get(LOGO_KEY)
+        if record is None:
+            raise Problem("not_found", "The shop has no logo")
+        return web.Response(body=record.value, content_type=_PNG)
+
+    @put(
+        "/v1/shop/logo",
+        {200: ShopBody},
+        access=Access.ADMIN,
+        upload=Upload(("image/jpeg", _PNG, "image/webp"), PICTURE_BYTES_MAX),
+        problems=("invalid_picture",),
+    )
+    async def put_logo(self, call: Call, body: bytes) -> web.Response:
+        """Set the shop's logo
+
+        The body is a JPEG, PNG or WebP file. The shop keeps only its pixels, at most 480 × 120. Transparent parts
+        become white.
+        """
+        async with self._resizing:
+            file = await asyncio.to_thread(_logo_of, body)
+        return await self._change_shop(call, [kvstore.Put(LOGO_KEY, file)], logo=logo_hash(file))
+
+    @delete("/v1/shop/logo", {200: ShopBody}, access=Access.ADMIN)
+    async def delete_logo(self, call: Call) -> web.Response:
+        """Remove the shop's logo"""
+        return await self._change_shop(call, [kvstore.Delete(LOGO_KEY)], logo="")
+
+    @get("/v1/shop/texts/{name}/{language}", {200: TextBody}, reads_token=False)
+    async def read_text(self, call: Call, name: TextName, language: Language) -> web.Response:
+        """Read a legal text
+
+        If the shop does not have it in this language, the answer has it in another one, and its ETag is "0".
+        """
+        found = await read_text(self._store, name, language)
+        if found is None:
+            raise Problem("not_found", "The shop has not published this text")
+        return json_response(encode(found[0]), headers={"ETag": etag(found[1])})
+
+    @put("/v1/shop/texts/{name}/{language}", {200: TextBody}, access=Access.ADMIN, condition=Condition.OFFERED)
+    async def put_text(self, call: Call, name: TextName, language: Language, body: TextInput) -> web.Response:
+        """Publish a legal text in one language
+
+        The shop does not keep the text that this replaces.
+        """
+        revision = await self._change_text(call, name, language, StoredText(body.text))
+        return json_response(encode(TextBody(language, body.text)), headers={"ETag": etag(revision)})
+
+    @delete("/v1/shop/texts/{name}/{language}", {204: None}, access=Access.ADMIN, condition=Condition.OFFERED)
+    async def delete_text(self, call: Call, name: TextName, language: Language) -> web.Response:
+        """Remove a legal text in one language"""
+        await self._change_text(call, name, language, None)
+        return web.Response(status=204)
+
+    @post("/v1/shop/test-mail", {200: TestMailBody}, access=Access.ADMIN)
+    async def send_test_mail(self, call: Call, body: TestMailInput) -> web.Response:
+        """Send a test mail
+
+        The answer comes when the mail server has taken or refused the mail, after at most ten seconds. A mail that
+        fails is not tried again.
+        """
+        to = checked_email(body.email)
+        # The entry in the audit log comes first. So a former admin sends nothing.
+        await self._write(call, TEST_MAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
+        failure = (await self._try_mail(to, body.language))[:_FAILURE_CHARS_MAX]
+        result = StoredTestMail(self._route, now_ms(), failure)
+        await self._store.put(TEST_MAIL_KEY, encode(result))
+        return json_response(encode(_test_mail_body(result)))
+
+    @get("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)
+    async def read_owner_mails(self, call: Call) -> web.Response:
+        """Read which emails the owner gets, and where"""
+        await self._audit.record_view(call.staff)
+        return json_response(encode(body_of(OwnerMailsBody, await read_owner(self._store))))
+
+    @put("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)
+    async def put_owner_mails(self, call: Call, body: OwnerMailsInput) -> web.Response:
+        """Choose which emails the owner gets, and where
+
+        The audit log gets the kinds, and not the address.
+        """
+        new = StoredOwner("" if body.email is None else checked_email(body.email), body.language, body.kinds)
+        change = Change(target="shop/owner-mails", after={"kinds": " ".join(new.kinds if new.email else ())})
+        write = await owner_write(self._store, new)
+        await self._write(call, OWNER_KEY, lambda _: (change, [write]))
+        return json_response(encode(body_of(OwnerMailsBody, new)))
+
+    @get("/v1/shop/unpaid-budget", {200: Budget}, access=Access.STAFF)
+    async def read_budget(self, call: Call) -> web.Response:
+        """Read the budget for unpaid orders"""
+        return json_response(encode(budget_in(await self._store.get(BUDGET_KEY))))
+
+    @put("/v1/shop/unpaid-budget", {200: Budget}, access=Access.ADMIN)
+    async def put_budget(self, call: Call, body: BudgetInput) -> web.Response:
+        """Set the budget for unpaid orders
+
+        It holds for the next order. Open orders stay as they are.
+        """
+        new = Budget(**asdict(body))
+
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            before, after = difference(budget_in(old), new, Budget.__struct_fields__)
+            stored = kvstore.Put(BUDGET_KEY, encode(StoredBudget(**asdict(new))))
+            return Change(target="shop/unpaid-budget", before=before, after=after), [stored]
+
+        await self._write(call, BUDGET_KEY, plan)
+        return json_response(encode(new))
+
+    @get("/v1/shop/setup", {200: SetupBody}, access=Access.STAFF)
+    async def read_setup(self, call: Call) -> web.Response:
+        """Read what the shop still needs before it opens
+
+        Payments and mails are as the process that answers has them.
+        """
+        (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
+            read_keys(self._store, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_MAIL_KEY)),
+            read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
+            self._survey.read(),
+        )
+        tables = decode_tables(priced.value) if priced else StoredTables()
+        invoices = decode_settings(invoicing.value) if invoicing else None
+        test = decode_test_mail(tested.value) if tested else None
+        providers = self._methods.providers
+        is_taxed = _taxes_all(tables) and not survey.has(OF_TAX)
+        body = SetupBody(
+            has_name=bool(shop_in(identity).name),
+            has_shipping=bool(tables.shipping_rates) and not survey.has(OF_SHIPPING),
+            has_tax=is_taxed if tables.tax_rates else bool(invoices and invoices.seller.exemption),
+            writes_invoices=invoices is not None and invoices.is_on,
+            providers=tuple(providers),
+            test_providers=tuple(name for name, one in providers.items() if one.method.is_test),
+            mail=MailDelivery.SMTP if self._route else MailDelivery.FILES if self._mailer else MailDelivery.OFF,
+            test_mail=_test_mail_body(test) if test and test.route == self._route else None,
+            has_owner_email=await self._store.get(OWNER_KEY) is not None,
+            shop_url=self._templates.shop_url,
+            texts=tuple(name for name in TextName if any(one.key.startswith(texts_of(name)) for one in texts)),
+            survey=survey,
+        )
+        return json_response(encode(body))
+
+    def _can_pay(self, amount: int, currency: str) -> bool:
+        """Return whether a customer without store credit can pay an amount."""
+        return any(one.provider != credit.PROVIDER for one in self._methods.offered(amount, currency))
+
+    @get("/v1/shop/alarms", {200: list[AlarmBody]}, access=Access.STAFF)
+    async def list_alarms(self, call: Call) -> web.Response:
+        """List the alarms of the last three days"""
+        raised = await recent_alarms(self._store)
+        return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in raised.items()]))
+
+    async def _try_mail(self, to: str, language: str) -> str:
+        """Send the test mail. Return why that has failed, or an empty text."""
+        if self._mailer is None:
+            return "the order service has no MAIL_URL"
+        values = (await self._known.recent()).in_mails(self._templates.shop_url)
+        try:
+            mail = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_MAIL, to, language, values)
+            async with asyncio.timeout(_TEST_MAIL_WITHIN_S):
+                await self._mailer.send(mail)
+        except TimeoutError:
+            return f"the mail server has not answered in {_TEST_MAIL_WITHIN_S:g} seconds"
+        except (NotSent, OSError) as error:
+            return str(error) or type(error).__name__
+        return ""
+
+    async def _change_shop(self, call: Call, writes: list[kvstore.Operation], **fields: str) -> web.Response:
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            new = replace(shop_in(old), **fields)
+            before, after = difference(shop_in(old), new, fields)
+            stored = kvstore.Put(IDENTITY_KEY, encode(StoredShop(**asdict(new))))
+            return Change(target="shop/identity", before=before, after=after), [stored, *writes]
+
+        old, _ = await self._write(call, IDENTITY_KEY, plan)
+        shop = replace(shop_in(old), **fields)
+        self._known.take(shop)
+        return json_response(encode(shop))
+
+    async def _change_text(self, call: Call, name: TextName, language: str, new: StoredText | None) -> int:
+        key = texts_of(name) + language.encode()
+
+        def plan(old: kvstore.Record | None) -> tuple[Change, list[kvstore.Operation]]:
+            check_match(call.request, revision_of(old))
+            before, after = difference(old and decode_text(old.value), new, ("text",))
+            change = Change(target=f"shop/texts/{name}/{language}", before=before, after=after)
+            return change, [kvstore.Delete(key) if new is None else kvstore.Put(key, encode(new))]
+
+        return (await self._write(call, key, plan))[1]
+
+    async def _write(self, call: Call, key: bytes, plan: _Plan) -> tuple[kvstore.Record | None, int]:
+        """Make a change that depends on one record, with its entry in the audit log. Return the old record, and the new
+        revision. Raises `Problem`: `invalid_token`, `contended`, and those of `plan`."""
+        by = call.staff
+        for _ in range(PUT_ATTEMPTS):
+            old = await self._store.get(key)
+            change, writes = plan(old)
+            writes += await self._audit.puts_by(by, change)
+            result = await self._store.txn([*by.signed_in, kvstore.unchanged(key, revision_of(old))], writes, by.marks)
+            if result.succeeded:
+                return old, result.revision
+            by.check(result.ranges)
+        raise Problem("contended", "Somebody else kept changing this: try again")
+
+
+def _taxes_all(tables: StoredTables) -> bool:
+    """Return whether each country with shipping costs has a tax rate, or is listed for export."""
+    taxed = {country for row in tables.tax_rates for country in row.countries}.union(tables.export_countries)
+    return all(taxed.issuperset(row.countries) for row in tables.shipping_rates)
+
+
+def _logo_of(upload: bytes) -> bytes:
+    """Return the PNG file of a logo. Raises `Problem` `invalid_picture`."""
+    image, file = image_of_upload(upload), io.BytesIO()
+    image.thumbnail(_LOGO_PIXELS, Image.Resampling.LANCZOS)
+    image.save(file, "PNG")
+    return file.getvalue()
+
+
+def _test_mail_body(stored: StoredTestMail) -> TestMailBody:
+    return TestMailBody(timestamp(stored.sent_ms), stored.failure)

@@ -1,0 +1,110 @@
+"""Endpoints for the daily work of staff: the search, packing slips, and notes on orders."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Annotated
+
+from aiohttp import web
+from msgspec import Meta
+
+import kvstore
+from services.contracts.orders import SLIPS_MAX, NoteBody, OrderListBody, PackingSlipBody
+from services.orders.order.contacts import read_contacts
+from services.orders.order.order_store import OrderStore
+from services.orders.records.damage import DAMAGED, report_damage
+from services.orders.records.orders import order_key
+from services.orders.records.restores import read_restore
+from services.orders.rules.actions import packing_slip_of
+from services.orders.rules.draft import FullOrder
+from services.orders.staff.notes import OrderNotes
+from services.orders.staff.search import OrderSearch, StaffQuery
+from services.shared.api.endpoints import Access, Call, Query, get, post
+from services.shared.http.bodies import LongText, RequestBody
+from services.shared.http.responses import json_response
+from services.shared.store.audit_log import AuditLog
+from services.shared.store.idempotency import Answer
+from services.shared.store.ids import Id, now_ms
+from services.shared.store.records import encode
+
+
+class NoteInput(RequestBody, frozen=True):
+    """The text of a note. It may have line feeds, but no other control characters."""
+
+    text: LongText
+
+
+class SlipQuery(Query, frozen=True):
+    orders: Annotated[
+        str,
+        Meta(
+            max_length=17 * SLIPS_MAX,
+            pattern=rf"\A[0-9]{{1,16}}(,[0-9]{{1,16}}){{0,{SLIPS_MAX - 1}}}\Z",
+            description=f"The ids of at most {SLIPS_MAX} orders, with commas between them.",
+            examples=["1,2"],
+        ),
+    ]
+
+
+class DeskEndpoints:
+    def __init__(self, store: kvstore.Client, orders: OrderStore, search: OrderSearch, audit: AuditLog) -> None:
+        self._store = store
+        self._orders = orders
+        self._search = search
+        self._audit = audit
+
+    @get("/v1/staff-orders", {200: OrderListBody}, access=Access.STAFF)
+    async def search_orders(self, call: Call, query: StaffQuery) -> web.Response:
+        """Search orders, with their customers and the counts of work
+
+        This works like `GET /v1/orders`, and also finds orders by what a customer says on the phone. For the packing
+        list, send `waits_for=shipment` and `oldest_first=true`. The audit log gets the customers that the answer
+        shows, and not `q`.
+        """
+        return json_response(encode(await self._search.with_contacts(query, call.staff)))
+
+    @get("/v1/packing-slips", {200: list[PackingSlipBody]}, access=Access.STAFF)
+    async def list_packing_slips(self, call: Call, query: SlipQuery) -> web.Response:
+        """Read the packing slips of several orders
+
+        They come in the sequence of `orders`. An id that no order has is left out, and so is a damaged order.
+        """
+
+        async def read(order_id: int) -> FullOrder | None:
+            try:
+                return await self._orders.read(order_id)
+            except DAMAGED:
+                await report_damage(self._store, order_key(order_id))
+                return None
+
+        ids = list(dict.fromkeys(map(int, query.orders.split(","))))
+        found = [one for one in await asyncio.gather(*map(read, ids)) if one is not None]
+        contacts = await read_contacts(self._store, ids)
+        await self._audit.record_view(call.staff, *{one.order.user_id for one in found})
+        restore = await read_restore(self._store)
+        slips = [packing_slip_of(one, contacts.get(one.order.id), now_ms(), restore) for one in found]
+        return json_response(encode(slips))
+
+
+class NoteEndpoints:
+    def __init__(self, notes: OrderNotes) -> None:
+        self._notes = notes
+
+    @post(
+        "/v1/orders/{id}/notes",
+        {201: NoteBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("too_many_notes", "customer_erased"),
+    )
+    async def add_note(self, call: Call, id: Id, body: NoteInput) -> Answer:
+        """Add a note to an order
+
+        The customer sees it only in the export of their data. It cannot be changed, and erasure deletes it.
+        """
+        return await self._notes.add(call.command, call.caller.user_id, id, body.text)
+
+    @get("/v1/orders/{id}/notes", {200: list[NoteBody]}, access=Access.STAFF)
+    async def list_notes(self, call: Call, id: Id) -> web.Response:
+        """List an order's notes, the oldest first"""
+        return json_response(encode(await self._notes.read(call.staff, id)))

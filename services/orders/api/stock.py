@@ -1,0 +1,118 @@
+"""Endpoints of stock."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+from urllib.parse import unquote
+
+from aiohttp import web
+from msgspec import Meta, Struct
+
+from services.contracts.catalogue.products import AdjustmentBody, AvailabilityBody
+from services.orders.api.products import is_from_staff
+from services.orders.catalogue.catalogue import Catalogue, StockLevel, no_product
+from services.orders.records.products import Sku
+from services.shared.api.endpoints import Access, Call, Query, get, post
+from services.shared.api.etags import tagged_response
+from services.shared.api.paging import Page, PageQuery
+from services.shared.http.bodies import RequestBody, Text
+from services.shared.http.responses import json_response
+from services.shared.problems import field_problem
+from services.shared.store.idempotency import Answer
+from services.shared.store.records import encode
+
+DELTA_MAX: Final = 1_000_000_000
+SKUS_MAX: Final = 100  # the largest page of products
+
+
+class AdjustmentInput(RequestBody, frozen=True):
+    """A change of the stock on hand: a positive `delta` adds pieces, a negative one removes them."""
+
+    delta: Annotated[int, Meta(ge=-DELTA_MAX, le=DELTA_MAX, extra_json_schema={"not": {"const": 0}}, examples=[10])]
+    reason: Annotated[Text, Meta(examples=["delivery"])]
+
+
+class StockQuery(Query, frozen=True):
+    skus: Annotated[
+        str,
+        Meta(
+            pattern=rf"\A([^,]{{1,300}}(,[^,]{{1,300}}){{0,{SKUS_MAX - 1}}})?\Z",
+            description=f"At most {SKUS_MAX} SKUs with commas between them, with the capitals that the shop has. "
+            "In a SKU, write `%2C` for a comma and `%25` for a percent sign, before the whole value is encoded.",
+            examples=["mug-blue,tray"],
+        ),
+    ]
+
+
+class StockBody(Struct, frozen=True, omit_defaults=True):
+    """The stock of a variant, for staff. `on_hand`: pieces that can be sold. `reserved`: pieces of orders that are not
+    paid yet. `allocated`: pieces of paid orders that are not shipped yet. If `is_counted` is false, new orders leave
+    these numbers alone."""
+
+    sku: str
+    on_hand: int
+    reserved: int
+    allocated: int
+    is_counted: bool = True
+
+
+class StockApi:
+    def __init__(self, catalogue: Catalogue) -> None:
+        self._catalogue = catalogue
+
+    @post(
+        "/v1/products/{sku}/stock",
+        {201: AdjustmentBody},
+        access=Access.STAFF,
+        idempotent=True,
+        problems=("insufficient_stock", "stock_too_large"),
+    )
+    async def adjust_stock(self, call: Call, sku: Sku, body: AdjustmentInput) -> Answer:
+        """Adjust the stock of a variant"""
+        if body.delta == 0:
+            raise field_problem("/delta", "invalid_value", "An adjustment by 0 changes nothing")
+        sku = await self._catalogue.canonical_sku(sku)
+        return await self._catalogue.adjust(call.command, sku, body.delta, body.reason, call.caller.user_id)
+
+    @get("/v1/products/{sku}/stock", {200: (StockBody, AvailabilityBody), 304: None})
+    async def read_stock(self, call: Call, sku: Sku) -> web.Response:
+        """Read the stock of a variant
+
+        Customers see how many pieces can be sold. Staff also see how many pieces orders hold, and get another ETag.
+        """
+        is_staff = is_from_staff(call)
+        sku = await self._catalogue.canonical_sku(sku)
+        level = await self._catalogue.stock(sku)
+        if level is None or not (level.item.is_active or is_staff):
+            raise no_product(sku)
+        revisions = level.revisions if is_staff else level.revisions[:2]
+        return tagged_response(call.request, encode(_stock_body(level, is_staff)), *revisions)
+
+    @get("/v1/stock", {200: (list[StockBody], list[AvailabilityBody])})
+    async def list_stock(self, call: Call, query: StockQuery) -> web.Response:
+        """Read the stock of several variants
+
+        The list has the order of `skus`, and each SKU once. It leaves out unknown SKUs. For customers, it also
+        leaves out those that are not for sale.
+        """
+        is_staff = is_from_staff(call)
+        levels = await self._catalogue.stocks([unquote(sku) for sku in query.skus.split(",") if sku])
+        shown = [_stock_body(level, is_staff) for level in levels.values() if level.item.is_active or is_staff]
+        return json_response(encode(shown))
+
+    @get("/v1/products/{sku}/stock/adjustments", {200: Page[AdjustmentBody]}, access=Access.STAFF)
+    async def list_adjustments(self, call: Call, sku: Sku, query: PageQuery) -> web.Response:
+        """List the stock adjustments of a variant
+
+        Newest first. The list does not have the pieces that orders take and give back.
+        """
+        page = await self._catalogue.adjustments(await self._catalogue.canonical_sku(sku), query)
+        if page is None:
+            raise no_product(sku)
+        return json_response(encode(page))
+
+
+def _stock_body(level: StockLevel, is_staff: bool) -> StockBody | AvailabilityBody:
+    if is_staff:
+        return StockBody(level.item.sku, level.on_hand, level.reserved, level.allocated, level.item.is_counted)
+    return AvailabilityBody(level.item.sku, level.available)

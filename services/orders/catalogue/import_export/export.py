@@ -1,0 +1,129 @@
+"""Writes the catalogue as a CSV file: in Shopify's columns, and some more for what Shopify lacks.
+
+The file is UTF-8 with a byte order mark, because spreadsheets need that. It is made from pages of products, so it is
+not a snapshot, but each product is whole.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from itertools import zip_longest
+from typing import Final
+
+import kvstore
+from services.contracts.catalogue.imports import REASONS, FieldChange, Remark
+from services.contracts.catalogue.products import OPTIONS_MAX
+from services.contracts.currencies import decimal_text
+from services.orders.catalogue.categories import Categories, Tree
+from services.orders.catalogue.import_export.entries import escaped
+from services.orders.catalogue.import_export.sheet import defused
+from services.orders.catalogue.import_export.shopify import COLUMNS
+from services.orders.records.damage import readable
+from services.orders.records.products import PRODUCTS, Product, Variant, decode_product, on_hand_key
+from services.shared.store.records import read_keys, revision_of
+
+BYTE_ORDER_MARK: Final = "\ufeff".encode()
+_PAGE_PRODUCTS: Final = 100  # a process that serves customers pauses for no more than these
+_READS_AT_ONCE: Final = 1000  # a transaction has at most 1,024 operations
+# `Status` alone says whether a product is for sale. With `Published` beside it, a change of one would do nothing.
+_LEFT_OUT: Final = ("type", "taxonomy", "published", "backorders", "taxable", "gift_card", "option #", "value #")
+_HEADER: Final = {name: titles.split("|")[0] for name, titles in COLUMNS.items() if name not in _LEFT_OUT} | {
+    name.replace("#", str(at)): COLUMNS[name].replace("#", str(at))
+    for at in range(1, OPTIONS_MAX + 1)
+    for name in ("option #", "value #")
+}
+REMARKS_HEADER: Final = BYTE_ORDER_MARK + b"Row,Result,Code,Value,Reason,Old,New\r\n"
+Cells = dict[str, object]
+
+
+class _Code(str):
+    """A SKU or a barcode. If it looks like a number, it gets an apostrophe, or a spreadsheet would drop its zeros."""
+
+    __slots__ = ()
+
+
+async def export(store: kvstore.Client, name_picture: Callable[[str], str]) -> AsyncIterator[bytes]:
+    """Yield the file in parts. `name_picture` returns the address or the file name for the hash of a picture."""
+    yield BYTE_ORDER_MARK + _lines([_HEADER.values()])
+    categories, start, has_more = Categories(store), PRODUCTS, True
+    while has_more:
+        page = await store.range(start, kvstore.prefix_end(PRODUCTS), limit=_PAGE_PRODUCTS)
+        products, tree = await readable(store, page.records, decode_product), await categories.tree()
+        skus = [variant.sku for product in products for variant in product.variants]
+        stock: dict[str, kvstore.Record | None] = {}
+        for at in range(0, len(skus), _READS_AT_ONCE):
+            some = skus[at : at + _READS_AT_ONCE]
+            stock.update(zip(some, await read_keys(store, map(on_hand_key, some)), strict=True))
+        rows = (row for product in products for row in _rows(product, tree, stock, name_picture))
+        yield _lines([row.get(name, "") for name in _HEADER] for row in rows)
+        if has_more := page.more:
+            start = page.records[-1].key + b"\0"
+
+
+def remark_lines(remarks: Iterable[Remark | FieldChange]) -> bytes:
+    """Return remarks and changes as rows of a CSV file, for `REMARKS_HEADER`."""
+    return _lines(
+        (one.row, "refused" if one.is_refusal else "warning", one.code, one.value, REASONS[one.code], "", "")
+        if isinstance(one, Remark)
+        else (one.row, "change", one.field, one.sku or one.product, "", one.old, one.new)
+        for one in remarks
+    )
+
+
+def _lines(rows: Iterable[Iterable[object]]) -> bytes:
+    """Return rows as CSV. A cell with a semicolon gets quotation marks too: some spreadsheets would split it there."""
+    text = io.StringIO()
+    plain, quoting = csv.writer(text), csv.writer(text, quoting=csv.QUOTE_ALL)
+    for row in rows:
+        cells = [_cell(value) if value != "" else "" for value in row]
+        joined = "".join(cells)
+        (quoting if ";" in joined or "\t" in joined else plain).writerow(cells)
+    return text.getvalue().encode()
+
+
+def _cell(value: object) -> str:
+    return f"'{value}" if isinstance(value, _Code) and value.isdecimal() else defused(str(value))
+
+
+def _rows(
+    product: Product, tree: Tree, stock: dict[str, kvstore.Record | None], name_picture: Callable[[str], str]
+) -> Iterator[Cells]:
+    paths = (" > ".join(map(escaped, body.path)) for body in tree.bodies(product.category_ids))
+    first: Cells = {
+        "name": product.name,
+        "description": product.description,
+        "brand": product.brand,
+        "tags": ", ".join(map(escaped, product.tags)),
+        "status": "active" if product.is_active else "draft",
+        "categories": ", ".join(paths),
+        **{f"option {at}": name for at, name in enumerate(product.options or ("Title",), 1)},
+    }
+    for place, (variant, picture) in enumerate(zip_longest(product.variants, product.pictures), 1):
+        row: Cells = {"handle": product.handle, **(first if place == 1 else {})}
+        if variant is not None:
+            row |= _variant(variant, product.currency, stock[variant.sku])
+            row["variant_picture"] = variant.picture and name_picture(variant.picture)
+        if picture is not None:
+            row |= {"picture": name_picture(picture.hash), "position": place, "alt": picture.alt}
+        yield row
+
+
+def _variant(variant: Variant, currency: str, on_hand: kvstore.Record | None) -> Cells:
+    return {
+        "sku": _Code(variant.sku),
+        "currency": currency,
+        "needs_shipping": str(variant.needs_shipping).lower(),
+        "barcode": _Code(variant.barcode),
+        "weight": variant.weight_g,
+        "tracker": "shopify" if variant.is_counted else "",
+        "stock": int(on_hand.value) if on_hand is not None else 0,
+        "stock_revision": revision_of(on_hand),
+        "price": decimal_text(variant.price, currency),
+        "former_price": decimal_text(variant.former_price, currency) if variant.former_price else "",
+        "tax_class": variant.tax_class,
+        "customer_limit": variant.customer_limit,
+        "is_active": str(variant.is_active).lower(),
+        **{f"value {at}": value for at, value in enumerate(variant.options or ("Default Title",), 1)},
+    }

@@ -1,0 +1,422 @@
+"""Writes the products of a file into the catalogue.
+
+**Whole products.** One transaction writes a product with all its variants and their stock. Its pictures follow, one by
+one. So an import may be killed at any moment, and the next one adds what is missing.
+
+**Finding a product again.** It is found by its handle. If the file has no handles, it is found by its SKUs. If staff
+have changed the handle, it is found by its SKUs and its name. A renamed product without SKUs is found by its id in the
+former shop, but only if it looks alike: two shops have the same ids. A row of WooCommerce without a price
+may be a variable product without its variations. It is found by its name.
+
+**Stock.** The number in a file is set only if nobody has changed the stock since the last import set it, or since the
+export that the file comes from. The transaction compares this, so no order slips in between.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter, defaultdict
+from collections.abc import AsyncGenerator, Iterator
+from typing import BinaryIO, Final
+
+from msgspec import Struct, field
+from msgspec.structs import astuple, replace
+
+import kvstore
+from services.contracts.catalogue.imports import VALUE_CHARS_MAX, Counts, FieldChange, Remark, RemarkCode
+from services.contracts.catalogue.obstacles import Survey
+from services.contracts.catalogue.products import PRODUCT_CATEGORIES_MAX, SKU_CHARS_MAX
+from services.orders.catalogue.catalogue import Catalogue
+from services.orders.catalogue.categories import PUT_ATTEMPTS
+from services.orders.catalogue.descriptions import clean_html
+from services.orders.catalogue.images import Pictures
+from services.orders.catalogue.import_export.changes import changes
+from services.orders.catalogue.import_export.entries import Entry, Refused, is_valid
+from services.orders.catalogue.import_export.image_sources import PictureSources
+from services.orders.catalogue.import_export.merging import (
+    Merged,
+    known_pictures,
+    merged,
+    sources_of,
+    stored_source,
+    with_pictures,
+)
+from services.orders.catalogue.import_export.product_file import ProductFile, made_up_sku
+from services.orders.catalogue.inputs import Label, handle_from, input_of
+from services.orders.catalogue.writes import ProductWrite, StoredProduct
+from services.orders.prices.pricing import Pricing
+from services.orders.prices.survey import Surveyor
+from services.orders.records.products import (
+    ITEMS,
+    Item,
+    Product,
+    adjustments_of,
+    decode_adjustment,
+    decode_item,
+    handle_key,
+    item_key,
+    item_of,
+    on_hand_key,
+)
+from services.shared.problems import Problem
+from services.shared.store.audit_log import StaffRequest
+from services.shared.store.ids import timestamp
+from services.shared.store.records import read_keys, read_ranges, revision_of
+
+REASON: Final = "Import"  # of an adjustment of the stock
+# A batch ends at either number. Its products are written at the same time, and orders wait behind no more than these.
+_BATCH_PRODUCTS: Final = 32
+_BATCH_ROWS: Final = 500
+_SKUS_READ_MAX: Final = 1000  # of one product. They fit into one request
+_SAME_ID_MAX: Final = 8  # SKUs that are looked at for a renamed product. Usually all are of one product
+_SHOWN_MAX: Final = 10  # remarks of each code in a `Report`
+_CHANGES_SHOWN_MAX: Final = 100  # in a `Report`, which is written again after each batch
+_NOT_KEPT: Final = re.compile(r"<(script|iframe|object|embed|img|video)\b", re.IGNORECASE)
+_CHANGED_MEANWHILE: Final = frozenset({"contended", "sku_taken", "handle_taken", "insufficient_stock"})
+_REFUSALS: Final[dict[str, RemarkCode]] = {"product_too_large": "too_large", "invalid_body": "invalid_value"}
+
+
+class Batch(Struct, frozen=True):
+    """Some products that are imported. `place` is that of the last one in the file. `survey` includes all earlier
+    batches."""
+
+    place: int
+    counts: Counts
+    remarks: list[Remark]
+    changes: list[FieldChange]
+    survey: Survey
+
+
+class _Written(Struct, frozen=True):
+    """A product as it is written. `stock` has the items of the file, each with its units on hand afterwards."""
+
+    merged: Merged
+    write: ProductWrite
+    changes: list[FieldChange]
+    stock: list[tuple[Item, int]]
+
+
+class Report(Struct, frozen=True):
+    """The result of an import so far. It keeps the first remarks of each code and the first changes, and counts the
+    others."""
+
+    counts: Counts = field(default_factory=Counts)
+    remarks: list[Remark] = []
+    more_remarks: dict[str, int] = {}
+    changes: list[FieldChange] = []
+    changed_fields: dict[str, int] = {}
+    survey: Survey = field(default_factory=Survey)
+
+    def after(self, batch: Batch) -> Report:
+        """Return the report with one more batch."""
+        counts = Counts(*map(sum, zip(astuple(self.counts), astuple(batch.counts), strict=True)))
+        remarks, more, seen = list(self.remarks), Counter(self.more_remarks), Counter(one.code for one in self.remarks)
+        for remark in batch.remarks:
+            seen[remark.code] += 1
+            if seen[remark.code] <= _SHOWN_MAX:
+                remarks.append(remark)
+            else:
+                more[remark.code] += 1
+        shown = [*self.changes, *batch.changes][:_CHANGES_SHOWN_MAX]
+        fields = dict(Counter(self.changed_fields) + Counter(one.field for one in batch.changes))
+        return Report(replace(counts, rows=batch.counts.rows), remarks, dict(more), shown, fields, batch.survey)
+
+
+async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str = "") -> ProductFile:
+    """Read a file in a thread. The caller has to close the result. Raises `Problem` `invalid_file`."""
+    return await asyncio.to_thread(ProductFile, content, currency, timestamp(at_ms)[:10], encoding)
+
+
+class Importer:
+    """One import. `by` is None for a command of the operator. A dry run writes nothing, and fetches no picture.
+    `began_ms` tells which products an earlier attempt at the same import has created."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        sources: PictureSources,
+        by: StaffRequest | None,
+        began_ms: int,
+        *,
+        is_dry_run: bool = False,
+    ) -> None:
+        self._store = store
+        self._catalogue = Catalogue(store)
+        self._pictures = Pictures(store, self._catalogue)
+        self._sources = sources
+        self._by = by
+        self._began_ms = began_ms
+        self._is_dry_run = is_dry_run
+        self._categories: dict[tuple[str, ...], int] = {}  # of one batch
+
+    async def batches(
+        self, file: ProductFile, after: int = 0, survey: Survey | None = None
+    ) -> AsyncGenerator[Batch, None]:
+        """Import the products behind the place `after`, and yield each batch when it is written. `survey` is that of
+        the products before. Raises `KvError`, and `Problem` `invalid_token` if the session of the member of staff has
+        ended."""
+        tables, survey = (await Pricing(self._store).read()).tables, survey or Survey()
+        if not after:
+            unread = _in_lines(file.unread_columns)
+            remarks = [Remark.of(1, "unread_columns", some, is_refusal=False) for some in unread]
+            yield Batch(1, Counts(rows=file.rows, warnings=len(remarks)), remarks, [], survey)
+        places = file.entries(after)
+        while some := _next_batch(places):
+            counts, remarks = Counts(rows=file.rows), []
+            self._categories.clear()
+            turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+            tasks = [asyncio.create_task(self._import(file, entry, counts, turns)) for _, entry in some]
+            try:
+                written = [one for one in await asyncio.gather(*tasks) if one is not None]
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await asyncio.gather(*tasks, return_exceptions=True)
+            for _, entry in some:
+                refused = {one.row for one in entry.remarks if one.is_refusal}
+                own = [one for one in dict.fromkeys(entry.remarks) if one.is_refusal or one.row not in refused]
+                remarks += sorted(own, key=lambda one: one.row)
+                counts.rows_done += len(entry.rows)
+                counts.rows_refused += len(refused)
+                counts.warnings += sum(not one.is_refusal for one in own)
+            surveyor = Surveyor(tables, survey)
+            for item, on_hand in (pair for one in written for pair in one.stock):
+                surveyor.add(item, on_hand)
+            survey = surveyor.survey
+            yield Batch(some[-1][0], counts, remarks, [change for one in written for change in one.changes], survey)
+
+    async def _import(
+        self, file: ProductFile, entry: Entry, counts: Counts, turns: dict[int, asyncio.Lock]
+    ) -> _Written | None:
+        """Import one product, and count it. Entries that name the same product take `turns`."""
+        if not entry.variants:
+            return None
+        try:
+            written = await self._write(file, entry, turns)
+        except Refused as refused:
+            entry.refuse_all(refused)
+            return None
+        write = written.write
+        has_new_pictures = await self._add_pictures(entry, written.merged, write.product.id)
+        if not write.revision or (not write.operations and write.product.created_ms > self._began_ms):
+            counts.created += 1
+        elif write.operations or has_new_pictures:
+            counts.updated += 1
+        else:
+            counts.unchanged += 1
+        return written
+
+    async def _write(self, file: ProductFile, entry: Entry, turns: dict[int, asyncio.Lock]) -> _Written:
+        """Write a product without its new pictures. Raises `Refused`."""
+        self._clean(entry)
+        category_ids, remarks = await self._category_ids(entry), entry.remarks
+        for _ in range(PUT_ATTEMPTS):
+            entry.remarks = list(remarks)
+            product_id, taken = await self._find(file, entry)
+            try:
+                async with turns[product_id] if product_id else asyncio.Lock():
+                    before = await self._catalogue.product(product_id) if product_id else None
+                    written = await self._prepare(entry, before, taken, category_ids)
+                    if not self._is_dry_run:
+                        await self._catalogue.commit(written.write, self._by)
+                    return written
+            except Problem as problem:
+                if problem.code in _REFUSALS or problem.code == "stock_too_large":
+                    raise Refused(_REFUSALS.get(problem.code, "invalid_value"), entry.fields.get("name", "")) from None
+                if problem.code not in _CHANGED_MEANWHILE:
+                    raise
+        raise Refused("contended")
+
+    async def _prepare(
+        self, entry: Entry, before: StoredProduct | None, taken: set[str], category_ids: list[int] | None
+    ) -> _Written:
+        name, is_single = entry.fields.get("name"), not entry.options and not entry.handle
+        is_other = name != before.product.name if before is not None and (name or entry.foreign_id) else False
+        if is_single and is_other and before is not None and before.product.options:
+            # The row describes one variant, such as "Tee - S". It does not replace what all variants share.
+            if entry.fields or entry.pictures or category_ids is not None:
+                entry.warn(entry.rows[0], "no_place", name or ", ".join(map(str, entry.fields.values())))
+            entry.fields, entry.pictures, category_ids = {}, {}, None
+        product = merged(entry, before.product if before else None, taken, category_ids)
+        given = with_pictures(entry, product, known_pictures(entry, product.given))
+        if before is None:
+            given = replace(given, handle=entry.handle)
+        elif not entry.handle and given.name != before.product.name:
+            entry.warn(entry.rows[0], "renamed", before.product.name)
+        stock, compare = await self._stock_changes(entry, product)
+        deltas = {sku: new - old for sku, (old, new) in stock.items() if new != old}
+        # Somebody who types another number wants it to be counted.
+        counted = {sku for sku in deltas if product.variants[sku].defaults.get("is_counted")}
+        variants = (replace(one, is_counted=True) if one.sku in counted else one for one in given.variants)
+        given = replace(given, variants=tuple(variants))
+        write = await self._catalogue.prepare(given, before, self._by, stock=deltas, reason=REASON)
+        write.compare.extend(compare)
+        items = [(item_of(write.product, one), stock[one.sku][1]) for one in write.product.variants if one.sku in stock]
+        if before is None:
+            return _Written(product, write, [], items)
+        paths = [one.path for one in (await self._catalogue.categories.tree()).bodies(before.product.category_ids)]
+        return _Written(product, write, changes(entry, product, (before.product, write.product), paths, stock), items)
+
+    @staticmethod
+    def _clean(entry: Entry) -> None:
+        """Clean the description before its length is checked."""
+        if text := entry.fields.get("description"):
+            try:
+                entry.fields["description"] = clean_html(text)
+            except Problem:
+                entry.warn(entry.rows[0], "value_left_out", entry.fields.pop("description"))
+            else:
+                if found := _NOT_KEPT.search(text):
+                    entry.warn(entry.rows[0], "description_cleaned", f"{found[0]}>")
+
+    async def _category_ids(self, entry: Entry) -> list[int] | None:
+        """Return the ids of an entry's categories, and create those that are missing."""
+        if entry.categories is None:
+            return None
+        ids: list[int] = []
+        for path in list(dict.fromkeys(entry.categories))[: PRODUCT_CATEGORIES_MAX + 1]:
+            try:
+                if len(ids) >= PRODUCT_CATEGORIES_MAX or not all(is_valid(name, Label) for name in path):
+                    raise Problem("too_many_categories", "The product cannot have this category")
+                if path not in self._categories:
+                    found = (await self._catalogue.categories.tree()).find(path)
+                    if found is None and not self._is_dry_run:
+                        found = await self._catalogue.categories.ensure(path, self._by)
+                    self._categories[path] = found or 1  # in a dry run, an id that no category has
+                ids.append(self._categories[path])
+            except Problem as problem:
+                if problem.code not in ("too_many_categories", "contended"):
+                    raise
+                entry.warn(entry.rows[0], "value_left_out", " > ".join(path))
+        return ids if ids or not entry.categories else None
+
+    async def _find(self, file: ProductFile, entry: Entry) -> tuple[int, set[str]]:
+        """Return the id of an entry's product, or 0 if it is new. Also return those of its SKUs that others have."""
+        skus = [one.sku if one.sku and not one.is_repeated else made_up_sku(entry, one) for one in entry.variants]
+        keys = [item_key(sku) for sku in skus[:_SKUS_READ_MAX] if len(sku) <= SKU_CHARS_MAX]
+        by_handle, *records = await read_keys(self._store, [handle_key(entry.handle), *keys])
+        items = [item for item in (decode_item(one.value) for one in records if one is not None) if not item.is_removed]
+        product_id = int(by_handle.value) if by_handle is not None else 0
+        if not product_id and items:
+            owner = await self._catalogue.product(items[0].product_id) if entry.handle else None
+            if owner is None or (
+                entry.fields.get("name") in (None, "", owner.product.name) and not file.has_handle(owner.product.handle)
+            ):
+                product_id = items[0].product_id
+        elif not product_id and entry.sku_prefix and not all(one.sku for one in entry.variants):
+            product_id = await self._find_renamed(entry)
+        if not product_id and entry.foreign_id and not entry.options and "price" not in entry.variants[0].fields:
+            product_id = await self._find_variable(entry.fields.get("name", ""))
+        return product_id, {item.sku for item in items if item.product_id != product_id}
+
+    async def _find_variable(self, name: str) -> int:
+        """Return the id of the product with options that has this name, and the handle that is made from it, or 0."""
+        record = await self._store.get(handle_key(handle_from(name)))
+        owner = await self._catalogue.product(int(record.value)) if record is not None else None
+        return owner.product.id if owner is not None and owner.product.options and owner.product.name == name else 0
+
+    async def _find_renamed(self, entry: Entry) -> int:
+        """Return the id of the product whose SKUs were made for this entry under another name, or 0."""
+        found = await self._store.range(prefix=ITEMS + entry.sku_prefix.encode(), limit=_SAME_ID_MAX)
+        for product_id in dict.fromkeys(decode_item(one.value).product_id for one in found.records):
+            owner = await self._catalogue.product(product_id)
+            if owner is not None and _looks_alike(entry, owner.product):
+                return product_id
+        return 0
+
+    async def _stock_changes(
+        self, entry: Entry, product: Merged
+    ) -> tuple[dict[str, tuple[int, int]], list[kvstore.Compare]]:
+        """Return the stock before and after, by SKU, and comparisons that hold while the former stays as it is."""
+        wanted = {sku: one.stock for sku, one in product.variants.items() if one.stock is not None}
+        levels = await read_keys(self._store, map(on_hand_key, product.variants))
+        records = dict(zip(product.variants, levels, strict=True))
+        held = {sku: int(record.value) if record else 0 for sku, record in records.items()}
+        other = {sku: record for sku, count in wanted.items() if (record := records[sku]) and held[sku] != count}
+        prefixes = map(adjustments_of, other)
+        newest = await read_ranges(
+            self._store, [kvstore.Range(one, kvstore.prefix_end(one), limit=1) for one in prefixes]
+        )
+        for (sku, record), found in zip(other.items(), newest, strict=True):
+            is_imported = any(
+                one.mod_revision == record.mod_revision and decode_adjustment(one.value).reason == REASON
+                for one in found
+            )
+            if not is_imported and record.mod_revision != product.variants[sku].stock_revision:
+                entry.warn(product.variants[sku].row, "stock_kept", record.value.decode())
+                del wanted[sku]
+        changed = [sku for sku, count in wanted.items() if count != held[sku]]
+        # A new SKU has no stock yet, and the write compares that it is new. So it needs no room in the transaction.
+        compared = [sku for sku in changed if records[sku] is not None or sku in product.held]
+        stock = {sku: (count, wanted.get(sku, count)) for sku, count in held.items()}
+        return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in compared]
+
+    async def _add_pictures(self, entry: Entry, product: Merged, product_id: int) -> bool:
+        """Add the pictures that the product lacks. Return whether it has got any."""
+        hashes, added = known_pictures(entry, product.given), False
+
+        async def put_in_order() -> ProductWrite:
+            before = await self._catalogue.product(product_id)
+            assert before is not None, "products are never deleted"
+            given = input_of(before.product)
+            held = {one.hash for one in given.pictures or ()}
+            shown = {source: one for source, one in hashes.items() if one in held}
+            given = with_pictures(entry, replace(product, given=given), shown)
+            return await self._catalogue.prepare(given, before, self._by)
+
+        for source, row in sources_of(entry).items():
+            try:
+                if source not in hashes and self._is_dry_run:
+                    self._sources.check(source)
+                elif source not in hashes:
+                    picture = await self._sources.get(source)
+                    await self._pictures.add(product_id, picture, self._by, source=stored_source(source))
+                    hashes[source], added = picture.hash, True
+            except Refused as refused:
+                entry.warn(row, refused.code, refused.value)
+            except Problem as problem:
+                _warn_of(problem, entry, row, source)
+        if added:
+            try:
+                added = (await self._catalogue.change(put_in_order, self._by)).product.updated_ms > self._began_ms
+            except Problem as problem:
+                _warn_of(problem, entry, entry.rows[0], "")
+        return added
+
+
+def _warn_of(problem: Problem, entry: Entry, row: int, source: str) -> None:
+    """Add a warning that a picture was not written. Raises the problem if the product is not its cause."""
+    if problem.code not in ("contended", "product_too_large"):
+        raise problem
+    entry.warn(row, "contended" if problem.code == "contended" else "value_left_out", source)
+
+
+def _in_lines(names: list[str]) -> list[str]:
+    """Return the names with commas between them, in lines that fit into a remark. No name is split."""
+    lines: list[str] = []
+    for name in filter(None, names):
+        if lines and len(longer := f"{lines[-1]}, {name}") <= VALUE_CHARS_MAX:
+            lines[-1] = longer
+        else:
+            lines.append(name)
+    return lines
+
+
+def _looks_alike(entry: Entry, product: Product) -> bool:
+    """Return whether both have a description or pictures, and these agree."""
+    description, sources = entry.fields.get("description"), {one.source for one in product.pictures}
+    signs = [description == product.description] if description and product.description else []
+    if sources and entry.pictures:
+        signs.append(not sources.isdisjoint(map(stored_source, entry.pictures)))
+    return bool(signs) and all(signs)
+
+
+def _next_batch(places: Iterator[tuple[int, Entry]]) -> list[tuple[int, Entry]]:
+    some, rows = [], 0
+    for place, entry in places:
+        some.append((place, entry))
+        rows += len(entry.rows)
+        if len(some) >= _BATCH_PRODUCTS or rows >= _BATCH_ROWS:
+            break
+    return some

@@ -1,0 +1,294 @@
+"""The import of the back office: its file and its progress are in the store, and a worker runs it as a durable job.
+
+| key, after `orders/import/` | holds |
+|---|---|
+| `latest` | `Import` |
+| `file/{id}/{number}` | a part of the file, compressed. It is deleted when all its rows are imported |
+| `remarks/{id}/{place}/{number}` | a list of `Remark`, compressed |
+| `remarks/{id}/{place}/{number}/changes` | a list of `FieldChange`, compressed |
+
+A shop has one import at a time, and a new one deletes the last. So these records do not grow.
+
+If the worker dies, another one continues after the last batch that `Import.place` records. It may repeat a batch, and
+that doubles nothing.
+
+**Rights.** Each write of a product compares that the session that started the import has not ended. The mark of an
+ended session lasts for `TOKEN_TTL_S`. So an import that has not looked for the mark for half of that time stops as
+well. Staff can continue a stopped import, under their own name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import tempfile
+import zlib
+from collections.abc import AsyncIterator
+from contextlib import aclosing, closing
+from typing import BinaryIO, Final
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.catalogue.imports import FieldChange, ImportBody, ImportState, Remark
+from services.orders.catalogue.import_export.image_sources import picture_sources
+from services.orders.catalogue.import_export.importer import Batch, Importer, Report, open_file
+from services.orders.catalogue.import_export.product_file import check_header
+from services.shared.auth.tokens import TOKEN_TTL_S
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Change, StaffRequest
+from services.shared.store.ids import Ids, now_ms, timestamp
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, revision_of
+from services.shared.work import jobs
+
+IMPORT_JOB: Final = "import-products"
+LATEST: Final = b"orders/import/latest"
+_FILES: Final = b"orders/import/file/"
+_REMARKS: Final = b"orders/import/remarks/"
+_PART_BYTES: Final = 512 * 1024  # half of the largest value
+_PART_REMARKS: Final = 250  # or changes: at most 700 KB
+_CHANGES: Final = b"/changes"
+_CHANGES_KEPT_MAX: Final = 100_000  # of one import. Their download is made in memory
+_DELETED_AT_ONCE: Final = 32  # parts, so 16 MiB
+_LOOK_EVERY_S: Final = 2.0  # an import notices within this time that it is stopped
+UNATTENDED_MS: Final = TOKEN_TTL_S * 1000 // 2
+_ATTEMPTS_MAX: Final = 16  # a running import writes its record a few times a second
+
+
+class Import(Struct, frozen=True, tag_field="v", tag=1):
+    """An import. `starter` is the request that started it, until it ends. `place` is that of the last product
+    that is in `report`. `looked_ms` is when the session of the starter was last known to be alive."""
+
+    id: int
+    currency: str
+    is_dry_run: bool
+    created_ms: int
+    user_id: int = 0
+    starter: StaffRequest | None = None
+    looked_ms: int = 0
+    state: ImportState = ImportState.RUNNING
+    place: int = 0
+    report: Report = msgspec.field(default_factory=Report)
+    failure: str = ""
+
+    @property
+    def is_running(self) -> bool:
+        return self.state is ImportState.RUNNING and now_ms() - self.looked_ms < UNATTENDED_MS
+
+    def body(self) -> ImportBody:
+        state = ImportState.STOPPED if self.state is ImportState.RUNNING and not self.is_running else self.state
+        report, created_at = self.report, timestamp(self.created_ms)
+        told = report.counts, report.remarks, report.more_remarks, self.failure
+        effects = report.changes, report.changed_fields, report.survey
+        return ImportBody(self.id, state, self.is_dry_run, self.currency, *told, self.user_id, created_at, *effects)
+
+
+decode_import: Final = msgspec.json.Decoder(Import).decode
+_decode_remarks: Final = msgspec.json.Decoder(list[Remark]).decode
+_decode_changes: Final = msgspec.json.Decoder(list[FieldChange]).decode
+
+
+class _Stopped(Exception):
+    """Staff have stopped or replaced the import, or the session of its starter has ended."""
+
+
+class Imports:
+    """One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._audit = AuditLog(store, Service.ORDERS)
+        self._ids = Ids()
+
+    async def latest(self) -> tuple[Import | None, int]:
+        """Return the latest import, if there is one, and the revision of its record."""
+        record = await self._store.get(LATEST)
+        return decode_import(record.value) if record is not None else None, revision_of(record)
+
+    async def read(self, import_id: int) -> tuple[Import, int]:
+        """Return an import and the revision of its record. Raises `Problem` `not_found`."""
+        latest, revision = await self.latest()
+        if latest is None or latest.id != import_id:
+            raise Problem("not_found", "There is no such import. Only the latest one is kept")
+        return latest, revision
+
+    async def create(self, content: bytes, currency: str, by: StaffRequest, *, is_dry_run: bool) -> Import:
+        """Store a file, and start its import. Raises `Problem`: `invalid_file`, `import_running`, `invalid_token`."""
+        await asyncio.to_thread(check_header, io.BytesIO(content))
+        latest, revision = await self.latest()
+        busy = Problem("import_running", "Wait until the other import has ended, or stop it")
+        if latest is not None and latest.is_running:
+            raise busy
+        new = _started(Import(self._ids.next(), currency, is_dry_run, now_ms()), by)
+        own, unchanged = _keys_of(_FILES, new.id), kvstore.unchanged(LATEST, revision)
+        for at in range(0, len(content), _PART_BYTES):
+            part = await asyncio.to_thread(zlib.compress, content[at : at + _PART_BYTES], 1)
+            put = kvstore.Put(b"%b%010d" % (own, at), part)
+            if not (await self._store.txn([*by.signed_in, unchanged], [put])).succeeded:
+                break  # the next write fails for the same reason, and names it
+        if not await self._write(new, revision, by):
+            raise busy
+        return new
+
+    async def start(self, import_id: int, by: StaffRequest) -> Import:
+        """Import the file of a finished dry run, or continue a stopped import. Any other import stays as it is. Raises
+        `Problem`: `not_found`, `contended`, `invalid_token`."""
+        for _ in range(_ATTEMPTS_MAX):
+            found, revision = await self.read(import_id)
+            state = found.body().state
+            if state is ImportState.DONE and found.is_dry_run:
+                found = Import(found.id, found.currency, False, now_ms())
+            elif state is not ImportState.STOPPED:
+                return found
+            if await self._write(found := _started(found, by), revision, by):
+                return found
+        raise Problem("contended", "Somebody else kept changing the import: try again")
+
+    async def stop(self, import_id: int, by: StaffRequest) -> Import:
+        """Stop an import, if it is running. Raises `Problem`: `not_found`, `contended`, `invalid_token`."""
+        for _ in range(_ATTEMPTS_MAX):
+            found, revision = await self.read(import_id)
+            if not found.is_running or await self._write(found := _ended(found, ImportState.STOPPED), revision, by):
+                return found
+        raise Problem("contended", "Somebody else kept changing the import: try again")
+
+    async def remarks(self, import_id: int) -> AsyncIterator[list[Remark] | list[FieldChange]]:
+        """Yield all remarks and the changes of an import, in parts."""
+        prefix = _keys_of(_REMARKS, import_id)
+        async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
+            yield (_decode_changes if record.key.endswith(_CHANGES) else _decode_remarks)(zlib.decompress(record.value))
+
+    async def _write(self, new: Import, revision: int, by: StaffRequest) -> bool:
+        """Write what staff have asked for. Return False if the record has changed meanwhile."""
+        change = Change(target=f"imports/{new.id}", after={"state": new.state.value, "is_dry_run": new.is_dry_run})
+        writes: list[kvstore.Operation] = [kvstore.Put(LATEST, encode(new)), *await self._audit.puts_by(by, change)]
+        if new.state is ImportState.RUNNING:
+            writes.append(jobs.put(Service.ORDERS, IMPORT_JOB, str(new.id)))
+        result = await self._store.txn([*by.signed_in, kvstore.unchanged(LATEST, revision)], writes, by.marks)
+        if not result.succeeded:
+            by.check(result.ranges)
+        return result.succeeded
+
+    async def _delete(self, start: bytes, end: bytes, unchanged: kvstore.Compare) -> None:
+        """Delete a range in parts, because one request may not delete a large file."""
+        while found := (await self._store.range(start, end, limit=_DELETED_AT_ONCE, keys_only=True)).records:
+            if not (await self._store.txn([unchanged], [kvstore.Delete(start, found[-1].key + b"\0")])).succeeded:
+                return
+
+    # --- the job ------------------------------------------------------------------------------------------------------
+
+    async def run(self, job: kvstore.JobRun) -> None:
+        """Import the rest of the file."""
+        found, revision = await self.latest()
+        if found is not None:  # the files of earlier imports, and of uploads that broke off
+            await self._delete(_FILES, _keys_of(_FILES, found.id), kvstore.unchanged(LATEST, revision))
+        if found is not None and str(found.id) == job.job.subject and found.is_running:
+            if not found.place:  # these are of earlier imports, and of a dry run
+                await self._delete(_REMARKS, kvstore.prefix_end(_REMARKS), kvstore.unchanged(LATEST, revision))
+            assert found.starter is not None, "it is running"
+            run = _Run(self._store, found, revision, found.starter)
+            try:
+                await run.to_the_end()
+            except _Stopped:
+                await run.end(ImportState.STOPPED)
+            except Problem as problem:
+                if problem.code not in ("invalid_file", "invalid_token"):
+                    raise
+                is_broken = problem.code == "invalid_file"
+                await run.end(*((ImportState.FAILED, problem.detail) if is_broken else (ImportState.STOPPED, "")))
+            else:
+                await run.end(ImportState.DONE)
+        found, revision = await self.latest()
+        if found is not None and found.state is ImportState.DONE and not found.is_dry_run:
+            await self._delete(_FILES, _keys_of(_FILES, found.id + 1), kvstore.unchanged(LATEST, revision))
+        await job.finish()
+
+
+class _Run:
+    """One attempt at an import."""
+
+    def __init__(self, store: kvstore.Client, found: Import, revision: int, by: StaffRequest) -> None:
+        self._store = store
+        self._import = found
+        self._revision = revision
+        self._by = by
+        self._writing = asyncio.Lock()
+
+    async def to_the_end(self) -> None:
+        """Raises `_Stopped`, and `Problem`: `invalid_file`, `invalid_token`."""
+        await self._record()
+        tasks = asyncio.create_task(self._work()), asyncio.create_task(self._keep_looking())
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            async with self._writing:  # a write that is cut off would leave the revision unknown
+                for task in tasks:
+                    task.cancel()
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        done.pop().result()
+
+    async def end(self, state: ImportState, failure: str = "") -> None:
+        """Record the end, unless staff have changed the import meanwhile."""
+        put = kvstore.Put(LATEST, encode(_ended(self._import, state, failure)))
+        await self._store.txn([kvstore.unchanged(LATEST, self._revision)], [put])
+
+    async def _keep_looking(self) -> None:
+        while True:
+            await asyncio.sleep(_LOOK_EVERY_S)
+            await self._record()
+
+    async def _work(self) -> None:
+        found = self._import
+        with tempfile.TemporaryFile() as content:
+            await self._copy_file(content)
+            file = await open_file(content, found.currency, found.created_ms)
+        with closing(file):
+            async with picture_sources() as sources:
+                importer = Importer(self._store, sources, self._by, found.created_ms, is_dry_run=found.is_dry_run)
+                async with aclosing(importer.batches(file, found.place, found.report.survey)) as batches:
+                    async for batch in batches:
+                        await self._keep_remarks(batch)
+                        await self._record(place=batch.place, report=self._import.report.after(batch))
+
+    async def _keep_remarks(self, batch: Batch) -> None:
+        room = max(_CHANGES_KEPT_MAX - sum(self._import.report.changed_fields.values()), 0)
+        for told, ending in ((batch.remarks, b""), (batch.changes[:room], _CHANGES)):
+            for at in range(0, len(told), _PART_REMARKS):
+                key = b"%b%010d/%06d%b" % (_keys_of(_REMARKS, self._import.id), batch.place, at, ending)
+                await self._store.put(key, zlib.compress(encode(told[at : at + _PART_REMARKS]), 1))
+
+    async def _copy_file(self, content: BinaryIO) -> None:
+        prefix = _keys_of(_FILES, self._import.id)
+        async for record in self._store.scan(prefix, kvstore.prefix_end(prefix)):
+            await asyncio.to_thread(content.write, zlib.decompress(record.value))
+
+    async def _record(self, **progress: object) -> None:
+        """Write the progress, and that the starter is still signed in. Raises `_Stopped`."""
+        async with self._writing:
+            if not self._import.is_running:
+                raise _Stopped
+            new = replace(self._import, looked_ms=now_ms(), **progress)
+            compare = [*self._by.signed_in, kvstore.unchanged(LATEST, self._revision)]
+            result = await self._store.txn(compare, [kvstore.Put(LATEST, encode(new))])
+            if not result.succeeded:
+                raise _Stopped
+            self._import, self._revision = new, result.revision
+
+
+def _started(found: Import, by: StaffRequest) -> Import:
+    """This record is not encrypted, so it gets no network address. The audit log has that with the start."""
+    starter = replace(by, origin=replace(by.origin, address="", user_agent=""))
+    return replace(found, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
+
+
+def _ended(found: Import, state: ImportState, failure: str = "") -> Import:
+    return replace(found, state=state, failure=failure, starter=None)
+
+
+def _keys_of(prefix: bytes, import_id: int) -> bytes:
+    return b"%b%016d/" % (prefix, import_id)

@@ -1,0 +1,175 @@
+"""Reads Shopify's product CSV, with its old and its new column names. Our own export is the same with more columns.
+
+The rows of a product have the same handle. The first one describes the product. Each row may have a variant, a picture,
+or both. A file without handles names its variants by their SKUs.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
+from services.orders.catalogue.import_export import entries
+from services.orders.catalogue.import_export.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
+
+# Our name of each column, and its names in files. Our export has the first of these.
+COLUMNS: Final = {
+    "handle": "Handle|URL handle",
+    "name": "Title|标题|標題",
+    "description": "Body (HTML)|Description|Body",
+    "brand": "Vendor",
+    "type": "Type|Product type|Custom product type",
+    "taxonomy": "Product category|Standardized product type|Standard product type",
+    "tags": "Tags",
+    "published": "Published|Published on online store",
+    "status": "Status",
+    "option #": "Option# Name",
+    "value #": "Option# Value",
+    "sku": "Variant SKU|SKU",
+    "weight": "Variant Grams|Weight value (grams)",
+    "tracker": "Variant Inventory Tracker|Inventory tracker",
+    "stock": "Variant Inventory Qty|Inventory quantity|Variant Inventory Quantity",
+    "backorders": "Variant Inventory Policy|Continue selling when out of stock|Inventory policy",
+    "price": "Variant Price|Price",
+    "former_price": "Variant Compare At Price|Compare-at price",
+    "needs_shipping": "Variant Requires Shipping|Requires shipping",
+    "taxable": "Variant Taxable|Charge tax",
+    "barcode": "Variant Barcode|Barcode|Variant Barcodes|Barcodes",
+    "picture": "Image Src|Product image URL",
+    "position": "Image Position",
+    "alt": "Image Alt Text",
+    "variant_picture": "Variant Image|Variant image URL",
+    "gift_card": "Gift Card",
+    # Shopify has none of these.
+    "categories": "Categories",
+    "currency": "Currency",
+    "tax_class": "Variant Tax Class",
+    "customer_limit": "Variant Customer Limit",
+    "is_active": "Variant For Sale",
+    "stock_revision": "Variant Stock Revision",
+}
+_ALT_CHARS_MAX: Final = 512  # of the text that describes a picture
+_NO_VALUE: Final = "default title"
+_DEFAULT_VALUES: Final = (_NO_VALUE, "default", "")
+
+
+def handle_of(row: Row) -> str:
+    """Return the handle of a row, or else its title. It is empty if the row is a variant that its SKU alone names."""
+    return line(row["handle"] or (row["name"] if _has_values(row) or not row["sku"] else ""))
+
+
+def continues(row: Row) -> bool:
+    """Return whether a row without a handle belongs to the product above it."""
+    return _has_values(row) or (not row["sku"] and "handle" in row.columns)
+
+
+def _has_values(row: Row) -> bool:
+    return any(name.startswith("value ") and cell.lower() != _NO_VALUE for name, cell in row.cells.items())
+
+
+def entry_of(rows: list[Row], currency: str) -> Entry:
+    """Return the product that these rows describe."""
+    said = {name: cell for row in reversed(rows) if row["handle"] for name, cell in row.cells.items()}
+    first = next((row for row in rows if row["name"]), replace(rows[0], cells=said | rows[0].cells))
+    entry = Entry([row.number for row in rows], "" if first["sku"] and not first["handle"] else handle_of(first))
+    own = next(filter(None, map(entries.currency_in, (first, *rows))), "")
+    entry.currency, entry.says_currency = own or currency, bool(own)
+    entry.fields = given(first, name=line, description=str, brand=line, tags=entries.names)
+    if "published" in first.cells or "status" in first.cells:
+        entry.fields["is_active"] = is_yes(first["published"]) and first["status"].lower() in ("", "active", "unlisted")
+    if first["gift_card"] and is_yes(first["gift_card"]):
+        entry.fields["is_active"] = False
+        entry.warn(first.number, "gift_card", first["name"])
+    entry.categories = _categories(first)
+    pictured = [row for row in rows if row["picture"]]
+    if all(row["position"].isdecimal() for row in pictured):
+        pictured.sort(key=lambda row: int(row["position"][:9]))
+    entry.pictures = {row["picture"]: row.number for row in pictured}
+    entry.alt_texts = {row["picture"]: line(row["alt"])[:_ALT_CHARS_MAX] for row in rows if "alt" in row.cells}
+    places = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
+    if "currency" in first.columns:  # our own products may have an option for which no variant has a value
+        named = (name for name, cell in first.cells.items() if cell and name.startswith("option "))
+        places = sorted({*places, *(int(name[7:]) for name in named)})
+    sold = _with_variant(rows, places) or [first]
+    if (
+        places[:1] == [1]
+        and not any(row["handle"] or sold[0]["value 1"].lower() != _NO_VALUE for row in sold[1:])
+        and first["option 1"].lower() in ("title", "")
+        and sold[0]["value 1"].lower() in _DEFAULT_VALUES
+    ):
+        places = places[1:]
+    entry.options = tuple(line(first[f"option {at}"]) for at in places)
+    entry.places = tuple(at - 1 for at in places)
+    for row in sold:
+        try:
+            options = tuple(line(row[f"value {at}"]) for at in places)
+            entry.variants.append(_variant(entry, row, options, entries.currency_in(row) or entry.currency))
+        except Refused as refused:
+            entry.refuse(row.number, refused)
+    return entry
+
+
+def _with_variant(rows: list[Row], places: list[int]) -> list[Row]:
+    """Return the rows that have a variant. Some programs repeat a variant, or its price, for each further picture."""
+    sold: list[Row] = []
+    seen: set[tuple[str, ...]] = set()
+    for row in rows:
+        names = (row["sku"], *(row[f"value {at}"] for at in places))
+        is_picture = row["picture"] and (names in seen or (seen and not any(names)))
+        if (any(names) or row["price"]) and not is_picture:
+            sold.append(row)
+            seen.add(names)
+    return sold
+
+
+def _categories(row: Row) -> list[tuple[str, ...]] | None:
+    """Return the categories. The type is the shop's own word, so it wins over Shopify's taxonomy."""
+    if "categories" in row.cells:
+        return entries.paths(row["categories"])
+    name = row.cells.get("type", row.cells.get("taxonomy"))
+    return None if name is None or name == "Uncategorized" else entries.paths(name.replace(",", "\\,"))
+
+
+def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) -> VariantEntry:
+    """Raises `Refused`."""
+    if currency not in MINOR_DIGITS:
+        raise Refused("unknown_currency", currency)
+    fields: dict[str, Any] = given(row, barcode=line, is_active=is_yes, needs_shipping=is_yes)
+    fields |= entries.weight(entry, row, "g")
+    if row["price"]:
+        fields |= {"price": entries.amount(entry, row, "price", currency), "currency": currency}
+    if "former_price" in row.cells:
+        fields["former_price"] = entries.amount(entry, row, "former_price", currency)
+    if "customer_limit" in row.cells:
+        fields["customer_limit"] = int(entries.number(row["customer_limit"] or "0"))
+    if "tax_class" in row.cells:
+        fields["tax_class"] = row["tax_class"] or STANDARD_CLASS
+    elif not is_yes(row["taxable"]):
+        fields["tax_class"] = UNTAXED_CLASS
+    elif row["taxable"]:
+        fields["is_taxed"] = True
+    one = VariantEntry(row.number, line(row["sku"]), options, fields, row.cells.get("variant_picture"))
+    one.lacks_handle = not row["handle"]
+    _read_stock(entry, row, one)
+    return one
+
+
+def _read_stock(entry: Entry, row: Row, one: VariantEntry) -> None:
+    """Exports have a number also for stock that is not counted, so the number alone decides nothing. Raises
+    `Refused`."""
+    one.stock = entries.pieces(entry, row)
+    one.stock_revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0
+    if "tracker" in row.cells or row.cells.get("stock") == "":
+        one.fields["is_counted"] = bool(row["tracker"]) and is_yes(row["tracker"])
+    elif one.stock is not None and "tracker" not in row.columns:
+        one.defaults = {"is_counted": True}
+    is_counted = (one.defaults | one.fields).get("is_counted")
+    if is_counted and row["backorders"].lower() in ("continue", "true"):
+        one.fields["is_counted"], one.defaults = False, {}
+        entry.warn(row.number, "no_backorders")
+    elif is_counted and "stock" not in row.columns:  # Shopify leaves it out if a shop has several locations
+        entry.warn(row.number, "no_stock")

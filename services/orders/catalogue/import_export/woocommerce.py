@@ -1,0 +1,321 @@
+"""Reads WooCommerce's product CSV. WooCommerce translates the header into the shop's language, but not the values.
+
+A simple product has one row. A variable product has a row of its own, and one for each variation. A variation names its
+parent by SKU, or as `id:123`. It takes from the parent what it does not say itself.
+"""
+
+from __future__ import annotations
+
+import html
+import itertools
+import math
+import re
+from typing import Any, Final
+from urllib.parse import unquote
+
+from anyascii import anyascii
+from msgspec.structs import replace
+
+from services.contracts.catalogue.imports import RemarkCode
+from services.contracts.catalogue.products import TEXT_CHARS_MAX
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
+from services.orders.catalogue.import_export import entries
+from services.orders.catalogue.import_export.entries import Entry, Refused, Row, VariantEntry, given, is_yes, line
+
+# Our name of each column, and its names in English, Chinese (simplified, traditional), German, French and Spanish.
+# The main ones also have their Russian names.
+COLUMNS: Final = {
+    "id": "ID|编号|代碼|編號",
+    "type": "Type|类型|類型|Typ|Tipo|Тип",
+    "sku": "SKU|货号|貨號|Artikelnummer|UGS|Артикул",
+    "barcode": "GTIN, UPC, EAN, or ISBN|GTIN|EAN|Barcode|条形码|條碼",
+    "name": "Name|名称|名稱|Nom|Nombre|产品名称|商品名称|商品名稱|Имя",
+    "published": "Published|已发布|发布|已發佈|已發布|Veröffentlicht|Publié|Publicado|Опубликован",
+    "visibility": "Visibility in catalog|Visibility in catalogue|在列表页可见|目錄的可見度|Sichtbarkeit im Katalog"
+    "|Visibilité dans le catalogue|Visibilidad en el catálogo|Видимость в каталоге",
+    "summary": "Short description|简短描述|簡短內容說明|簡短描述|簡短說明"
+    "|Kurzbeschreibung|Description courte|Descripción corta|Краткое описание|Короткое описание",
+    "description": "Description|描述|內容說明|Beschreibung|Descripción|Описание",
+    "sale_starts": "Date sale price starts|促销开始日期|折扣價開始日期|Datum, an dem Angebotspreis beginnt"
+    "|Date de début de promo|Día en que empieza el precio rebajado",
+    "sale_ends": "Date sale price ends|促销截止日期|促销结束日期|折扣價結束日期|Datum, an dem Angebotspreis endet"
+    "|Date de fin de promo|Día en que termina el precio rebajado",
+    "tax_status": "Tax status|税状态|纳税状态|稅金狀態|Steuerstatus|État de la TVA|Estado del impuesto",
+    "tax_class": "Tax class|税类|稅率類別|Steuerklasse|Classe de TVA|Clase de impuesto",
+    "in_stock": "In stock?|有货？|有庫存？|Vorrätig?|En stock ?|¿En inventario?|¿Existencias?|В наличии?",
+    "stock": "Stock|库存|庫存|Bestand|Lager|Lagerbestand|Inventario|Запасы",
+    "backorders": "Backorders allowed?|允许缺货下单|允許無庫存下單嗎|Lieferrückstande erlaubt?"
+    "|Autoriser les commandes de produits en rupture ?|¿Permitir reservas de productos agotados?",
+    "sold_alone": "Sold individually?|单独出售|單獨銷售|Nur einzeln verkaufen?|Vendre individuellement ?"
+    "|¿Vendido individualmente?",
+    "weight": "Weight|重量|Gewicht|Poids|Peso",
+    "sale_price": "Sale price|促销价格|促销价|特價|促銷價|Angebotspreis|Tarif promo|Precio rebajado|Акционная цена",
+    "price": "Regular price|常规售价|常规价格|原价|原價|定價|Regulärer Preis"
+    "|Tarif régulier|Precio normal|Базовая цена|Price|价格|價格",
+    "categories": "Categories|分类|分類|Kategorien|Catégories|Categorías|Категории",
+    "tags": "Tags|标签|標籤|Schlagwörter|Étiquettes|Etiquetas",
+    "pictures": "Images|图片|圖片|Bilder|Imágenes|Изображения",
+    "parent": "Parent|父级|上層|Übergeordnetes Produkt|Superior|Родительский",
+    "currency": "Currency",  # WooCommerce has none
+    "position": "Position|位置|Posición",
+    "brand": "Brands|Brand|品牌|Marken|Marques|Marcas",
+    "option #": "Attribute # name|属性 # 名称|屬性 # 名稱|Attribut # Name|Nom de l'attribut #|Nombre del atributo #",
+    "value #": "Attribute # value(s)|属性 # 值|屬性 # 值|Attribut # Wert(e)|Valeur(s) de l'attribut #"
+    "|Valor(es) del atributo #",
+}
+# WooCommerce writes these columns in the same order in each language. Its newer versions have a barcode after the SKU.
+# A dash is a column that we do not read.
+ORDER: Final = (  # noqa: SIM905
+    "id type sku name published - visibility summary description sale_starts sale_ends tax_status tax_class in_stock "
+    "stock - backorders sold_alone weight - - - - - sale_price price categories tags - pictures - - parent - - - - - "
+    "position"
+).split()
+LOW_STOCK_AT: Final = ORDER.index("stock") + 1  # older versions lack this column
+_UNITS: Final = {"kg": "kg|公斤|千克|кг", "lb": "lbs?|磅", "oz": "oz|盎司", "g": "g|克|公克|г"}
+_TAX_CLASSES: Final = {"": STANDARD_CLASS, "reduced-rate": "reduced", "zero-rate": UNTAXED_CLASS}
+_NOT_SOLD: Final[dict[str, RemarkCode]] = {
+    "grouped": "grouped_product",
+    "external": "external_product",
+    "subscription": "subscription",
+}
+_PLAIN_PRICE: Final = ("price", "价格", "價格")  # a column of this name has what customers pay, also in a sale
+_BACKORDERS: Final = ("1", "notify")
+_COMBINATIONS_MAX: Final = 100  # of a product whose variations take any value. Nobody chooses among more
+
+
+def weight_unit(header: str) -> str:
+    """Return the unit in a header such as `Weight (lbs)`. It is a key of `entries.GRAMS`."""
+    return next((unit for unit, names in _UNITS.items() if re.search(rf"\b({names})\b", header.lower())), "kg")
+
+
+def is_variation(row: Row) -> bool:
+    return "variation" in row["type"].lower() or (bool(row["parent"]) and not row["type"])
+
+
+def entry_of(rows: list[Row], currency: str, unit: str, today: str) -> Entry:
+    """Return the product that these rows describe. `today` is a date such as 2026-01-31."""
+    entry = Entry([row.number for row in rows])
+    parent = next((row for row in rows if not is_variation(row)), None)
+    if parent is None:
+        entry.missing_parent, parent = rows[0]["parent"], Row(rows[0].number, {"id": rows[0]["parent"]})
+    for word, code in _NOT_SOLD.items():
+        if word in parent["type"].lower():
+            entry.refuse_all(Refused(code, parent["name"]))
+            return entry
+    _describe(entry, parent)
+    own = next(filter(None, map(entries.currency_in, rows)), "")
+    entry.currency, entry.says_currency = own or currency, bool(own)
+    variations = sorted((row for row in rows if row is not parent), key=_position)
+    chosen = [_attributes(row) for row in variations]
+    offered = {name: entries.names(values) for name, values in _attributes(parent).items()}
+    entry.options = tuple(dict.fromkeys(name for one in chosen for name in one if one[name] or offered.get(name)))
+    _warn_of_the_rest(entry, parent, variations, offered)
+    for row, values in zip(variations or [parent], chosen or [{}], strict=True):
+        try:
+            variant = _variant(entry, row, parent, entries.currency_in(row) or entry.currency, unit, today)
+        except Refused as refused:
+            entry.refuse(row.number, refused)
+        else:
+            variant.options = tuple(entries.unescaped(values.get(name, "")) for name in entry.options)
+            entry.variants.append(variant)
+    if "variable" in parent["type"].lower() and not variations and not (parent["price"] or parent["sale_price"]):
+        entry.variants = [VariantEntry(parent.number, line(parent["sku"]), (), {})]
+    _share_stock(entry, parent, variations)
+    _fill_any(entry, offered)
+    return entry
+
+
+def _warn_of_the_rest(entry: Entry, parent: Row, variations: list[Row], offered: dict[str, tuple[str, ...]]) -> None:
+    """Name the values for which the catalogue has no place, although it reads their columns."""
+    if variations and parent["sku"]:
+        entry.warn(parent.number, "no_place", parent["sku"])
+    for name, values in offered.items():
+        if values and name not in entry.options:
+            entry.warn(parent.number, "no_place", f"{name}: {', '.join(values)}")
+    for row in variations:
+        if row["description"] not in ("", parent["description"]):
+            entry.warn(row.number, "no_place", row["description"])
+
+
+def _describe(entry: Entry, row: Row) -> None:
+    entry.foreign_id = row["id"] or f"{row['sku']} {row['twin']}"
+    entry.fields = given(row, name=_name, tags=lambda cell: entries.names(_name(cell)))
+    if "brand" in row.cells:
+        entry.fields["brand"] = ", ".join(path[-1] for path in entries.paths(_name(row["brand"])))
+    if "summary" in row.cells or "description" in row.cells:
+        entry.fields["description"] = "\n".join(map(_paragraphs, filter(None, [row["summary"], row["description"]])))
+        entry.lone_text = (
+            "description" if "summary" not in row.cells else "" if "description" in row.cells else "summary"
+        )
+    if "published" in row.cells:
+        entry.fields["is_active"] = is_yes(row["published"]) and row["published"] != "2"  # 2 waits for a review
+    if row["visibility"] == "hidden":
+        entry.fields["is_active"] = False
+        entry.warn(row.number, "hidden_product", row["name"])
+    if "categories" in row.cells:
+        entry.categories = [tuple(map(_name, path)) for path in entries.paths(row["categories"])]
+    if "pictures" in row.cells:
+        entry.pictures = dict.fromkeys(_pictures(row), row.number)
+
+
+def _name(cell: str) -> str:
+    """Return a name as people read it. WordPress stores `&` as `&amp;`."""
+    return line(re.sub(r"&#?\w+;", lambda found: html.unescape(found[0]), cell))
+
+
+def _paragraphs(cell: str) -> str:
+    """Return a description as HTML. WordPress makes the paragraphs only when it shows the text."""
+    text = re.sub(r"(?:\r?\n)?(?<!\\)\\n|\r\n", "\n", cell).replace("\\\\n", "\\n")
+    blocks = [block.strip() for block in text.split("\n\n") if block.strip()]
+    has_layout = re.compile(r"</?(p|div|ul|ol|li|table|tr|td|h[1-6]|blockquote|script|style)\b", re.IGNORECASE).search
+    return "\n".join(one if has_layout(one) else "<p>" + one.replace("\n", "<br>") + "</p>" for one in blocks)
+
+
+def _pictures(row: Row) -> list[str]:
+    """Return the addresses or file names in a row. An address may have commas of its own."""
+    separator = r",\s+|,(?=https?://)" if "://" in row["pictures"] else ","
+    return [entries.unescaped(part) for part in re.split(rf"(?<!\\)(?:{separator})", row["pictures"]) if part.strip()]
+
+
+def _position(row: Row) -> int:
+    return int(row["position"][:9]) if row["position"].isdecimal() else 0
+
+
+def _attributes(row: Row) -> dict[str, str]:
+    named = (name for name, cell in row.cells.items() if cell and name.startswith("option "))
+    return {_name(row[name]): _name(row[name.replace("option", "value")]) for name in named}
+
+
+def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, today: str) -> VariantEntry:
+    """Raises `Refused`."""
+    if currency not in MINOR_DIGITS:
+        raise Refused("unknown_currency", currency)
+    fields = given(row, barcode=line) | _prices(entry, row, currency, today) | entries.weight(entry, row, unit)
+    one = VariantEntry(row.number, line(row["sku"]), (), fields, defaults=entries.weight(entry, parent, unit))
+    if "sale_price" in row.cells and not row["price"]:
+        one.lone_price = "sale"
+    elif "sale_price" not in row.cells and row["price"] and row.columns["price"].strip().lower() not in _PLAIN_PRICE:
+        one.lone_price = "regular"
+    if row["type"]:
+        fields["needs_shipping"] = "virtual" not in row["type"].lower()
+    name = (parent if row["tax_class"] == "parent" else row).cells.get("tax_class")
+    if name is not None and name != "parent":
+        fields["tax_class"] = _TAX_CLASSES.get(name) or _tax_class(name)
+    if parent["tax_status"] in ("none", "shipping"):
+        fields["tax_class"] = UNTAXED_CLASS
+    elif parent["tax_status"] == "taxable" and "tax_class" not in fields:
+        fields["is_taxed"] = True
+    if parent["sold_alone"] == "1":
+        fields["customer_limit"] = 1
+    if row is not parent and "published" in row.cells:  # the variations of a draft have -1 as well
+        fields["is_active"] = is_yes(row["published"]) or row["published"] == "-1"
+    one.stock = None if row["stock"] == "parent" else entries.pieces(entry, row)
+    if one.stock is not None:
+        fields["is_counted"] = _is_counted(entry, row)
+    elif not is_yes(row["in_stock"]):
+        one.stock, fields["is_counted"] = 0, True
+    elif row.cells.get("stock") == "":
+        fields["is_counted"] = False
+    if "downloadable" in row["type"]:
+        entry.warn(row.number, "no_downloads", row["name"])
+    if row is not parent:
+        one.picture = next(iter(_pictures(row)), None)
+    return one
+
+
+def _is_counted(entry: Entry, row: Row) -> bool:
+    """Return whether sales stop when the stock of this row is gone."""
+    if row["backorders"] in _BACKORDERS:
+        entry.warn(row.number, "no_backorders")
+    return row["backorders"] not in _BACKORDERS
+
+
+def _tax_class(name: str) -> str:
+    """Return the name of a class in small Latin letters. WordPress writes other scripts as `%e9%9b%b6`."""
+    return "-".join(re.findall("[a-z0-9]+", anyascii(unquote(name)).lower()))[:32].strip("-") or STANDARD_CLASS
+
+
+def _prices(entry: Entry, row: Row, currency: str, today: str) -> dict[str, Any]:
+    """Return the prices that are valid today. Raises `Refused`."""
+    if not row["price"] and not row["sale_price"]:
+        return {}
+    regular, sale = (entries.amount(entry, row, column, currency) for column in ("price", "sale_price"))
+    starts, ends = _date(row["sale_starts"]), _date(row["sale_ends"])
+    has_sale = bool(row["sale_price"]) and (not row["price"] or sale < regular) and today <= (ends or today)
+    is_unknown = bool(row["sale_starts"] and not starts) or bool(row["sale_ends"] and not ends)
+    if has_sale and regular and not sale:
+        has_sale = False
+        entry.warn(row.number, "free_sale", row["sale_price"])
+    elif has_sale and is_unknown:
+        entry.warn(row.number, "value_left_out", f"{row['sale_price']} ({row['sale_starts']} … {row['sale_ends']})")
+    elif has_sale and (ends or starts > today):
+        entry.warn(row.number, "sale_dates", f"{row['sale_starts']} … {row['sale_ends']}")
+    if has_sale and starts <= today and not is_unknown:
+        return {"price": sale, "former_price": regular, "currency": currency}
+    ended = {"former_price": 0} if "sale_price" in row.cells else {}
+    return {"price": regular, "currency": currency, **ended} if row["price"] else {}
+
+
+def _date(cell: str) -> str:
+    """Return a date as 2026-01-31, or an empty text. A spreadsheet may have rewritten it."""
+    found = re.match(r"(\d{1,4})([-/.])(\d{1,2})\2(\d{1,4})", re.sub("[年月]", "-", cell))
+    if found is None:
+        return ""
+    year, month, day = int(found[1]), int(found[3]), int(found[4])
+    if len(found[1]) < 4:
+        year, day = day % 100 + 2000, year
+        if found[2] == "/" and day <= 12:  # the month comes first in the United States
+            month, day = day, month
+    return f"{year:04}-{month:02}-{day:02}"
+
+
+def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
+    """Divide the stock of a parent among the variations that have none of their own. So no piece is sold twice."""
+    sharing = [variant for variant in entry.variants if variant.stock is None]
+    if not (variations and sharing and parent["stock"]):
+        return
+    try:
+        each, left = divmod(entries.pieces(entry, parent) or 0, len(sharing))
+    except Refused as refused:
+        entry.refuse_all(refused)
+        return
+    entry.warn(parent.number, "shared_stock", parent["stock"])
+    for at, variant in enumerate(sharing):
+        variant.stock, variant.is_stock_shared = each + (at < left), True
+        variant.fields["is_counted"] = _is_counted(entry, parent)
+
+
+def _fill_any(entry: Entry, offered: dict[str, tuple[str, ...]]) -> None:
+    """Replace each variation that takes any value of an option. It becomes a variant for each value. They divide its
+    stock, and the first one keeps the SKU. If these would be too many, it stays one variant, whose value lists them
+    all. That one is not for sale, because an order would not say which value is meant."""
+    choices = [
+        [(value,) if value else offered.get(name, ()) for name, value in zip(entry.options, one.options, strict=True)]
+        for one in entry.variants
+    ]
+    is_few = sum(math.prod(map(len, one)) for one in choices) <= _COMBINATIONS_MAX
+    taken, filled = {one.options for one in entry.variants}, []
+    for one, values in zip(entry.variants, choices, strict=True):
+        free = [options for options in itertools.product(*values) if options not in taken] if is_few else []
+        if all(one.options):
+            filled.append(one)
+        elif free:
+            entry.warn(one.row, "any_value", one.sku)
+            if one.stock and len(free) > 1:
+                entry.warn(one.row, "shared_stock", str(one.stock))
+            taken.update(free)
+            for at, options in enumerate(free):
+                added = [value for value, own in zip(options, one.options, strict=True) if not own]
+                sku = "-".join([one.sku, *added]) if at and one.sku else one.sku
+                stock = None if one.stock is None else one.stock // len(free) + (at < one.stock % len(free))
+                filled.append(replace(one, sku=sku, options=options, stock=stock, unfilled=one))
+        else:
+            if any(len(some) > 1 for some in values):
+                entry.warn(one.row, "any_value_kept", one.sku)
+                one.fields.pop("is_active", None)
+                one.defaults["is_active"] = False
+            filled.append(
+                replace(one, options=tuple(", ".join(some)[:TEXT_CHARS_MAX] for some in values), unfilled=one)
+            )
+    entry.variants = filled

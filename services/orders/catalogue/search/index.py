@@ -1,0 +1,295 @@
+"""An inverted index of all products, in memory. It does no I/O: `search.py` fills it and keeps it fresh.
+
+Each product has a small number, its slot. A set of products is a compressed bitmap of slots. So a search for a common
+word costs about as much as one for a rare word, and the count of its results is free.
+
+Relevance is the sum over the words of a search. Each word counts once, by the best place in which a product has it: the
+name, then a label (brand, tag, option value, category, a part of a SKU), then the description. A whole word counts more
+than a beginning. A product with exactly the SKU or barcode that was typed comes first.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, Final, Generic, NamedTuple, TypeVar
+
+from msgspec import Struct
+from pyroaring import BitMap
+from sortedcontainers import SortedKeyList, SortedList
+
+from services.contracts.catalogue.product_lists import Sort
+from services.orders.catalogue.descriptions import plain_text
+from services.orders.catalogue.search.words import Analyser, Wanted, code_of, words_of
+from services.orders.records.products import Product, Variant
+
+K = TypeVar("K", str, int)
+Key = tuple[int, str, int]  # the place of a product in a list: a number or a text to sort by, and then its id
+
+# Of a description, and of all labels together: two pages. A longer text would hold up the process for too long.
+TEXT_CHARS_MAX: Final = 5000
+# A beginning stands for at most this many words, and as many numbers. "4" begins all barcodes of a German shop.
+EXPANSIONS_MAX: Final = 1000
+_DESCRIPTION_BEGINNING_MIN: Final = 4  # letters. Otherwise `red` would find each text with "reduced"
+_SORTED_MAX: Final = 1000  # at most 1,000 results are sorted. More are picked from the sorted list of all products
+_SORT_CHARS_MAX: Final = 100  # of a name. They stand in a cursor, which has room for 512 bytes
+_LAST: Final = "\U0010ffff"
+# The relevance of a whole word, and that of a beginning.
+_IN_NAME: Final = (8, 5)
+_IN_LABEL: Final = (4, 3)
+_IN_DESCRIPTION: Final = (2, 1)
+_EXACT_CODE: Final = 1000  # more than all words of a search together
+
+
+class Entry(Struct, frozen=True, gc=False):
+    """A product as a list shows it. `sku`, `price` and `former_price` are those of its cheapest variant.
+    `counted_skus` is None if a variant needs no stock. Variants that are not for sale count only if no other is."""
+
+    id: int
+    handle: str
+    name: str
+    sort_name: str
+    currency: str
+    sku: str
+    price: int
+    former_price: int
+    highest_price: int
+    variants: int
+    counted_skus: tuple[str, ...] | None
+    picture: str
+    is_active: bool
+
+
+_KEYS: Final[Mapping[Sort, Callable[[Entry], Key]]] = {
+    Sort.NAME: lambda entry: (0, entry.sort_name, entry.id),
+    Sort.PRICE: lambda entry: (entry.price, "", entry.id),
+    Sort.PRICE_DESCENDING: lambda entry: (-entry.price, "", entry.id),
+    Sort.NEWEST: lambda entry: (0, "", -entry.id),  # ids grow with time
+}
+
+
+class Place(NamedTuple):
+    """The place of a product in a sorted list. It stays valid while products come and go."""
+
+    relevance: int
+    key: Key
+
+
+class Postings(Generic[K]):
+    """The slots that have each key. Most keys, such as barcodes, have one slot, and need no bitmap."""
+
+    def __init__(self) -> None:
+        self._slots: dict[K, int | BitMap] = {}
+        self._keys = SortedList()
+
+    def change(self, slot: int, before: set[K], after: set[K]) -> None:
+        """Give a slot the keys `after`. It must have the keys `before`."""
+        known = self._slots
+        for key in after - before:
+            slots = known.get(key)
+            if isinstance(slots, BitMap):
+                slots.add(slot)
+            elif slots is not None:
+                known[key] = BitMap((slots, slot))
+            else:
+                known[key] = slot
+                self._keys.add(key)
+        for key in before - after:
+            slots = known[key]
+            if isinstance(slots, BitMap) and len(slots) > 1:
+                slots.remove(slot)
+            else:
+                del known[key]
+                self._keys.remove(key)
+
+    def having(self, keys: Iterable[K]) -> BitMap:
+        """Return the slots that have one of the keys."""
+        found = [slots for slots in map(self._slots.get, keys) if slots is not None]
+        single = BitMap([slot for slot in found if isinstance(slot, int)])
+        return BitMap.union(single, *[slots for slots in found if isinstance(slots, BitMap)])
+
+    def between(self, lowest: K | None, highest: K | None) -> Iterator[K]:
+        """Iterate over the keys from `lowest` to `highest`, both included. A bound may be None."""
+        keys: Iterator[K] = self._keys.irange(lowest, highest)
+        return keys
+
+
+class Terms(Postings[str]):
+    """The slots that have each term."""
+
+    def beginning_with(self, beginning: str) -> BitMap:
+        """Return the slots with a term that begins so. Terms that go on with a digit have their own limit, so that
+        thousands of SKUs such as `ts0001` do not hide `tshirt`."""
+        ranges = (beginning, beginning + "9" + _LAST), (beginning + ":", beginning + _LAST)  # ":" follows "9"
+        return self.having(term for one in ranges for term in islice(self.between(*one), EXPANSIONS_MAX))
+
+
+class Found(NamedTuple):
+    """The slots that a text finds. `by_relevance` divides them by their relevance."""
+
+    slots: BitMap
+    by_relevance: dict[int, BitMap]
+
+
+class SearchIndex:
+    """`all` and `active` are the slots of all products, and of those that are for sale. Do not change them."""
+
+    def __init__(self, analyser: Analyser) -> None:
+        self._analyser = analyser
+        self._slots: dict[int, int] = {}  # by the product's id
+        self._entries: dict[int, Entry] = {}  # by slot
+        self.all, self.active = BitMap(), BitMap()
+        self._names, self._labels, self._descriptions, self._codes = Terms(), Terms(), Terms(), Terms()
+        self.currencies, self.categories, self.prices = Postings[str](), Postings[int](), Postings[int]()
+        self._sorted = {sort: SortedKeyList(key=self._key_of_slot(sort)) for sort in _KEYS}
+        self._category_ids: dict[int, int] = {}  # by a slot of their own
+        self._category_terms = Terms()
+
+    def change(self, before: Product | None, after: Product | None) -> None:
+        """Add, replace or remove a product. `before` must be the product as the index has it."""
+        product = after or before
+        if product is None:
+            return
+        slot = self._slots.setdefault(product.id, len(self._slots))
+        kinds: tuple[tuple[Postings[Any], Callable[[Product], set[Any]]], ...] = (
+            (self._names, lambda one: self._analyser.terms_of_name(one.name)),
+            (self._labels, self._terms_of_labels),
+            (self._descriptions, self._terms_of_description),
+            (self._codes, _codes_of),
+            (self.currencies, lambda one: {one.currency}),
+            (self.categories, lambda one: set(one.category_ids)),
+            (self.prices, lambda one: {variant.price for variant in _shown_variants(one)}),
+        )
+        for postings, keys_of in kinds:
+            postings.change(slot, keys_of(before) if before else set(), keys_of(after) if after else set())
+        if before is not None:
+            for slots in (*self._sorted.values(), self.all, self.active):
+                slots.discard(slot)
+            del self._entries[slot]
+        if after is not None:
+            entry = self._entries[slot] = _entry_of(after)
+            for slots in (*self._sorted.values(), self.all, *([self.active] if entry.is_active else [])):
+                slots.add(slot)
+
+    def name_categories(self, names: Mapping[int, str]) -> None:
+        """Set the text by which each category is found, by its id."""
+        self._category_ids, self._category_terms = dict(enumerate(names)), Terms()
+        for slot, name in enumerate(names.values()):
+            self._category_terms.change(slot, set(), self._analyser.terms(name))
+
+    def find(self, text: str, among: BitMap) -> Found:
+        """Return those of the slots `among` that have all words of a text, or a SKU or barcode that begins with it."""
+        levels = self._with_words(self._analyser.wanted(text), among)
+        if not levels and not text.isascii():
+            levels = self._with_words(self._analyser.wanted(text, single_characters=True), among)
+        if not levels:
+            apart = self._analyser.apart(text, lambda term: self._names.having([term]).intersect(among))
+            levels = self._with_words(self._analyser.wanted(apart), among)
+        found = BitMap().union(*levels.values())
+        if code := code_of(text):
+            exact = self._codes.having([code]) & among
+            levels = {relevance: slots - exact for relevance, slots in levels.items()}
+            # A mere word is not looked for in SKUs: `hat` would find the SKU "HATCHET-1".
+            begun = BitMap() if code.isalpha() else self._codes.beginning_with(code) & among
+            levels |= {_EXACT_CODE: exact, 0: begun - found - exact}
+            found |= begun | exact
+        return Found(found, levels)
+
+    def in_order(self, found: Found, sort: Sort, after: Place | None) -> Iterator[tuple[Place, Entry]]:
+        """Iterate over the products that come after a place. The index must not change meanwhile."""
+        levels = found.by_relevance if sort is Sort.RELEVANCE else {0: found.slots}
+        sort = Sort.NAME if sort is Sort.RELEVANCE else sort
+        ordered = self._sorted[sort]
+        for relevance in sorted(levels, reverse=True):
+            if after is not None and relevance > after.relevance:
+                continue
+            slots = levels[relevance] & found.slots
+            is_few = len(slots) <= _SORTED_MAX
+            candidates = sorted(slots, key=ordered.key) if is_few else ordered
+            start = 0
+            if after is not None and relevance == after.relevance:
+                start = bisect_right(candidates, after.key, key=ordered.key)
+            for slot in candidates[start:] if is_few else filter(slots.__contains__, ordered.islice(start)):
+                yield Place(relevance, ordered.key(slot)), self._entries[slot]
+
+    def _with_words(self, words: list[Wanted], among: BitMap) -> dict[int, BitMap]:
+        """Return the slots that have all required words, by their relevance."""
+        levels = {0: among} if words else {}
+        for word in words:
+            weights, seen = [], BitMap()
+            for weight, slots in sorted(self._places_of(word), key=lambda place: -place[0]):
+                weights.append((weight, slots - seen))
+                seen |= slots
+            if not word.is_required:
+                weights.append((0, among - seen))
+            raised: defaultdict[int, BitMap] = defaultdict(BitMap)
+            for weight, slots in weights:
+                for relevance, earlier in levels.items() if slots else ():
+                    if both := earlier & slots:
+                        raised[relevance + weight] |= both
+            levels = dict(raised)
+            if not levels:
+                break
+        return levels
+
+    def _places_of(self, word: Wanted) -> Iterator[tuple[int, BitMap]]:
+        """Yield the slots that have a word in each kind of place, with the weight of that place."""
+        for terms, (whole, begun) in (
+            (self._names, _IN_NAME),
+            (self._labels, _IN_LABEL),
+            (self._category_terms, _IN_LABEL),
+            (self._descriptions, _IN_DESCRIPTION),
+        ):
+            places = [(whole, terms.having(word.whole))]
+            for beginning in word.beginnings:
+                is_short = beginning.isascii() and len(beginning) < _DESCRIPTION_BEGINNING_MIN
+                if not (is_short and terms is self._descriptions):
+                    places.append((begun, terms.beginning_with(beginning)))
+            for weight, slots in places:
+                if terms is self._category_terms:
+                    slots = self.categories.having(map(self._category_ids.__getitem__, slots))
+                yield weight, slots
+
+    def _terms_of_labels(self, product: Product) -> set[str]:
+        values = dict.fromkeys(value for variant in _shown_variants(product) for value in variant.options)
+        terms = self._analyser.terms(" ".join((product.brand, *values, *product.tags))[:TEXT_CHARS_MAX])
+        return terms.union(words_of(" ".join(variant.sku for variant in product.variants)))
+
+    def _terms_of_description(self, product: Product) -> set[str]:
+        # Tags seldom take more than three quarters of a description.
+        text = plain_text(product.description[: 4 * TEXT_CHARS_MAX])
+        return self._analyser.terms(text[:TEXT_CHARS_MAX])
+
+    def _key_of_slot(self, sort: Sort) -> Callable[[int], Key]:
+        key, entries = _KEYS[sort], self._entries
+        return lambda slot: key(entries[slot])
+
+
+def _shown_variants(product: Product) -> tuple[Variant, ...]:
+    return tuple(variant for variant in product.variants if variant.is_active) or product.variants
+
+
+def _codes_of(product: Product) -> set[str]:
+    return {code_of(code) for variant in product.variants for code in (variant.sku, variant.barcode) if code}
+
+
+def _entry_of(product: Product) -> Entry:
+    variants = _shown_variants(product)
+    cheapest = min(variants, key=lambda variant: variant.price)
+    return Entry(
+        id=product.id,
+        handle=product.handle,
+        name=product.name,
+        sort_name=" ".join(words_of(product.name))[:_SORT_CHARS_MAX],
+        currency=product.currency,
+        sku=cheapest.sku,
+        price=cheapest.price,
+        former_price=cheapest.former_price if cheapest.former_price > cheapest.price else 0,
+        highest_price=max(variant.price for variant in variants),
+        variants=len(variants),
+        counted_skus=tuple(one.sku for one in variants) if all(one.is_counted for one in variants) else None,
+        picture=product.pictures[0].hash if product.pictures else "",
+        is_active=product.is_active and cheapest.is_active,
+    )

@@ -1,0 +1,256 @@
+"""Lists of products: by words, category, price and stock, with a count and an order.
+
+Each process has an index of all products in its memory (`index.py`). It reads them when it starts, and then
+follows their changes with a watch. So the store has no index records, and a sale pays nothing for the search.
+
+A list is never stale. Each transaction that writes a product also writes the key `PRODUCTS_CHANGED`. A search reads the
+revision of this key, and waits until the index has reached it.
+
+Stock changes with each sale, so it is not in the index. A page reads the stock of its own products, and of at most
+`VARIANTS_READ_MAX` variants. If that is not enough, the page has fewer products, and its cursor continues after them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from itertools import islice
+from typing import Annotated, Final
+
+import msgspec
+import structlog
+from msgspec import Meta
+from pyroaring import BitMap
+
+import kvstore
+from services.contracts.catalogue.product_lists import (
+    SEARCH_CHARS_MAX,
+    CategoryCount,
+    ProductList,
+    ProductSummary,
+    Sort,
+)
+from services.orders.catalogue.categories import Categories, Tree
+from services.orders.catalogue.search.index import Entry, Found, Place, SearchIndex
+from services.orders.catalogue.search.words import Analyser
+from services.orders.records.products import (
+    PRODUCTS,
+    PRODUCTS_CHANGED,
+    Currency,
+    Price,
+    Product,
+    decode_product,
+    on_hand_key,
+)
+from services.shared.api.paging import PageQuery, after_cursor, cursor_of
+from services.shared.problems import Problem, parameter_problem
+from services.shared.store.ids import Id
+from services.shared.store.records import body_of, read_keys, revision_of
+
+log = structlog.get_logger()
+
+VARIANTS_READ_MAX: Final = 1000  # for one page: one request to the store, and room for 24 products with 40 variants
+WAIT_S: Final = 5.0  # for the index. Then the caller is asked to try again, before its own time is over
+_MENU_LEVEL_MAX: Final = 200  # categories below one parent. Nobody reads more, and the others are found by their names
+_SLICE_S: Final = 0.002  # of work on the index, after which other requests get a turn
+_OUTAGE_S: Final = 3600.0  # the watch outlasts such an outage of the store, so the index need not be filled again
+_PAUSE_S: Final = 0.5  # after a failure of the store: about as long as an election
+
+Words = Annotated[
+    str,
+    Meta(
+        min_length=1,
+        max_length=SEARCH_CHARS_MAX,
+        examples=["blue mugs"],
+        description="Words or their beginnings, a SKU, or a barcode. A product must have each word in its name, "
+        "description, brand, tags, categories, option values or SKUs. Endings, capitals, accents and hyphens do not "
+        "matter.",
+    ),
+]
+InStock = Annotated[bool, Meta(description="True finds products that can be sold now, false the others.")]
+IsActive = Annotated[bool, Meta(description="For staff. Customers see only active products.")]
+
+
+class ProductsQuery(PageQuery, frozen=True):
+    """The conditions of a search. A product must meet all that are given. A category includes those below it. One
+    variant must have a price within the bounds. Prices are in minor units, so give `currency` with them."""
+
+    q: Words | None = None
+    category: Id | None = None
+    currency: Currency | None = None
+    min_price: Price | None = None
+    max_price: Price | None = None
+    in_stock: InStock | None = None
+    is_active: IsActive | None = None
+    sort: Sort = Sort.RELEVANCE
+
+
+class ProductSearch:
+    """Finds products. One per process, in which `run` must be running. `language` chooses the stemmer.
+
+    `was_filled` is set when the index is first complete, and stays set. A later refill may hit all processes at once,
+    as after a restore. If none of them were ready then, the shop could not sell either."""
+
+    def __init__(self, store: kvstore.Client, categories: Categories, language: str) -> None:
+        self._store = store
+        self._categories = categories
+        self._analyser = Analyser(language)
+        self._index = SearchIndex(self._analyser)
+        self._revision = -1  # up to which the index has all changes, or -1 while it is being filled
+        self._has_advanced = asyncio.Condition()
+        self.was_filled = asyncio.Event()
+        self._slice_ends_s = 0.0
+        self._tree: Tree | None = None  # whose names the index has
+
+    async def page(self, query: ProductsQuery, *, is_staff: bool) -> ProductList:
+        """Return a page of the products that meet the query. Customers get only active products. Raises `Problem`:
+        `invalid_parameter` if the cursor is not valid, `search_not_ready`."""
+        after = _place_of(query.starting_after)
+        changed, tree = await asyncio.gather(self._store.get(PRODUCTS_CHANGED), self._categories.tree())
+        await self._reach(revision_of(changed))
+        self._use(tree)
+        index = self._index
+        found = self._find(query, is_staff)
+        menu = list(self._menu(tree, found.slots, query.category))
+        if query.category is not None:
+            found = Found(found.slots & self._in_category(tree, query.category), found.by_relevance)
+        ordered = index.in_order(found, query.sort, after)
+        examined, has_more = _affordable(islice(ordered, query.limit + 1) if query.in_stock is None else ordered)
+        skus = [sku for _, entry in examined for sku in entry.counted_skus or ()]
+        levels = iter(await read_keys(self._store, map(on_hand_key, skus)))
+        shown: list[ProductSummary] = []
+        for place, entry in examined:
+            available = None
+            if entry.counted_skus is not None:
+                available = sum(int(level.value) for level in islice(levels, len(entry.counted_skus)) if level)
+            if query.in_stock in (None, available != 0):
+                if len(shown) == query.limit:
+                    has_more = True
+                    break
+                shown.append(body_of(ProductSummary, entry, available=available))
+            after = place
+        cursor = cursor_of(msgspec.msgpack.encode(after)) if has_more else None
+        return ProductList(shown, has_more, cursor, len(found.slots) if query.in_stock is None else None, menu)
+
+    def _find(self, query: ProductsQuery, is_staff: bool) -> Found:
+        """Return the products that meet all conditions but those on category and stock."""
+        index = self._index
+        slots = (index.all if is_staff else index.active).copy()
+        if query.is_active is not None:
+            slots = slots & index.active if query.is_active else slots - index.active
+        if query.currency is not None:
+            slots &= index.currencies.having([query.currency])
+        if query.min_price is not None or query.max_price is not None:
+            slots &= index.prices.having(index.prices.between(query.min_price, query.max_price))
+        return Found(slots, {0: slots}) if query.q is None else index.find(query.q, slots)
+
+    # --- categories ---------------------------------------------------------------------------------------------------
+
+    def _use(self, tree: Tree) -> None:
+        if tree is self._tree:
+            return
+        self._tree = tree
+        self._index.name_categories({one: " ".join(each.name for each in tree.path(one)) for one in tree.by_id})
+
+    def _in_category(self, tree: Tree, category_id: int) -> BitMap:
+        return self._index.categories.having(tree.below(category_id) if category_id in tree.by_id else ())
+
+    def _menu(self, tree: Tree, slots: BitMap, chosen: int | None) -> Iterator[CategoryCount]:
+        opened = {one.id for one in tree.path(chosen or 0)}
+
+        def level(parent_id: int, depth: int) -> Iterator[CategoryCount]:
+            listed = 0
+            for child in tree.children(parent_id):
+                if child in opened or listed < _MENU_LEVEL_MAX:
+                    count = slots.intersection_cardinality(self._in_category(tree, child))
+                    if count or child in opened:
+                        listed += 1
+                        yield CategoryCount(child, tree.by_id[child].name, depth, count)
+                if child in opened:
+                    yield from level(child, depth + 1)
+
+        return level(0, 0)
+
+    # --- keeping the index fresh --------------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Fill the index, and follow all changes of products. It goes on after failures of the store."""
+        while True:
+            try:
+                await self._fill()
+                self.was_filled.set()
+                await self._follow()
+            except kvstore.KvError as error:  # the changes may be forgotten, or the store may be a restored one
+                log.warning("the search cannot follow the products, and reads them again", code=error.code)
+            self._revision = -1
+            await asyncio.sleep(_PAUSE_S)
+
+    async def _fill(self) -> None:
+        self._index, self._tree = SearchIndex(self._analyser), None
+        revision = (await self._store.range(PRODUCTS_CHANGED)).revision
+        if revision:  # otherwise the store is empty, and 0 would mean the newest revision
+            async for record in self._store.scan(prefix=PRODUCTS, revision=revision):
+                await self._change(None, record)
+        await self._advance(revision)
+
+    async def _follow(self) -> None:
+        start, end, first = PRODUCTS_CHANGED, kvstore.prefix_end(PRODUCTS), self._revision + 1
+        async with self._store.watch(start, end, from_revision=first, prev=True, timeout=_OUTAGE_S) as watch:
+            async for events in watch.revisions():
+                for event in events:
+                    if event.key.startswith(PRODUCTS):
+                        await self._change(event.prev, event.record)
+                await self._advance(events[0].revision)
+
+    async def _change(self, before: kvstore.Record | None, after: kvstore.Record | None) -> None:
+        self._index.change(_product_in(before), _product_in(after))
+        if time.monotonic() > self._slice_ends_s:
+            await asyncio.sleep(0)
+            self._slice_ends_s = time.monotonic() + _SLICE_S
+
+    async def _advance(self, revision: int) -> None:
+        async with self._has_advanced:
+            self._revision = revision
+            self._has_advanced.notify_all()
+
+    async def _reach(self, revision: int) -> None:
+        """Wait until the index has all changes up to a revision. Raises `Problem` `search_not_ready`."""
+        try:
+            async with asyncio.timeout(WAIT_S), self._has_advanced:
+                await self._has_advanced.wait_for(lambda: self._revision >= revision)
+        except TimeoutError:
+            raise Problem("search_not_ready", "This process is still reading the products: try again") from None
+
+
+def _product_in(record: kvstore.Record | None) -> Product | None:
+    """Return the product in a record. A damaged record counts as none, so that it cannot stop all lists."""
+    if record is None:
+        return None
+    try:
+        return decode_product(record.value)
+    except msgspec.DecodeError as error:
+        log.error("the search leaves out a damaged product", key=repr(record.key), error=str(error))
+        return None
+
+
+def _affordable(ordered: Iterator[tuple[Place, Entry]]) -> tuple[list[tuple[Place, Entry]], bool]:
+    """Return the first products, as many as a page may read the stock of, and whether there are more."""
+    taken: list[tuple[Place, Entry]] = []
+    variants = 0
+    for place, entry in ordered:
+        variants += entry.variants
+        if taken and variants > VARIANTS_READ_MAX:
+            return taken, True
+        taken.append((place, entry))
+    return taken, False
+
+
+def _place_of(cursor: str | None) -> Place | None:
+    """Return the place in a cursor. Raises `Problem` `invalid_parameter`."""
+    if cursor is None:
+        return None
+    try:
+        return msgspec.msgpack.decode(after_cursor(cursor)[:-1], type=Place)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        raise parameter_problem("starting_after", "invalid_cursor", "This is not the next_cursor of a page") from None

@@ -1,0 +1,57 @@
+"""The budget for emails about unpaid orders. Anybody can cause them, to any mailbox, and unwanted emails cost the shop
+the reputation that also carries its receipts and password resets.
+
+The shop sends at most `Budget.emails_per_hour` of them. An unproved mailbox gets at most `UNPROVED_MAX` of those a day.
+
+| key, after `orders/` | holds nothing: its version is the number of emails. A lease deletes it |
+|---|---|
+| `budget/emails/{hour}` | of the shop |
+| `mailbox/{pseudonym}/{day}` | to one mailbox |
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import kvstore
+from services.contracts.email_addresses import inbox_of
+from services.orders.checkout.budget import BUDGET_KEY, budget_in
+from services.orders.records.alerts import Alarm, raise_alarm
+from services.orders.records.orders import Order
+from services.orders.rules.notifications import OrderMail
+from services.shared.store.ids import now_ms
+from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+
+HOUR_MS: Final = 3600_000
+UNPROVED_MAX: Final = 10  # one for each order of a guest who tries hard
+_DAY_MS: Final = 24 * HOUR_MS
+_BY_STRANGERS: Final = (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE, OrderMail.CANCELLED, OrderMail.EXPIRED)
+
+
+def is_counted(order: Order, kind: OrderMail) -> bool:
+    """Return whether a stranger could have caused this email at no cost."""
+    return kind in _BY_STRANGERS and not order.captured
+
+
+class MailBudget:
+    """Counts emails. One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._lease = SharedLease(store, _DAY_MS / 1000, HOUR_MS / 1000)
+
+    async def take(self, order: Order, email: str) -> bool:
+        """Count an email about an unpaid order, and return whether it may be sent. Raises `KvError`."""
+        of_shop = b"orders/budget/emails/%d" % (now_ms() // HOUR_MS)
+        limits = {of_shop: budget_in(await self._store.get(BUDGET_KEY)).emails_per_hour}
+        if not order.is_proved:
+            mailbox = await personal_data(self._store, Service.ORDERS).pseudonym(f"mailbox {inbox_of(email)}")
+            limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNPROVED_MAX
+        lease = await self._lease.take()
+        few = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
+        result = await self._store.txn(few, [kvstore.Put(key, b"", lease=lease) for key in limits])
+        if not result.succeeded:
+            await raise_alarm(self._store, Alarm.UNPAID_MAILS)
+        return result.succeeded

@@ -1,0 +1,46 @@
+"""The seller's details and the legal texts, as the confirmation of an order has them."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final, NamedTuple
+
+import kvstore
+from services.contracts.invoices import Invoicing
+from services.contracts.shop import FRESH_S, TextName
+from services.orders.records.invoices import SETTINGS_KEY, decode_settings
+from services.orders.records.settings import read_text
+from services.shared.emails.mailers import Attachment
+
+# They are attached, and not linked: the shop does not keep a text that it replaces, and the customer has to.
+_ATTACHED: Final = (TextName.TERMS, TextName.RETURNS, TextName.IMPRINT)
+
+
+class Papers(NamedTuple):
+    """`invoicing` has the seller's details, if the shop has given them."""
+
+    invoicing: Invoicing | None = None
+    attachments: tuple[Attachment, ...] = ()
+
+
+class KnownPapers:
+    """Keeps the papers for `FRESH_S`, so that a sale reads nothing for them. One per process."""
+
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+        self._by_language: dict[str, Papers] = {}
+        self._emptied_s = float("-inf")
+        self._reading = asyncio.Lock()
+
+    async def recent(self, language: str) -> Papers:
+        """Return the papers for a language such as `zh`. Raises `KvError`."""
+        async with self._reading:
+            if time.monotonic() - self._emptied_s >= FRESH_S:
+                self._by_language, self._emptied_s = {}, time.monotonic()
+            if language not in self._by_language:
+                settings = await self._store.get(SETTINGS_KEY)
+                texts = {name: await read_text(self._store, name, language) for name in _ATTACHED}
+                files = tuple(Attachment(f"{name}.txt", found[0].text) for name, found in texts.items() if found)
+                self._by_language[language] = Papers(decode_settings(settings.value) if settings else None, files)
+            return self._by_language[language]

@@ -1,0 +1,158 @@
+"""Sends the mails about orders. Each process of the order service takes part.
+
+The jobs have a queue of their own, so a mail server that is slow or down delays no payment. A mail that fails is tried
+again for about three days. Then, or if the server refuses it for good, its job is parked until staff retry it.
+
+An email that is over the budget (`budget.py`) waits for the next hour. If its order has ended, it is not sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+from urllib.parse import urlencode
+
+import structlog
+from msgspec.structs import replace
+
+import kvstore
+from kvstore import JobRun
+from services.contracts.orders import is_guest
+from services.contracts.shop import KnownShop
+from services.orders.emails.budget import HOUR_MS, MailBudget, is_counted
+from services.orders.emails.owner import summary_values
+from services.orders.emails.seller import KnownPapers
+from services.orders.emails.template_values import CONFIRMATIONS, OWNER_SUMMARY, values_of
+from services.orders.order.contacts import confirmation_code, link_number, signed_token
+from services.orders.order.order_store import OrderStore
+from services.orders.records.orders import Order, ShipTo, address_key, decode_order, first_events, order_key
+from services.orders.records.restores import PAUSE_MS, Restore, read_restore
+from services.orders.records.settings import read_owner
+from services.orders.records.texts import open_text
+from services.orders.rules.draft import full_order
+from services.orders.rules.notifications import Notice, OrderMail, is_outdated
+from services.orders.rules.payment_rules import REASON_CANCELLED
+from services.orders.rules.reconciliation_rules import MONEY_CAME_BACK
+from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
+from services.shared.emails.writing import Templates
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import read_keys
+from services.shared.work import jobs
+from services.shared.work.worker import Worker
+
+_WITHOUT_PARTS: Final = (OrderMail.RECEIVED, OrderMail.PAID)
+_OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
+# Requests that reach the store together share a round of Raft, and cost a fraction of single ones. So many jobs run at
+# once, and they call the store only at multiples of `_TICK_S`. The mailer limits its connections by itself.
+_AT_ONCE: Final = 512
+_TICK_S: Final = 0.1
+
+log = structlog.get_logger("services.orders")
+
+
+class OrderMails:
+    """Does the jobs of `rules/notifications.py`. One per process."""
+
+    def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, known: KnownShop) -> None:
+        self._store = store
+        self._orders = OrderStore(store)
+        self._personal = personal_data(store, Service.ORDERS)
+        self._mailer = mailer
+        self._templates = templates
+        self._known = known
+        self._papers = KnownPapers(store)
+        self._budget = MailBudget(store)
+        queue = jobs.queue_of(Service.ORDERS, jobs.MAIL_JOB)
+        self.worker = Worker(store, queue, {jobs.MAIL_JOB: self._handle}, at_once=_AT_ONCE)
+
+    async def _handle(self, run: JobRun) -> None:
+        job = run.job
+        await _next_tick()
+        send = self._send_summary if job.arguments["mail"] == OWNER_SUMMARY else self._send
+        try:
+            writes = await send(job)
+        except (NotSent, OSError) as error:
+            log.error("mail failed", mail=job.subject, attempt=job.attempt, why=str(error))
+            raise job_failure(error) from None
+        await _next_tick()
+        await run.finish(success=writes)
+
+    async def _send(self, job: kvstore.Job) -> list[kvstore.Operation]:
+        """Send a mail about an order, unless it is outdated, or its receiver was erased or has got too many. Return
+        the writes that end the job. Raises `NotSent`."""
+        if "mailbox" in job.arguments:  # 1.0.0 collected the links for a mailbox that had got too many
+            collected = f"orders/mailbox/{job.arguments['mailbox']}/collected/".encode()
+            return [kvstore.Delete(collected, kvstore.prefix_end(collected))]
+        order_id, kind = job.arguments["order"], OrderMail(job.arguments["mail"])
+        record, address = await read_keys(self._store, (order_key(order_id), address_key(order_id)))
+        contact = await self._contact(address)
+        if record is None or address is None or contact is None:
+            return []
+        order = decode_order(record.value)
+        is_usual_sale = order.is_first_paying or (order.paid_ms and order.events == len(first_events(order)))
+        restore = Restore() if is_usual_sale else await read_restore(self._store)
+        # The email may ask for money that has come, or go to a person whose erasure is not repeated yet.
+        if restore.doubts(order_id) and kind is not OrderMail.NEW_LINK:
+            return [jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + PAUSE_MS, **job.arguments)]
+        order = replace(order, withdrawn_links=link_number(order, restore))
+        found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
+        found = found or full_order(order, record.mod_revision, {}, address.value)
+        notice = Notice(kind, job.arguments["number"], job.arguments.get("detail", ""))
+        has_ended = "waited" in job.arguments and is_counted(order, kind) and not order.is_unpaid
+        if has_ended or is_outdated(found, notice):
+            return []
+        # Only the first attempt counts. Otherwise a mail server that is down would use the budget up. And a message of
+        # staff is not the work of a stranger.
+        is_free = job.attempt or "message" in job.arguments or not is_counted(order, kind)
+        if not (is_free or await self._budget.take(order, contact.email)):
+            due_ms = (now_ms() // HOUR_MS + 1) * HOUR_MS
+            later = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
+            return [later] if order.is_unpaid else []
+        language, link = contact.language.replace("_", "-"), await self._link(order)
+        if kind is OrderMail.SHIPPED:
+            parcel = found.shipments[notice.number]
+            carrier, tracking = [await open_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
+            found = replace(found, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
+        papers = await self._papers.recent(self._templates.language_of(kind, language).partition("-")[0])
+        values = values_of(found, notice, language, link, contact, papers, job.arguments.get("message", ""))
+        if values.get("message"):
+            message = await open_text(self._store, values["message"])
+            values["message"] = "" if message in _OUR_REASONS else message
+        files = papers.attachments if kind in CONFIRMATIONS else ()
+        await self._deliver(job.subject, kind, contact.email, language, values, files)
+        return []
+
+    async def _send_summary(self, job: kvstore.Job) -> list[kvstore.Operation]:
+        """Send a summary, if the owner still has an address, and something in it is still true. Raises `NotSent`."""
+        owner = await read_owner(self._store)
+        if owner.email:
+            values = await summary_values(self._store, job, owner.language, self._templates.shop_url)
+            if values["alarms"] or values["topics"]:
+                await self._deliver(job.subject, OWNER_SUMMARY, owner.email, owner.language, values)
+        return []
+
+    async def _deliver(
+        self, id_: str, kind: str, to: str, language: str, values: dict[str, Any], files: tuple[Attachment, ...] = ()
+    ) -> None:
+        of_shop = (await self._known.recent()).in_mails(self._templates.shop_url)
+        mail = self._templates.write(id_, kind, to, language, values | of_shop)
+        await self._mailer.send(replace(mail, attachments=files))
+
+    async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
+        """Return the contact in the address record of an order, or None if it was erased."""
+        contact = None if address is None else await self._personal.decode(ShipTo, address.value)
+        return contact if contact is not None and contact.email else None
+
+    async def _link(self, order: Order) -> str:
+        query = {}
+        if is_guest(order.user_id):
+            query["token"] = await signed_token(self._personal, order.id, order.user_id, order.withdrawn_links)
+        if order.is_unpaid and not order.is_proved:
+            query["confirm"] = await confirmation_code(self._personal, order.id)
+        return f"{self._templates.shop_url}/orders/{order.id}?{urlencode(query)}".removesuffix("?")
+
+
+async def _next_tick() -> None:
+    await asyncio.sleep(_TICK_S - asyncio.get_running_loop().time() % _TICK_S)

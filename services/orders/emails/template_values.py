@@ -1,0 +1,200 @@
+"""The values that the templates of order mails get. A customer has typed none of them, except the address."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from datetime import datetime
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any, Final
+from urllib.parse import quote
+from zoneinfo import ZoneInfo
+
+from babel import Locale, UnknownLocaleError, numbers
+
+from services.contracts.addresses import PostalAddress, address_lines
+from services.contracts.currencies import MINOR_DIGITS
+from services.contracts.orders import LineItem, PaymentFlow, RefundOrigin
+from services.contracts.prices import PriceMode, rate_text
+from services.contracts.states import ReturnState, ShipmentState
+from services.orders.emails.seller import Papers
+from services.orders.rules.draft import FullOrder
+from services.orders.rules.notifications import Notice, OrderMail
+
+OWNER_SUMMARY: Final = "owner-summary"
+TEST_MAIL: Final = "test"
+# Each of these may be the customer's first email of an order. They have the address, the seller and the terms.
+CONFIRMATIONS: Final = (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE, OrderMail.PAID)
+
+# By the first word of the carrier's name, in small letters.
+_TRACKING: Final = {
+    "dhl": "https://www.dhl.com/global-en/home/tracking.html?tracking-id=",
+    "dpd": "https://tracking.dpd.de/status/en_US/parcel/",
+    "fedex": "https://www.fedex.com/fedextrack/?trknbr=",
+    "gls": "https://gls-group.eu/EU/en/parcel-tracking?match=",
+    "royal": "https://www.royalmail.com/track-your-item#/tracking-results/",
+    "ups": "https://www.ups.com/track?tracknum=",
+    "usps": "https://tools.usps.com/go/TrackConfirmAction?tLabels=",
+}
+
+_OF_ORDER: Final = {
+    "number": "1234",
+    "link": "https://shop.example/",
+    "lines": [{"name": "Lamp", "quantity": 1, "price": "€10.00"}],
+    "discount": "€1.00",
+    "shipping": "€2.90",
+    "taxes": [{"rate": "19", "amount": "€1.90"}],
+    "is_tax_included": True,
+    "total": "€11.90",
+}
+_SELLER: Final = {"seller": ["Lamps Ltd", "1 High Street", "Leeds", "United Kingdom"], "vat_id": "GB123456789"}
+_CONFIRMATION: Final = {
+    **_OF_ORDER,
+    "address": ["Ada Lovelace", "12 Bell Yard", "London", "United Kingdom"],
+    **_SELLER,
+    "has_terms": True,
+}
+_GOODS: Final = [{"name": "Lamp", "quantity": 1}]
+_PAY_BY: Final = "2030-01-31 12:00 UTC"
+_MESSAGE: Final = "We are sorry."
+_DOCUMENT: Final = "https://shop.example/orders/1/documents"
+# The values of each template, to try it.
+EXAMPLES: Final[dict[str, dict[str, Any]]] = {
+    OrderMail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY},
+    OrderMail.PAYMENT_DUE: {**_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY},
+    OrderMail.PAY_AGAIN: {**_OF_ORDER, "pay_by": _PAY_BY},
+    OrderMail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
+    OrderMail.SHIPPED: {
+        **_OF_ORDER, "parcel": _GOODS, "carrier": "DHL", "tracking": "1", "tracking_link": "https://carrier.example/1",
+    },
+    OrderMail.PARCEL_FAILED: {**_OF_ORDER, "goods": _GOODS, "came_back": False},
+    OrderMail.LINES_CANCELLED: {
+        **_OF_ORDER, "goods": _GOODS, "has_paid": True, "is_disputed": False, "message": _MESSAGE,
+    },
+    OrderMail.CANCELLED: {**_OF_ORDER, "has_paid": False, "is_disputed": False, "message": _MESSAGE},
+    OrderMail.EXPIRED: {**_OF_ORDER, "has_paid": False},
+    OrderMail.NEW_LINK: _OF_ORDER,
+    OrderMail.RETURN: {**_OF_ORDER, **_SELLER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
+    OrderMail.INVOICE_REISSUED: {**_OF_ORDER, "document_link": _DOCUMENT},
+    OrderMail.REFUNDED: {
+        **_OF_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
+    },
+    OrderMail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
+    TEST_MAIL: {},
+    OWNER_SUMMARY: {
+        "alarms": ["restored"],
+        "topics": [
+            {"name": "ship", "count": 2, "orders": [{"number": "1234", "total": "€11.90", "link": "https://shop.example/"}]},
+        ],
+    },
+}  # fmt: skip
+
+
+def values_of(
+    found: FullOrder, notice: Notice, language: str, link: str, ship_to: PostalAddress, papers: Papers, message: str
+) -> dict[str, Any]:
+    """Return the values of a mail, as `EXAMPLES` has them. `link` leads to the order. `message` is that of its job.
+    The value `message` is still encrypted."""
+    order, frozen, (kind, number, _) = found.order, found.order.quote, notice
+
+    def money(amount: int) -> str:
+        return money_text(amount, order.currency, language)
+
+    def goods(items: Iterable[LineItem]) -> list[dict[str, Any]]:
+        names = {line.sku: line.name for line in order.lines}
+        return [{"name": names[one.sku], "quantity": one.quantity} for one in items]
+
+    values: dict[str, Any] = {
+        "number": order.number,
+        "link": link,
+        "lines": [
+            {"name": line.name, "quantity": line.quantity, "price": money(line.unit_price * line.quantity)}
+            for line in order.lines
+        ],
+        "discount": money(frozen.discount) if frozen.discount else "",
+        "shipping": money(frozen.shipping_price) if frozen.shipping_price else "",
+        "taxes": [{"rate": rate_text(one.rate), "amount": money(one.tax)} for one in frozen.by_rate if one.tax],
+        "is_tax_included": frozen.prices is PriceMode.GROSS,
+        "total": money(order.total),
+    }
+    if kind in CONFIRMATIONS:
+        # Otherwise a stranger could send any text to any mailbox, at no cost.
+        values["address"] = _lines(ship_to, language) if kind is OrderMail.PAID or order.is_proved else []
+        values["has_terms"] = bool(papers.attachments)
+    if kind in (*CONFIRMATIONS, OrderMail.RETURN):
+        seller = papers.invoicing.seller if papers.invoicing else None
+        values["seller"], values["vat_id"] = (_lines(seller.address, language), seller.vat_id) if seller else ([], "")
+    if kind in (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE, OrderMail.PAY_AGAIN):
+        zone = ZoneInfo(papers.invoicing.time_zone if papers.invoicing else "UTC")
+        values["pay_by"] = f"{datetime.fromtimestamp(order.expires_ms // 1000, zone):%Y-%m-%d %H:%M %Z}"
+    if kind in (OrderMail.PAID, OrderMail.INVOICE_REISSUED, OrderMail.REFUNDED):
+        # A job numbers the document a moment later. So the page looks for it when the customer opens the link.
+        page, _, token = link.partition("?")
+        query = "&".join(filter(None, [f"refund={number}" if number else "", token]))
+        values["document_link"] = f"{page}/documents?{query}".removesuffix("?") if order.is_invoiced else ""
+    match kind:
+        case OrderMail.RECEIVED:
+            values["is_due_on_delivery"] = order.is_due_on_delivery
+            values["needs_confirmation"] = order.waits_for_confirmation
+        case OrderMail.PAYMENT_DUE:
+            values["instructions"] = found.payments[number].instructions
+        case OrderMail.SHIPPED:
+            parcel = found.shipments[number]
+            values |= {"parcel": goods(parcel.lines), "carrier": parcel.carrier, "tracking": parcel.tracking}
+            values["tracking_link"] = tracking_link(parcel.carrier, parcel.tracking)
+        case OrderMail.PARCEL_FAILED:
+            parcel = found.shipments[number]
+            values["goods"] = goods(parcel.missing if notice.detail else parcel.goods)
+            values["came_back"] = parcel.state is ShipmentState.RETURNED_TO_SENDER
+        case OrderMail.LINES_CANCELLED:
+            values["goods"] = goods(LineItem(line.sku, line.cancelled) for line in order.lines if line.cancelled)
+            values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
+        case OrderMail.CANCELLED:
+            values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
+        case OrderMail.EXPIRED:
+            values["has_paid"] = order.captured > 0
+        case OrderMail.RETURN:
+            one = found.returns[number]
+            is_received = one.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
+            values["goods"] = goods(one.received if is_received else one.to_come)
+            values |= {"state": one.state.value, "message": one.note}
+        case OrderMail.REFUNDED | OrderMail.REFUND_FAILED:
+            refund = found.refunds[number]
+            values["amount"] = money(refund.amount)
+            values["is_credit"] = refund.to_credit or found.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
+            if kind is OrderMail.REFUNDED:
+                is_of_staff = refund.origin is RefundOrigin.SHOP and not refund.return_number
+                values["message"] = refund.reason if is_of_staff else ""
+    return values
+
+
+def _lines(address: PostalAddress, language: str) -> list[str]:
+    return address_lines(address, _country(address.country, language), is_latin=not language.startswith("zh"))
+
+
+def tracking_link(carrier: str, tracking: str) -> str:
+    """Return the address of the carrier's page for a parcel, or an empty text if it is not known. For any carrier,
+    staff may give that address as the tracking number."""
+    if re.fullmatch(r"https://\S+", tracking):
+        return tracking
+    start = _TRACKING.get(carrier.strip().casefold().partition(" ")[0])
+    return start + quote("".join(tracking.split()), safe="") if start and tracking else ""
+
+
+@lru_cache(4096)  # Babel needs 0.1 ms, and most orders have the same prices
+def money_text(amount: int, currency: str, language: str) -> str:
+    major = Decimal(amount).scaleb(-MINOR_DIGITS.get(currency, 0))
+    return numbers.format_currency(major, currency, locale=_locale(language), decimal_quantization=False)
+
+
+@lru_cache(1024)
+def _country(code: str, language: str) -> str:
+    return str(_locale(language).territories.get(code, code))
+
+
+def _locale(language: str) -> Locale:
+    try:
+        return Locale.parse(language, sep="-")
+    except (ValueError, UnknownLocaleError):
+        return Locale("en")

@@ -1,1 +1,0 @@
-"""The adapters of payment providers. Each implements `Provider` of `services/orders/payments/provider.py`."""

@@ -1,0 +1,205 @@
+"""The export of a customer's data: everything that this service has about their orders and carts.
+
+Customers export their own. Admins export those of anybody who asks, and the audit log records that.
+
+A guest has no account, and is known only by the email of each order. These are encrypted. So the search for a guest
+reads the addresses of all orders, `_SCANNED` for each page. That is slow, but it misses nothing, and it is rare.
+Customers cannot ask for it, because this service does not know whether an email is theirs.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+from aiohttp import web
+from msgspec import Meta, Raw, Struct
+from msgspec.structs import asdict
+
+import kvstore
+from services.contracts.carts import CartState
+from services.contracts.email_addresses import normalise_email
+from services.contracts.invoices import DocumentBody
+from services.contracts.orders import (
+    ContactBody,
+    EventBody,
+    LineItem,
+    OrderBody,
+    PaymentBody,
+    RefundBody,
+    ReturnBody,
+    ShipmentBody,
+    is_guest,
+)
+from services.orders.checkout.carts import cart_key, carts_of, decode_cart
+from services.orders.invoices.buyers import read_buyer
+from services.orders.order.order_store import OrderStore
+from services.orders.records.invoices import decode_document, documents_of
+from services.orders.records.orders import (
+    ADDRESSES,
+    Note,
+    ShipTo,
+    address_key,
+    decode_event,
+    events_of,
+    first_events,
+    notes_of,
+    user_orders_of,
+)
+from services.orders.rules.bodies import contact_body, event_of, order_of, payment_body
+from services.orders.rules.draft import FullOrder
+from services.shared.api.endpoints import Access, Call, get
+from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, page_of
+from services.shared.auth.tokens import Role
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem, parameter_problem
+from services.shared.store.audit_log import AuditLog
+from services.shared.store.ids import ID_MAX, Id, Timestamp
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import body_of, encode, read_values
+
+_SCANNED: Final = 2000  # their addresses fill about one result of the store
+_PAGE_BYTES: Final = 1024 * 1024  # a page ends with the order that makes it larger
+
+
+class ExportQuery(PageQuery, frozen=True):
+    user_id: Annotated[Id, Meta(description="Only for admins: the account whose data is exported.")] | None = None
+
+
+class OrderExportQuery(ExportQuery, frozen=True):
+    guest_email: (
+        Annotated[str, Meta(min_length=1, max_length=254, description="Only for admins: the email of a guest.")] | None
+    ) = None
+
+
+class NoteExport(Struct, frozen=True):
+    """A note of staff, without its author."""
+
+    text: str
+    created_at: Timestamp
+
+
+class OrderExport(Struct, frozen=True):
+    """All data of an order. `contact` is null if the order has no address, or if it was erased."""
+
+    order: OrderBody
+    contact: ContactBody | None
+    payments: list[PaymentBody]
+    refunds: list[RefundBody]
+    shipments: list[ShipmentBody]
+    returns: list[ReturnBody]
+    notes: list[NoteExport]
+    documents: list[DocumentBody]
+    events: list[EventBody]
+
+
+class CartExport(Struct, frozen=True):
+    id: int
+    state: CartState
+    lines: list[LineItem]
+    created_at: Timestamp
+    updated_at: Timestamp
+
+
+class ExportEndpoints:
+    def __init__(self, store: kvstore.Client, orders: OrderStore) -> None:
+        self._store = store
+        self._orders = orders
+        self._personal = personal_data(store, Service.ORDERS)
+        self._audit = AuditLog(store, Service.ORDERS)
+
+    @get("/v1/order-exports", {200: Page[OrderExport]}, access=Access.SIGNED_IN, problems=("forbidden",))
+    async def export_orders(self, call: Call, query: OrderExportQuery) -> web.Response:
+        """Export orders with all their data
+
+        These are your own orders, with their addresses, payments, refunds, parcels, returns, notes of staff, invoices
+        and history. An admin may name an account or a guest. A page may have fewer orders than `limit`, or none,
+        though more follow. Continue while there is a `next_cursor`.
+        """
+        if query.guest_email is None:
+            prefix = user_orders_of(await self._whose(call, query))
+            page = await page_of(self._store, prefix, query)
+        else:
+            _check_admin(call)
+            if query.user_id is not None:
+                raise parameter_problem("user_id", "not_combinable", "Name an account or a guest, not both")
+            prefix, page = ADDRESSES, await self._addresses_with(query.guest_email, query)
+        exported: list[Raw] = []
+        size, cursor, guests = 0, page.next_cursor, set()
+        for record in page.data:
+            found = await self._orders.read(int(record.key.rpartition(b"/")[2]))
+            if found is None or (query.guest_email is not None and not is_guest(found.order.user_id)):
+                continue
+            guests.add(found.order.user_id)
+            exported.append(Raw(encode(await self._export(found))))
+            size += len(exported[-1])
+            if record is not page.data[-1] and (size > _PAGE_BYTES or len(exported) == query.limit):
+                cursor = cursor_of(record.key.removeprefix(prefix))
+                break
+        if query.guest_email is not None and (guests or query.starting_after is None):
+            await self._audit.record_view(call.staff, *guests)
+        return json_response(encode(Page(exported, cursor is not None, cursor)))
+
+    @get("/v1/cart-exports", {200: Page[CartExport]}, access=Access.SIGNED_IN, problems=("forbidden",))
+    async def export_carts(self, call: Call, query: ExportQuery) -> web.Response:
+        """Export carts with their lines
+
+        These are your own carts. An admin may name an account.
+        """
+        page = await page_of(self._store, carts_of(await self._whose(call, query)), query)
+        keys = [cart_key(ID_MAX - int(record.key.rpartition(b"/")[2])) for record in page.data]
+        carts = await read_values(self._store, keys, decode_cart)
+        shown = (body_of(CartExport, one, lines=[body_of(LineItem, line) for line in one.lines]) for one in carts)
+        return json_response(encode(page.showing(shown)))
+
+    async def _whose(self, call: Call, query: ExportQuery) -> int:
+        """Return the user whose data is exported. Raises `Problem` `forbidden`."""
+        if query.user_id is None:
+            return call.caller.user_id
+        _check_admin(call)
+        await self._audit.record_view(call.staff, query.user_id)
+        return query.user_id
+
+    async def _addresses_with(self, email: str, query: PageQuery) -> Page[kvstore.Record]:
+        """Return those of the next `_SCANNED` addresses that have this email."""
+        start = ADDRESSES + after_cursor(query.starting_after)
+        found = await self._store.range(start, kvstore.prefix_end(ADDRESSES), limit=_SCANNED)
+        contacts = await self._personal.decode_all(ShipTo, [record.value for record in found.records])
+        wanted = normalise_email(email)
+        pairs = zip(found.records, contacts, strict=True)
+        records = [record for record, one in pairs if one.email and normalise_email(one.email) == wanted]
+        cursor = cursor_of(found.records[-1].key.removeprefix(ADDRESSES)) if found.more else None
+        return Page(records, found.more, cursor)
+
+    async def _export(self, found: FullOrder) -> OrderExport:
+        order = found.order
+        address = await self._store.get(address_key(order.id))
+        buyers = [await read_buyer(self._store, order.id, one) for one in range(order.edition + 1) if order.documents]
+        notes = await self._personal.decode_all(Note, await self._values(notes_of(order.id)))
+        documents = map(decode_document, await self._values(documents_of(order.id)) if order.documents else ())
+        events = first_events(order)
+        if len(events) < order.events:
+            events += map(decode_event, await self._values(events_of(order.id)))
+        return OrderExport(
+            order_of(order),
+            contact_body(order.id, await self._personal.decode(ShipTo, address.value)) if address else None,
+            [payment_body(one) for one in found.payments.values()],
+            [body_of(RefundBody, one) for one in found.refunds.values() if one.is_for_customer],
+            [body_of(ShipmentBody, one) for one in found.shipments.values()],
+            [body_of(ReturnBody, one) for one in found.returns.values()],
+            [body_of(NoteExport, one) for one in notes],
+            [
+                DocumentBody(**asdict(one), buyer=buyers[one.edition])
+                for one in documents
+                if one.summary.kind.is_for_customer
+            ],
+            [event_of(one) for one in events],
+        )
+
+    async def _values(self, prefix: bytes) -> list[bytes]:
+        return [record.value async for record in self._store.scan(prefix=prefix)]
+
+
+def _check_admin(call: Call) -> None:
+    if call.caller.role is not Role.ADMIN:
+        raise Problem("forbidden", "Only an admin may export the data of somebody else")

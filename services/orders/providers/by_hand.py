@@ -1,0 +1,132 @@
+"""Bank transfer and cash on delivery: ways to pay of which no provider tells. Staff record the money.
+
+These adapters keep nothing and call nobody. The shop's own records are the books: staff mark a payment as paid
+(`payment_rules.mark_paid`), and a refund waits until staff have sent the money (`payment_rules.settle_outside`).
+
+| variable | says |
+|---|---|
+| BANK_TRANSFER_INSTRUCTIONS | the shop's bank account, as customers read it. Required |
+| BANK_TRANSFER_DAYS | how many days a customer has to pay |
+| BANK_TRANSFER_MAX, CASH_ON_DELIVERY_MAX | the largest total, in minor units |
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from typing import Final
+
+import aiohttp
+
+from services.contracts.orders import PaymentFlow
+from services.orders.providers.provider import (
+    AMOUNT_MAX,
+    Ability,
+    Authorise,
+    Capture,
+    Charge,
+    InvalidWebhook,
+    Lookup,
+    Method,
+    Pending,
+    ProviderRefused,
+    Refund,
+    RequiresAction,
+    Result,
+    Succeeded,
+    Void,
+    Webhook,
+    payment_key,
+    plain_key,
+)
+from services.shared.serving.serve import CannotServe
+
+TRANSFER_DAYS: Final = 7  # a transfer takes up to three working days, and staff have to see it
+_TRANSFER_DAYS_MAX: Final = 60  # the goods stay reserved in this time
+TRANSFER_MAX: Final = 500_000  # one stranger must not keep all valuable goods for a week
+CASH_MAX: Final = 50_000  # such an order takes its goods out of the stock before anything is paid
+_INSTRUCTIONS_CHARS_MAX: Final = 1000  # they are copied into each payment that waits
+_DAY_MS: Final = 24 * 3_600_000
+
+
+class _ByHand:
+    """The operations that both ways share. An answer depends only on the request, so a copy gets the same one."""
+
+    async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
+        raise ProviderRefused("by_hand", "Staff mark this payment as paid")
+
+    async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
+        return Succeeded(Charge(request.charge, "", 0, 0, 0, is_voided=True))
+
+    async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
+        return Pending(request.charge)
+
+    async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        return None
+
+    async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
+        raise InvalidWebhook("no_webhooks", "This way to pay has no webhooks")
+
+
+class BankTransfer(_ByHand):
+    """The customer gets `instructions`, and has `days` to transfer the money: at most `most` minor units."""
+
+    def __init__(self, instructions: str, days: int = TRANSFER_DAYS, most: int = TRANSFER_MAX) -> None:
+        self._instructions = instructions
+        self.method = Method(
+            name="bank_transfer",
+            title="Bank transfer",
+            flow=PaymentFlow.TRANSFER,
+            abilities=frozenset({Ability.CAPTURE_AT_ONCE}),
+            most={"": most},
+            keys_kept_ms=days * _DAY_MS,
+            pay_within_ms=days * _DAY_MS,
+        )
+
+    async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
+        return RequiresAction(plain_key(request.key), instructions=self._instructions)
+
+    async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        is_waiting = lookup.charge and lookup.key == payment_key(lookup.key)
+        return RequiresAction(lookup.charge, instructions=self._instructions) if is_waiting else None
+
+
+class CashOnDelivery(_ByHand):
+    """The customer promises to pay the carrier. That counts as an authorisation, up to `most` minor units."""
+
+    def __init__(self, most: int = CASH_MAX) -> None:
+        self.method = Method(
+            name="cash_on_delivery",
+            title="Cash on delivery",
+            flow=PaymentFlow.ON_DELIVERY,
+            abilities=frozenset({Ability.CAPTURE_LATER}),
+            most={"": most},
+            keys_kept_ms=_DAY_MS,
+        )
+
+    async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
+        return Succeeded(Charge(plain_key(request.key), request.currency, request.amount, 0, 0))
+
+
+def open_bank_transfer(_: aiohttp.ClientSession) -> BankTransfer:
+    """Return the adapter with the settings of the environment. Raises `CannotServe`."""
+    instructions = os.environ.get("BANK_TRANSFER_INSTRUCTIONS", "").strip()
+    if not 0 < len(instructions) <= _INSTRUCTIONS_CHARS_MAX:
+        raise CannotServe(
+            "invalid_setting",
+            f"Set BANK_TRANSFER_INSTRUCTIONS to your bank account, in at most {_INSTRUCTIONS_CHARS_MAX} characters",
+        )
+    days = _number("BANK_TRANSFER_DAYS", TRANSFER_DAYS, _TRANSFER_DAYS_MAX)
+    return BankTransfer(instructions, days, _number("BANK_TRANSFER_MAX", TRANSFER_MAX, AMOUNT_MAX))
+
+
+def open_cash_on_delivery(_: aiohttp.ClientSession) -> CashOnDelivery:
+    """Return the adapter with the settings of the environment. Raises `CannotServe`."""
+    return CashOnDelivery(_number("CASH_ON_DELIVERY_MAX", CASH_MAX, AMOUNT_MAX))
+
+
+def _number(variable: str, default: int, most: int) -> int:
+    text = os.environ.get(variable) or str(default)
+    if not (text.isdecimal() and 1 <= int(text) <= most):
+        raise CannotServe("invalid_setting", f"{variable} must be a whole number from 1 to {most}")
+    return int(text)

@@ -1,0 +1,486 @@
+"""The contract tests of payment adapters: the checks that every `Provider` must pass, also one that you write.
+
+    @pytest.mark.parametrize("check", CHECKS)
+    async def test_my_adapter(check):
+        async with aiohttp.ClientSession() as session:
+            await check(Rig(open_provider(session), reopen=open_provider, token="tok_ok"))
+
+`python -m services check-provider` runs the same checks without pytest. They move money, so use a test account.
+
+A check raises `ContractBroken`. If it does not apply to the provider, it returns the reason. Otherwise it returns None.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Final, TypeVar
+
+import aiohttp
+from msgspec.structs import replace
+
+from services.contracts.orders import PaymentFlow
+from services.orders.providers.provider import (
+    Ability,
+    Authorise,
+    Books,
+    Capture,
+    Changes,
+    Charge,
+    Declined,
+    InvalidWebhook,
+    Lookup,
+    Operation,
+    Pending,
+    Provider,
+    ProviderRefused,
+    ProviderUnknown,
+    Refund,
+    RequiresAction,
+    Result,
+    Succeeded,
+    Void,
+    parts_of_key,
+    payment_key,
+    request_key,
+)
+from services.shared.store.ids import ID_MAX, now_ms
+
+_POLL_S: Final = 0.2  # a provider's test system allows some 25 requests a second
+_CLOCKS_MS: Final = 300_000  # the provider's clock may be this far behind
+_NO_BOOKS: Final = "staff record this money, and no provider knows of it"
+T = TypeVar("T")
+
+
+class ContractBroken(AssertionError):
+    """The adapter does not keep a rule of `provider.py`."""
+
+
+class Rig:
+    """An adapter, and the things around it that the checks need. Override the methods that your test system allows.
+
+    `token` is a card that succeeds at once, and `declined_token` one that is declined. Both are only for the flow
+    `token`. `amount` is in minor units, and must be at least four times the least amount. `user_id` is the customer.
+    A result that is pending must end within `patience_s` seconds. `reopen` makes a second adapter of the same account
+    with another HTTP client, so that a check can lose its answers."""
+
+    def __init__(
+        self,
+        provider: Provider,
+        *,
+        reopen: Callable[[aiohttp.ClientSession], Provider] | None = None,
+        token: str = "",
+        declined_token: str = "",
+        amount: int = 1000,
+        currency: str = "EUR",
+        user_id: int = 1,
+        patience_s: float = 60.0,
+    ) -> None:
+        self.provider, self.reopen = provider, reopen
+        self.token, self.declined_token = token, declined_token
+        self.amount, self.currency = amount, currency
+        self.user_id, self.patience_s = user_id, patience_s
+
+    async def pay(self, action: RequiresAction) -> None:
+        """Do what the customer does to pay: on the provider's page, or with the QR code."""
+        raise ContractBroken("the payment needs a customer: override `Rig.pay`")
+
+    async def forget_keys(self) -> bool:
+        """Let the provider forget all idempotency keys. Return False if that is not possible."""
+        return False
+
+    async def fail_refund(self, refund_id: str) -> bool:
+        """Let a refund that has succeeded fail after all. Return False if that is not possible."""
+        return False
+
+    async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes] | None:
+        """Return the headers and the body of a webhook that the provider has sent for the payment with this key, or
+        None if webhooks cannot be received."""
+        return None
+
+
+class _Payment:
+    """One payment of a new order, with the requests that a worker would send."""
+
+    def __init__(self, rig: Rig, *, later: bool = False) -> None:
+        """With `later` the amount is only held. Otherwise it is captured at once, if the provider can do that."""
+        self._rig, self.provider = rig, rig.provider
+        self.sent_ms = now_ms()
+        method = self.provider.method
+        self.request = Authorise(
+            key=request_key(1 + secrets.randbelow(ID_MAX - 1), 1, Operation.AUTHORISE),
+            amount=rig.amount,
+            currency=rig.currency,
+            token=rig.token,
+            reference="Contract test",
+            return_url="https://shop.example/back",
+            capture=not later and Ability.CAPTURE_AT_ONCE in method.abilities,
+            user_id=rig.user_id,
+            expires_ms=0 if method.flow is PaymentFlow.TOKEN else self.sent_ms + max(method.pay_within_ms, 1_800_000),
+        )
+        self.charge = ""
+
+    def key(self, operation: Operation, number: int = 1) -> str:
+        return request_key(*parts_of_key(self.request.key)[:2], operation, number)
+
+    def capture(self, amount: int, number: int = 1) -> Capture:
+        key = self.key(Operation.CAPTURE, number)
+        return Capture(key=key, amount=amount, currency=self.request.currency, charge=self.charge)
+
+    def refund(self, amount: int, number: int = 1) -> Refund:
+        key = self.key(Operation.REFUND, number)
+        return Refund(key=key, amount=amount, currency=self.request.currency, charge=self.charge)
+
+    def void(self) -> Void:
+        return Void(key=self.key(Operation.VOID), charge=self.charge)
+
+    def lookup(self, key: str = "", refund_id: str = "") -> Lookup:
+        return Lookup(key or self.request.key, self.sent_ms, self.charge, refund_id)
+
+    async def find(self, key: str = "", refund_id: str = "") -> Result | None:
+        return await self.provider.find(self.lookup(key, refund_id))
+
+    async def send(self) -> Result:
+        result = await self.provider.authorise(self.request)
+        self.charge = result.charge.id if isinstance(result, Succeeded) else result.charge_id
+        return result
+
+    async def ended(self, result: Result | None, key: str = "") -> Result | None:
+        """Return the result of a request as soon as it is final."""
+        deadline_s = time.monotonic() + self._rig.patience_s
+        while isinstance(result, Pending | RequiresAction):
+            _expect(time.monotonic() < deadline_s, f"a result within {self._rig.patience_s:g} s", result)
+            if isinstance(result := await self.find(key), Pending | RequiresAction):
+                await asyncio.sleep(_POLL_S)
+        return result
+
+    async def authorised(self) -> Charge:
+        """Send the payment, act as its customer, and return its charge."""
+        result = await self.send()
+        if isinstance(result, RequiresAction):
+            await self._rig.pay(result)
+        charge = _is(Succeeded, await self.ended(result), "a payment that succeeds").charge
+        self.charge = charge.id
+        return charge
+
+    async def paid(self) -> None:
+        """Take the whole amount."""
+        if not (await self.authorised()).captured:
+            await self.done(self.provider.capture, self.capture(self.request.amount))
+
+    async def done(self, send: Callable[..., Awaitable[Result]], request: Capture | Void | Refund) -> Succeeded:
+        return _is(Succeeded, await self.ended(await send(request), request.key), f"success of {request.key}")
+
+    async def has(self, **amounts: int) -> None:
+        """Check fields of the charge, as `find` tells it now."""
+        charge = _is(Succeeded, await self.find(), "the charge from `find`").charge
+        _expect(all(getattr(charge, name) == value for name, value in amounts.items()), f"{amounts}", charge)
+
+    async def holds_nothing(self) -> None:
+        found = await self.find()
+        is_voided = isinstance(found, Succeeded) and found.charge.is_voided and not found.charge.captured
+        _expect(is_voided or found is None or isinstance(found, Declined), "a payment that holds nothing", found)
+
+
+def _expect(is_so: bool, expected: str, found: object) -> None:
+    if not is_so:
+        raise ContractBroken(f"expected {expected}, but found {found!r}")
+
+
+def _is(kind: type[T], found: object, expected: str) -> T:
+    if not isinstance(found, kind):
+        raise ContractBroken(f"expected {expected} ({kind.__name__}), but found {found!r}")
+    return found
+
+
+async def _has_no_effect(answer: Awaitable[Result], expected: str) -> None:
+    with suppress(ProviderRefused):
+        _is(Declined, await answer, expected)
+
+
+def _lacks(rig: Rig, *abilities: Ability) -> str | None:
+    """Return why a check of the provider's money does not apply, or None if it does."""
+    method = rig.provider.method
+    if method.flow.is_by_hand:
+        return _NO_BOOKS
+    return next((f"the provider does not declare {one}" for one in abilities if one not in method.abilities), None)
+
+
+# --- the checks -------------------------------------------------------------------------------------------------------
+
+Check = Callable[[Rig], Awaitable[str | None]]
+CHECKS: Final[list[Check]] = []
+
+
+def _check(check: Check) -> Check:
+    CHECKS.append(check)
+    return check
+
+
+@_check
+async def the_first_answer_fits_the_flow(rig: Rig) -> str | None:
+    result, flow = await _Payment(rig).send(), rig.provider.method.flow
+    field = {PaymentFlow.REDIRECT: "url", PaymentFlow.QR: "qr", PaymentFlow.TRANSFER: "instructions"}.get(flow)
+    if field is not None:
+        action = _is(RequiresAction, result, f"an action for the flow {flow}")
+        _expect(bool(getattr(action, field) and action.charge_id), f"`{field}` and `charge_id`", action)
+    elif flow is PaymentFlow.ON_DELIVERY:
+        charge = _is(Succeeded, result, "a promise to pay").charge
+        _expect((charge.authorised, charge.captured) == (rig.amount, 0), "the amount authorised, none captured", charge)
+    else:
+        _expect(isinstance(result, Succeeded | Pending), "a payment that needs no customer", result)
+    return None
+
+
+@_check
+async def a_request_that_was_never_sent_is_not_found(rig: Rig) -> str | None:
+    payment = _Payment(rig)
+    _expect((found := await payment.find()) is None, "None for a payment", found)
+    if not _lacks(rig):
+        await payment.paid()
+        _expect((found := await payment.find(payment.key(Operation.REFUND))) is None, "None for a refund", found)
+        _expect((found := await payment.find(payment.key(Operation.VOID))) is None, "None for a void", found)
+    return None
+
+
+@_check
+async def a_payment_takes_its_amount(rig: Rig) -> str | None:
+    if reason := _lacks(rig):
+        return reason
+    payment = _Payment(rig)
+    await payment.paid()
+    await payment.has(authorised=rig.amount, captured=rig.amount, refunded=0, charged_back=0, is_voided=False)
+    currency = _is(Succeeded, await payment.find(), "the charge").charge.currency
+    _expect(currency == rig.currency, rig.currency, currency)
+    return None
+
+
+@_check
+async def a_copy_of_a_request_has_no_effect(rig: Rig) -> str | None:
+    if not rig.provider.method.keys_kept_ms:
+        return "the provider declares no idempotency keys"
+    payment = _Payment(rig)
+    await payment.send()
+    first = payment.charge
+    await payment.send()
+    _expect(payment.charge == first, f"the charge {first} again", payment.charge)
+    if not _lacks(rig):
+        await (payment := _Payment(rig)).paid()
+        refund = payment.refund(rig.amount // 4)
+        ids = {(await payment.done(rig.provider.refund, refund)).refund for _ in range(2)}
+        _expect(len(ids) == 1, "one refund", ids)
+        await payment.has(refunded=refund.amount)
+    return None
+
+
+@_check
+async def a_request_whose_answer_was_lost_is_found(rig: Rig) -> str | None:
+    """The shop knows only its key and its time. The provider forgets its idempotency keys, if the rig can make it."""
+    if reason := _lacks(rig):
+        return reason
+    lost, paid = _Payment(rig), _Payment(rig)
+    await lost.send()
+    await paid.paid()
+    refunds = [paid.refund(rig.amount // 4, number) for number in (1, 2)]
+    ids = [(await paid.done(rig.provider.refund, one)).refund for one in refunds]
+    _expect(len(set(ids) - {""}) == len(ids), "an id for each refund", ids)
+    await rig.forget_keys()
+    charge, lost.charge = lost.charge, ""
+    found = await lost.find()
+    found_id = found.charge.id if isinstance(found, Succeeded) else found and found.charge_id
+    _expect(found_id == charge, f"the charge {charge}", found)
+    for refund, refund_id in zip(refunds, ids, strict=True):
+        for known in ("", refund_id):
+            found = _is(Succeeded, await paid.find(refund.key, known), f"the refund {refund.key}")
+            _expect(found.refund == refund_id, refund_id, found)
+            _expect(found.refund_amount == refund.amount, f"the `refund_amount` {refund.amount}", found)
+    return None
+
+
+@_check
+async def without_an_answer_the_result_is_unknown(rig: Rig) -> str | None:
+    """If `find` returned None without an answer, a worker would send a refund for the second time."""
+    if reason := _lacks(rig):
+        return reason
+    if rig.reopen is None:
+        return "the rig cannot open the adapter again"
+    lost: list[object] = []
+
+    async def lose(_session: object, _context: object, ended: aiohttp.TraceRequestEndParams) -> None:
+        lost.append(ended.url)
+        ended.response.close()
+        raise aiohttp.ClientConnectionError("the contract test has dropped this answer")
+
+    await (payment := _Payment(rig)).paid()
+    refund, tracing = payment.refund(rig.amount // 4), aiohttp.TraceConfig()
+    tracing.on_request_end.append(lose)
+    async with aiohttp.ClientSession(trace_configs=[tracing]) as session:
+        deaf = rig.reopen(session)
+        calls = deaf.refund(refund), deaf.find(payment.lookup(refund.key)), deaf.find(payment.lookup())
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+    if not lost:
+        return "the adapter does not use the HTTP client that it gets"
+    for outcome in outcomes:
+        _is(ProviderUnknown, outcome, "an error for a lost answer")
+    return None
+
+
+@_check
+async def a_refund_that_fails_later_counts_no_more(rig: Rig) -> str | None:
+    if reason := _lacks(rig):
+        return reason
+    await (payment := _Payment(rig)).paid()
+    refund = payment.refund(rig.amount // 4)
+    refund_id = (await payment.done(rig.provider.refund, refund)).refund
+    if not await rig.fail_refund(refund_id):
+        return "the rig cannot let a refund fail"
+    for known in ("", refund_id):
+        _is(Declined, await payment.find(refund.key, known), "a failed refund from `find`")
+    await payment.has(captured=rig.amount, refunded=0)
+    if isinstance(rig.provider, Changes):  # the shop then does not ask about orders that have ended
+        keys, after = set[str](), ""
+        while True:
+            page = await rig.provider.changes(payment.sent_ms - _CLOCKS_MS, after)
+            keys |= {payment_key(event.key) for event in page.events}
+            if not (after := page.after):
+                break
+        _expect(payment.request.key in keys, "an event of the payment in `changes`", keys)
+    return None
+
+
+@_check
+async def a_declined_card_holds_nothing(rig: Rig) -> str | None:
+    if not rig.declined_token:
+        return "the rig has no declined card"
+    payment = _Payment(rig)
+    payment.request = replace(payment.request, token=rig.declined_token)
+    _is(Declined, await payment.ended(await payment.send()), "a declined payment")
+    _is(Declined, await payment.find(), "the same from `find`")
+    return None
+
+
+@_check
+async def a_held_amount_is_captured_later(rig: Rig) -> str | None:
+    if reason := _lacks(rig, Ability.CAPTURE_LATER):
+        return reason
+    payment, part = _Payment(rig, later=True), rig.amount // 2
+    await payment.authorised()
+    await payment.has(authorised=rig.amount, captured=0)
+    _expect((found := await payment.find(payment.key(Operation.CAPTURE))) is None, "None before the capture", found)
+    await _has_no_effect(rig.provider.capture(payment.capture(rig.amount + 1)), "a refusal of too large a capture")
+    await payment.done(rig.provider.capture, payment.capture(part, 2))
+    await rig.forget_keys()
+    _is(Succeeded, await payment.find(payment.key(Operation.CAPTURE, 2)), "the capture from `find`")
+    await payment.has(authorised=rig.amount, captured=part, is_voided=False)
+    return None
+
+
+@_check
+async def a_voided_amount_cannot_be_captured(rig: Rig) -> str | None:
+    if reason := _lacks(rig, Ability.CAPTURE_LATER):
+        return reason
+    payment = _Payment(rig, later=True)
+    await payment.authorised()
+    await payment.done(rig.provider.void, payment.void())
+    await _has_no_effect(rig.provider.capture(payment.capture(rig.amount)), "a refusal of the capture")
+    await payment.holds_nothing()
+    return None
+
+
+@_check
+async def a_payment_that_waits_for_the_customer_is_voided(rig: Rig) -> str | None:
+    payment = _Payment(rig)
+    if not isinstance(await payment.send(), RequiresAction):
+        return "the payment does not wait for the customer"
+    _is(RequiresAction, await payment.find(), "the action from `find`")
+    await payment.done(rig.provider.void, payment.void())
+    if not _lacks(rig):
+        await payment.holds_nothing()
+    return None
+
+
+@_check
+async def money_that_was_taken_is_not_voided(rig: Rig) -> str | None:
+    if reason := _lacks(rig):
+        return reason
+    payment = _Payment(rig)
+    await payment.paid()
+    with suppress(ProviderRefused):
+        raise ContractBroken(f"expected `ProviderRefused`, but found {await rig.provider.void(payment.void())!r}")
+    await payment.has(captured=rig.amount, is_voided=False)
+    return None
+
+
+@_check
+async def a_payment_that_was_voided_unseen_has_no_effect(rig: Rig) -> str | None:
+    if reason := _lacks(rig, Ability.VOID_UNSEEN):
+        return reason
+    payment = _Payment(rig)
+    await payment.done(rig.provider.void, payment.void())
+    await _has_no_effect(payment.send(), "a refusal of the late payment")
+    await payment.holds_nothing()
+    return None
+
+
+@_check
+async def refunds_give_back_at_most_what_was_taken(rig: Rig) -> str | None:
+    payment, part = _Payment(rig), rig.amount // 4
+    if _lacks(rig):
+        await payment.send()
+        _is(Pending, await rig.provider.refund(payment.refund(part)), "a refund that waits for staff")
+        return None
+    await payment.paid()
+    await payment.done(rig.provider.refund, payment.refund(part))
+    await _has_no_effect(rig.provider.refund(payment.refund(rig.amount, 2)), "a refusal of too large a refund")
+    await payment.has(captured=rig.amount, refunded=part)
+    await payment.done(rig.provider.refund, payment.refund(rig.amount - part, 3))
+    await payment.has(captured=rig.amount, refunded=rig.amount)
+    return None
+
+
+@_check
+async def a_forged_webhook_has_no_events(rig: Rig) -> str | None:
+    for body in (b"", b"\xff", b"[]", b'{"id": "evt_1", "type": "charge.captured", "key": "1:1:authorise"}'):
+        with suppress(InvalidWebhook):
+            webhook = await rig.provider.verify({}, body, time.time())
+            _expect(not webhook.events, "`InvalidWebhook`, or no events", webhook)
+    return None
+
+
+@_check
+async def a_webhook_names_its_payment(rig: Rig) -> str | None:
+    if reason := _lacks(rig):
+        return reason
+    payment = _Payment(rig)
+    await payment.paid()
+    if (sent := await rig.webhook(payment.request.key)) is None:
+        return "the rig receives no webhooks"
+    first, copy = [await rig.provider.verify(*sent, time.time()) for _ in range(2)]
+    keys = {payment_key(event.key) for event in first.events}
+    _expect(keys == {payment.request.key} and first.status in range(200, 300), "an event of the payment", first)
+    _expect([one.id for one in first.events] == [one.id for one in copy.events], "the same ids for a copy", copy)
+    return None
+
+
+@_check
+async def the_books_have_each_charge_and_refund_once(rig: Rig) -> str | None:
+    books = rig.provider
+    if not isinstance(books, Books):
+        return "the provider has no `Books`"
+    payment = _Payment(rig)
+    await payment.paid()
+    refund = payment.refund(rig.amount // 4)
+    await payment.done(rig.provider.refund, refund)
+    found, after = [], ""
+    while charges := await books.charges(after):
+        found += [one.charge.captured for one in charges if one.key == payment.request.key]
+        after = charges[-1].charge.id
+    after = ""
+    while refunds := await books.refunds(after):
+        found += [one.amount for one in refunds if (one.key, one.charge_id) == (refund.key, payment.charge)]
+        after = refunds[-1].id
+    _expect(found == [rig.amount, refund.amount], "the amounts of the charge and the refund", found)
+    return None

@@ -1,0 +1,167 @@
+"""Store credit as a way to pay. The user service keeps it (`services/users/credit.py`), and is the provider.
+
+A payment holds the credit, and captures it when the order is confirmed. If the order ends before that, it releases the
+credit. The user service never forgets a key, so every request may be sent again.
+
+| variable | says |
+|---|---|
+| STORE_CREDIT_URL | the address of the user service |
+| STORE_CREDIT_SECRET | signs requests and answers. The user service has the same |
+
+Only a signed answer to this very request is a result. Anything else is `ProviderUnknown`.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable, Mapping, Sequence
+from secrets import token_hex
+from typing import Final
+
+import aiohttp
+import msgspec
+
+from services.contracts.credit import (
+    PROVIDER,
+    REQUESTS_PATH,
+    SECRET_VARIABLE,
+    CreditOperation,
+    CreditRefusal,
+    CreditRequest,
+    CreditResult,
+    answer_id,
+)
+from services.contracts.orders import PaymentFlow
+from services.orders.providers.provider import (
+    Ability,
+    Authorise,
+    Capture,
+    Charge,
+    DeclineCode,
+    Declined,
+    InvalidWebhook,
+    Lookup,
+    Method,
+    Operation,
+    ProviderRefused,
+    ProviderUnknown,
+    Refund,
+    Result,
+    Succeeded,
+    Void,
+    Webhook,
+    parts_of_key,
+    payment_key,
+)
+from services.shared.events.signatures import BadSignature, configured_secrets, sign, verify
+from services.shared.local_shop import USERS_URL
+from services.shared.serving.serve import check_service_url
+from services.shared.store.ids import ID_MAX
+from services.shared.store.records import encode
+
+METHOD: Final = Method(
+    name=PROVIDER,
+    title="Store credit",
+    flow=PaymentFlow.ACCOUNT,
+    abilities=frozenset({Ability.CAPTURE_LATER, Ability.VOID_UNSEEN}),
+    keys_kept_ms=ID_MAX,  # for ever
+)
+_TIMEOUT_S: Final = 10.0  # longer than an election in the user service's store
+_ANSWER_BYTES_MAX: Final = 4096  # an answer has some 200 bytes
+_DECLINES: Final = {
+    CreditRefusal.NOT_ENOUGH: (DeclineCode.INSUFFICIENT_CREDIT, "The store credit does not cover the whole amount"),
+    CreditRefusal.RELEASED: (DeclineCode.VOIDED, "The payment was withdrawn"),
+    CreditRefusal.NO_ACCOUNT: (DeclineCode.OTHER, "Store credit needs an account"),
+    CreditRefusal.ACCOUNT_BLOCKED: (DeclineCode.OTHER, "The account is blocked"),
+}
+
+
+class StoreCredit:
+    """A `Provider` that can also grant credit. The caller closes the session."""
+
+    method = METHOD
+
+    def __init__(self, session: aiohttp.ClientSession, url: str, secrets: Callable[[], Sequence[str]]) -> None:
+        """`url` is the address of the user service, without a path."""
+        self._session = session
+        self._url = url.rstrip("/") + REQUESTS_PATH
+        self._secrets = secrets
+
+    async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
+        hold = CreditRequest(request.key, CreditOperation.HOLD, request.amount, request.currency, request.user_id)
+        return await self._do(hold, traceparent)
+
+    async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
+        capture = CreditRequest(request.key, CreditOperation.CAPTURE, request.amount, request.currency)
+        return await self._do(capture, traceparent)
+
+    async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
+        return await self._do(CreditRequest(request.key, CreditOperation.RELEASE), traceparent)
+
+    async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
+        refund = CreditRequest(request.key, CreditOperation.REFUND, request.amount, request.currency)
+        return await self._do(refund, traceparent)
+
+    async def grant(self, user_id: int, request: Refund, *, traceparent: str | None = None) -> Result:
+        """Give a user new credit, in place of a refund by the provider of the payment. Raises what `refund` raises."""
+        grant = CreditRequest(request.key, CreditOperation.GRANT, request.amount, request.currency, user_id)
+        return await self._do(grant, traceparent)
+
+    async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        return _result_of(lookup.key, await self._send(CreditRequest(lookup.key), traceparent))
+
+    async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
+        raise InvalidWebhook("no_webhooks", "This way to pay has no webhooks")
+
+    async def _do(self, request: CreditRequest, traceparent: str | None) -> Result:
+        answer = await self._send(request, traceparent)
+        result = _result_of(request.key, answer)
+        if result is None:
+            raise ProviderRefused(
+                answer.refusal or "refused", f"The user service refused to {request.operation} credit"
+            )
+        return result
+
+    async def _send(self, request: CreditRequest, traceparent: str | None) -> CreditResult:
+        """Return the answer of the user service. Raises `ProviderUnknown`."""
+        request_id, body, secrets = token_hex(16), encode(request), self._secrets()
+        headers = {"Content-Type": "application/json", **sign(secrets, request_id, body, time.time())}
+        if traceparent:
+            headers["traceparent"] = traceparent
+        try:
+            async with self._session.post(
+                self._url, data=body, headers=headers, allow_redirects=False, timeout=aiohttp.ClientTimeout(_TIMEOUT_S)
+            ) as answer:
+                if answer.status != 200 or not 0 < (answer.content_length or 0) <= _ANSWER_BYTES_MAX:
+                    advice = f"check its --store-credit and {SECRET_VARIABLE}. After a restore, run reconcile-credit"
+                    raise ProviderUnknown("bad_status", f"The user service answered {answer.status}: {advice}")
+                content = await answer.read()
+            if verify(answer.headers, secrets, content, time.time()) != answer_id(request_id):
+                raise ProviderUnknown("bad_answer", "The answer belongs to another request")
+            return msgspec.json.decode(content, type=CreditResult)
+        except (aiohttp.ClientError, OSError) as error:
+            raise ProviderUnknown("no_answer", f"The user service does not answer: {error!r}") from error
+        except (BadSignature, msgspec.DecodeError) as error:
+            raise ProviderUnknown("bad_answer", f"The answer is not one of the user service: {error}") from error
+
+
+def _result_of(key: str, answer: CreditResult) -> Result | None:
+    """Return the result of a key, or None if its request was refused or has not arrived. The id of a charge is the key
+    of its hold, and the id of a refund is its own key."""
+    charge_id, operation, hold = payment_key(key), parts_of_key(key)[2], answer.hold
+    if not answer.is_done:
+        is_declined = operation is Operation.AUTHORISE and answer.refusal in _DECLINES
+        return Declined(*_DECLINES[answer.refusal], charge_id) if answer.refusal and is_declined else None
+    if hold is None:  # a grant, or the release of a hold that has not arrived
+        charge = Charge(charge_id, "", 0, 0, 0, is_voided=operation is Operation.VOID)
+    else:
+        charge = Charge(charge_id, hold.currency, hold.amount, hold.captured, hold.refunded, hold.is_released)
+    return Succeeded(charge, key, answer.amount) if operation is Operation.REFUND else Succeeded(charge)
+
+
+def open_store_credit(session: aiohttp.ClientSession) -> StoreCredit:
+    """Return the adapter with the settings of the environment. Raises `CannotServe` and `kvstore.StartupError`."""
+    url = os.environ.get("STORE_CREDIT_URL") or USERS_URL
+    check_service_url("STORE_CREDIT_URL", url, insecure=True)  # the messages are signed, and have only ids and amounts
+    return StoreCredit(session, url, configured_secrets(SECRET_VARIABLE))

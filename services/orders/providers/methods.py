@@ -1,0 +1,80 @@
+"""The payment providers of a process of the order service, and the customer's choice of one of them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncIterator, Sequence
+from typing import Final
+
+import aiohttp
+from aiohttp import web
+
+from services.contracts.orders import CaptureMode, PaymentFlow, PaymentMethodBody
+from services.orders.providers.loading import OpenProvider, by_name
+from services.orders.providers.provider import Ability, Method, Provider
+from services.shared.http.connections import outgoing
+from services.shared.problems import field_problem, unusable_value
+
+_OWN_MACHINE: Final = re.compile(r"https?://(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?")
+
+
+def _origin(url: str) -> str:
+    """Return scheme, host and port of a URL. Tricks such as `https://shop.example@evil.example` stay in the result, so
+    it differs from the origin that they imitate. All origins of the own machine count as one."""
+    origin = re.split(r"(?<![:/])[/?#]", url, maxsplit=1)[0].lower()
+    default_port = ":443" if origin.startswith("https:") else ":80"
+    return "http://localhost" if _OWN_MACHINE.fullmatch(origin) else origin.removesuffix(default_port)
+
+
+class PaymentMethods:
+    """The ways to pay. One per process. `providers` has them by name while the application runs. A `return_url` must
+    have the origin of one of `shop_urls`. Otherwise a thief could lead people from the shop's real payment page to a
+    false one."""
+
+    def __init__(self, to_open: Sequence[OpenProvider], shop_urls: Sequence[str]) -> None:
+        self._to_open = to_open
+        self._origins = frozenset(map(_origin, shop_urls))
+        self.providers: dict[str, Provider] = {}
+        self.longest_pay_within_ms = 0
+
+    async def running(self, _: web.Application) -> AsyncIterator[None]:
+        """Open the providers with an HTTP client, and close the client at the end. For aiohttp's `cleanup_ctx`."""
+        async with aiohttp.ClientSession(connector=outgoing(), cookie_jar=aiohttp.DummyCookieJar()) as session:
+            self.providers = by_name(open_provider(session) for open_provider in self._to_open)
+            self.longest_pay_within_ms = max((one.method.pay_within_ms for one in self.providers.values()), default=0)
+            yield
+
+    def offered(self, amount: int, currency: str) -> list[PaymentMethodBody]:
+        """Return the ways to pay an amount of minor units, in the order in which the deployment names them."""
+        methods = (provider.method for provider in self.providers.values())
+        return [
+            PaymentMethodBody(one.name, one.title, one.flow, one.pay_within_ms // 1000 or None)
+            for one in methods
+            if amount in one.amounts(currency)
+        ]
+
+    def flow_of(self, name: str) -> PaymentFlow | None:
+        """Return the flow of the provider of this name, or without a name that of the first one, if there is one."""
+        provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
+        return None if provider is None else provider.method.flow
+
+    def chosen(self, name: str, token: str, capture: CaptureMode, return_url: str | None, pointer: str = "") -> Method:
+        """Return the method of this name, or without a name the first one. `pointer` is the place of the payment in the
+        request. Raises `Problem`: `payment_method_unavailable`, `unusable_value`."""
+        provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
+        if provider is None:
+            code = "payment_method_unavailable"
+            raise field_problem(f"{pointer}/provider", code, "The shop does not offer this way to pay", problem=code)
+        method = provider.method
+        if bool(token) is not (method.flow is PaymentFlow.TOKEN):
+            detail = f"A payment with {method.name} {'takes no' if token else 'needs a'} token"
+            raise unusable_value(f"{pointer}/token", "invalid_value", detail)
+        if capture is CaptureMode.MANUAL and (method.flow.is_by_hand or Ability.CAPTURE_LATER not in method.abilities):
+            raise unusable_value(f"{pointer}/capture", "invalid_value", f"{method.name} cannot capture later")
+        if method.needs_return_url and not return_url:
+            detail = f"A payment with {method.name} needs the address to which the customer comes back"
+            raise unusable_value(f"{pointer}/return_url", "invalid_value", detail)
+        if return_url and _origin(return_url) not in self._origins:
+            detail = "This address is not the shop's own. The owner can allow it with SHOP_URL or --return-origin"
+            raise unusable_value(f"{pointer}/return_url", "invalid_value", detail)
+        return method

@@ -1,0 +1,692 @@
+"""The adapter of Stripe: the customer pays by card on Stripe's own page. docs/stripe.md says how to set it up.
+
+A payment begins as a Checkout Session (`cs_…`). When the customer has paid, the session has a PaymentIntent (`pi_…`),
+and its id becomes the id of the charge. Sessions, intents and refunds have our key in their metadata. So they can be
+found after Stripe has forgotten its idempotency keys.
+
+| answer to a request that changes something | meaning |
+|---|---|
+| 400, 402 or 404 with Stripe's error body | `ProviderRefused`, unless the error is about the idempotency key |
+| 401, 403 or 429 with that body | `ProviderRefused`, retryable |
+| anything else, or no answer | `ProviderUnknown`. So is each failure of a request that only reads |
+
+Stripe answers a key with the same 500 for a day. So only sessions and refunds are sent with our key. Stripe captures or
+cancels an intent only once, whatever the key is. Stripe takes no part in traces, so `traceparent` is not sent.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from typing import Any, Final, Generic, TypeVar
+
+import aiohttp
+import msgspec
+import stripe
+import structlog
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.orders import HoldReason, PaymentFlow
+from services.orders.providers.provider import (
+    LIST_MAX,
+    Ability,
+    Authorise,
+    Capture,
+    ChangesPage,
+    Charge,
+    ChargeEntry,
+    DeclineCode,
+    Declined,
+    InvalidWebhook,
+    Lookup,
+    Method,
+    News,
+    Operation,
+    Pending,
+    ProviderRefused,
+    ProviderUnknown,
+    Refund,
+    RefundEntry,
+    RequiresAction,
+    Result,
+    Succeeded,
+    Void,
+    Webhook,
+    WebhookEvent,
+    is_request_key,
+    parts_of_key,
+    payment_key,
+)
+from services.shared.private_files import Renewed, newest, renewed_secret, secret_file, variable
+
+API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` checks requests and answers by the OpenAPI file of this one
+TIMEOUT_S: Final = 10.0  # no request waits for a bank: the customer does that, on Stripe's page
+ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of a hundred intents with their charges has less than 1 MiB
+KEY_FIELD: Final = "shop_request"  # in the metadata
+# The events that the shop needs. It ignores all others.
+EVENTS: Final = {
+    "checkout.session.completed": News.RESULT,
+    "checkout.session.expired": News.RESULT,
+    "payment_intent.canceled": News.CHANGE,
+    "charge.captured": News.CHANGE,
+    "charge.refunded": News.CHANGE,
+    "refund.updated": News.CHANGE,
+    "refund.failed": News.CHANGE,
+    "charge.dispute.created": News.CHANGE,
+    "charge.dispute.closed": News.CHANGE,
+    "charge.dispute.funds_withdrawn": News.CHANGE,
+    "charge.dispute.funds_reinstated": News.CHANGE,
+    "review.opened": News.CHANGE,
+    "radar.early_fraud_warning.created": News.CHANGE,
+}
+_WARNINGS: Final = {
+    "review.opened": HoldReason.PAYMENT_RISKY,
+    "radar.early_fraud_warning.created": HoldReason.FRAUD_WARNING,
+}
+# Stripe's least amounts. In these currencies its unit is the minor unit of ISO 4217. In some others (ISK, UGX, MGA) it
+# is not, and a customer would pay a hundredth of the price, or a hundred times the price.
+_LEAST: Final = {
+    **dict.fromkeys(("AUD", "BRL", "CAD", "CHF", "EUR", "INR", "JPY", "NZD", "SGD", "USD"), 50),
+    **dict.fromkeys(("AED", "MYR", "PLN", "RON"), 200),
+    "CZK": 1500,
+    "DKK": 250,
+    "GBP": 30,
+    "HKD": 400,
+    "HUF": 17500,
+    "MXN": 1000,
+    "NOK": 300,
+    "SEK": 300,
+    "THB": 1000,
+}
+STRIPE: Final = Method(
+    name="stripe",
+    title="Card",
+    flow=PaymentFlow.REDIRECT,
+    abilities=frozenset({Ability.CAPTURE_AT_ONCE, Ability.CAPTURE_LATER}),
+    currencies=frozenset(_LEAST),
+    least=_LEAST,
+    most={"": 99_999_999},
+    needs_return_url=True,
+    keys_kept_ms=24 * 3_600_000,
+    # Stripe allows an account about 100 requests a second. Most calls are one request, and a refund is three.
+    calls_per_s=25,
+)
+_TEST_CALLS_PER_S: Final = 6  # a test account has a quarter of the rate
+
+_WEBHOOK_AGE_MAX_S: Final = 300
+_CLOCKS_S: Final = 300  # the shop's clock may be this far ahead of Stripe's
+_LISTED_LATE_S: Final = 30  # a session may appear in the list this long after its time of creation
+_PAGES_MAX: Final = 1000  # of one list. That takes some minutes, and their keys take some 30 MB
+_REFUND_STATES: Final = {
+    "succeeded": "succeeded",
+    "pending": "pending",
+    "requires_action": "pending",
+    "failed": "failed",
+    "canceled": "failed",
+}
+_DISPUTES_OPEN: Final = ("needs_response", "under_review")
+_DISPUTES_WITH_MONEY: Final = (*_DISPUTES_OPEN, "lost")
+_DISPUTES_WITHOUT: Final = ("won", "warning_needs_response", "warning_under_review", "warning_closed")
+
+log = structlog.get_logger("services.orders")
+
+
+# --- the fields of Stripe's objects that the adapter uses -------------------------------------------------------------
+
+
+class _Object(Struct, frozen=True, kw_only=True):
+    id: str
+    metadata: dict[str, str] | None = None
+
+    @property
+    def key(self) -> str:
+        """Our key, or "" if the shop did not make the object."""
+        key = (self.metadata or {}).get(KEY_FIELD, "")
+        return key if is_request_key(key) else ""
+
+
+class _Outcome(Struct, frozen=True):
+    risk_level: str | None = None
+
+
+class _Charge(Struct, frozen=True):
+    status: str
+    amount_refunded: int
+    disputed: bool
+    outcome: _Outcome | None = None
+
+
+class _Intent(_Object, frozen=True, kw_only=True):
+    status: str
+    currency: str
+    amount: int
+    amount_received: int
+    latest_charge: _Charge | None = None
+    review: str | None = None
+
+    @property
+    def is_risky(self) -> bool:
+        outcome = self.latest_charge.outcome if self.latest_charge is not None else None
+        return self.review is not None or (outcome is not None and outcome.risk_level in ("elevated", "highest"))
+
+    @property
+    def was_authorised(self) -> bool:
+        if self.status == "canceled":
+            return self.latest_charge is not None and self.latest_charge.status == "succeeded"
+        return self.status in ("requires_capture", "succeeded")
+
+
+class _Session(_Object, frozen=True, kw_only=True):
+    created: int
+    status: str | None = None
+    url: str | None = None
+    payment_intent: str | None = None
+
+
+class _Refund(_Object, frozen=True, kw_only=True):
+    amount: int
+    currency: str
+    status: str
+    payment_intent: str | None = None
+
+    @property
+    def state(self) -> str:
+        if self.status not in _REFUND_STATES:
+            raise _unknown_status("refund", self.status)
+        return _REFUND_STATES[self.status]
+
+
+class _Movement(Struct, frozen=True):
+    amount: int
+
+
+class _Dispute(_Object, frozen=True, kw_only=True):
+    amount: int
+    status: str
+    balance_transactions: list[_Movement]
+
+    @property
+    def has_money(self) -> bool:
+        """Whether the bank has the money. For another status, such as `prevented`, the shop's balance tells."""
+        if self.status in _DISPUTES_WITH_MONEY + _DISPUTES_WITHOUT:
+            return self.status in _DISPUTES_WITH_MONEY
+        return sum(one.amount for one in self.balance_transactions) < 0
+
+
+class _Subject(_Object, frozen=True, kw_only=True):
+    """The object of an event. These fields are the same in all versions of the API."""
+
+    id: str = ""
+    status: str | None = None
+    payment_intent: str | None = None
+
+
+class _Data(Struct, frozen=True):
+    object: _Subject
+
+
+class _Event(_Object, frozen=True, kw_only=True):
+    type: str
+    created: int
+    data: _Data
+
+    @property
+    def warning(self) -> HoldReason | None:
+        """The sign of fraud that the event is. A dispute that takes money shows in the charge instead."""
+        if self.type == "charge.dispute.created" and self.data.object.status in _DISPUTES_WITHOUT:
+            return HoldReason.PAYMENT_INQUIRY
+        return _WARNINGS.get(self.type)
+
+
+T = TypeVar("T")
+Listed = TypeVar("Listed", bound=_Object)
+
+
+class _Page(Struct, Generic[Listed], frozen=True):
+    data: list[Listed]
+    has_more: bool
+
+    @property
+    def after(self) -> str:
+        """The id after which the next page begins, or "" if this page is the last one."""
+        return self.data[-1].id if self.has_more and self.data else ""
+
+
+_List = Callable[[Any], Awaitable[stripe.StripeObject]]
+
+
+# --- one request ------------------------------------------------------------------------------------------------------
+
+
+class _Transport(stripe.HTTPClient):
+    """Sends the package's requests. Its own client follows redirects, and reads answers of any size."""
+
+    name = "aiohttp"
+
+    def __init__(self, session: aiohttp.ClientSession, timeout_s: float) -> None:
+        super().__init__()
+        self._session, self._timeout = session, aiohttp.ClientTimeout(total=timeout_s)
+
+    async def request_async(
+        self, method: str, url: str, headers: Mapping[str, str], post_data: Any = None
+    ) -> tuple[bytes, int, Mapping[str, str]]:
+        body = bytearray()
+        try:
+            async with self._session.request(
+                method, url, headers=headers, data=post_data, timeout=self._timeout, allow_redirects=False
+            ) as answer:
+                async for part in answer.content.iter_any():
+                    body += part
+                    if len(body) > ANSWER_BYTES_MAX:
+                        raise ProviderUnknown("answer_too_large", f"the answer has more than {ANSWER_BYTES_MAX} bytes")
+        except TimeoutError:
+            raise ProviderUnknown("timeout", f"no answer within {self._timeout.total:g} s") from None
+        except (aiohttp.ClientError, OSError) as error:
+            raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
+        _decode(body, dict)  # the package assumes an object
+        if not 200 <= answer.status < 300:
+            raise _Failure(answer.status, _decode(body, _ErrorBody).error, answer.headers)
+        return bytes(body), answer.status, answer.headers
+
+
+class _Error(Struct, frozen=True):
+    type: str
+    code: str | None = None
+    message: str | None = None
+
+
+class _ErrorBody(Struct, frozen=True):
+    error: _Error
+
+
+class _Failure(ProviderUnknown):
+    """An answer with Stripe's own error body. `_change` decides whether it is a refusal."""
+
+    def __init__(self, status: int, error: _Error, headers: Mapping[str, str]) -> None:
+        super().__init__("provider_failed", f"Stripe answered with {status}: {(error.message or error.type)[:300]}")
+        self.status, self.error = status, error
+        self.is_replayed = headers.get("Idempotent-Replayed") == "true"
+
+
+def _decode(raw: bytes | bytearray | str, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(raw, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        raise ProviderUnknown("answer_invalid", str(error)[:200]) from None
+
+
+async def _read(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
+    """Return the answer to a request. Raises only `ProviderUnknown`."""
+    try:
+        answer = (await request).last_response
+    except stripe.StripeError as error:
+        raise ProviderUnknown("answer_invalid", str(error)[:200]) from None
+    assert answer is not None
+    return _decode(answer.body, kind)
+
+
+async def _change(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
+    """Return the answer to a request that changes something. Raises `ProviderRefused` and `ProviderUnknown`."""
+    try:
+        return await _read(request, kind)
+    except _Failure as failure:
+        is_retryable = failure.status in (401, 403, 429)
+        if is_retryable or (failure.status in (400, 402, 404) and failure.error.type != "idempotency_error"):
+            raise ProviderRefused(failure.error.code or "refused", failure.detail, is_retryable=is_retryable) from None
+        raise
+
+
+async def _page(read: _List, kind: type[_Page[Listed]], after: str, **filters: object) -> _Page[Listed]:
+    return await _read(read({"limit": LIST_MAX, **filters, **({"starting_after": after} if after else {})}), kind)
+
+
+async def _each(
+    read: _List, kind: type[_Page[Listed]], after: str = "", **filters: object
+) -> AsyncGenerator[list[Listed], None]:
+    """Yield the pages of a list, newest first. Raises `ProviderUnknown`."""
+    for _ in range(_PAGES_MAX):
+        page = await _page(read, kind, after, **filters)
+        yield page.data
+        if not (after := page.after):
+            return
+    raise ProviderUnknown("list_too_long", f"a list at Stripe has more than {_PAGES_MAX} pages")
+
+
+def _unknown_status(what: str, status: str | None) -> ProviderUnknown:
+    return ProviderUnknown("answer_invalid", f"the {what} has the unknown status {str(status)[:50]}")
+
+
+# --- the adapter ------------------------------------------------------------------------------------------------------
+
+
+class StripeProvider:
+    """A `Provider`, its `Books` and its `Changes`. The caller closes the session."""
+
+    def __init__(
+        self,
+        session: aiohttp.ClientSession,
+        api_key: Renewed[str],
+        webhook_secrets: Renewed[Sequence[str]],
+        *,
+        url: str = stripe.DEFAULT_API_BASE,
+        timeout_s: float = TIMEOUT_S,
+        method: Method = STRIPE,
+    ) -> None:
+        stripe.enable_telemetry = False  # the package has this setting only for the whole process
+        self.method = method
+        self._api_key, self._secrets, self._url = api_key, webhook_secrets, url
+        self._transport = _Transport(session, timeout_s)
+        self._client: tuple[str, stripe.StripeClient] | None = None
+        self._sessions = _SessionIndex(lambda parameters: self._api.v1.checkout.sessions.list_async(parameters))
+
+    @property
+    def _api(self) -> stripe.StripeClient:
+        """The client with the newest API key."""
+        key = newest(self._api_key)
+        if self._client is None or self._client[0] != key:
+            client = stripe.StripeClient(
+                key,
+                stripe_version=API_VERSION,
+                base_addresses={"api": self._url},
+                http_client=self._transport,
+                max_network_retries=0,
+            )
+            self._client = key, client
+        return self._client[1]
+
+    async def authorise(self, request: Authorise, *, traceparent: str | None = None) -> Result:
+        # There is no `expires_at`. It must be 30 minutes ahead, so Stripe would refuse a request that is sent late. The
+        # shop closes the page when the time to pay is over.
+        parameters: stripe.params.checkout.SessionCreateParams = {
+            "mode": "payment",
+            "payment_method_types": ["card"],
+            # New accounts have this on. Then Stripe would be the seller and add tax, and it refuses this request.
+            "managed_payments": {"enabled": False},
+            "success_url": request.return_url,
+            "cancel_url": request.return_url,
+            "adaptive_pricing": {"enabled": False},  # the customer pays in the order's currency
+            "line_items": [
+                {
+                    "quantity": 1,
+                    "price_data": {
+                        "currency": request.currency.lower(),
+                        "unit_amount": request.amount,
+                        "product_data": {"name": request.reference},
+                    },
+                }
+            ],
+            "metadata": {KEY_FIELD: request.key},
+            "payment_intent_data": {
+                "capture_method": "automatic" if request.capture else "manual",
+                "description": request.reference,
+                "metadata": {KEY_FIELD: request.key},
+            },
+        }
+        sent = self._api.v1.checkout.sessions.create_async(parameters, {"idempotency_key": request.key})
+        try:
+            return await self._session_result(await _change(sent, _Session))
+        except _Failure as failure:
+            if failure.status >= 500 and failure.is_replayed:  # nobody will ever get a page's address for this key
+                raise ProviderRefused("stripe_failed", failure.detail) from None
+            raise
+
+    async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
+        sent = self._api.v1.payment_intents.capture_async(
+            request.charge, {"amount_to_capture": request.amount, "expand": ["latest_charge"]}
+        )
+        intent = await _change(sent, _Intent)
+        return Succeeded(await self._charge(intent)) if intent.amount_received else Pending(intent.id)
+
+    async def void(self, request: Void, *, traceparent: str | None = None) -> Result:
+        intent_id = request.charge
+        if _is_session(request.charge):
+            session = await self._session(request.charge)
+            if session.status == "open":
+                session = await self._expire(session.id)
+            if session.status == "expired":
+                return _closed(session)
+            if session.payment_intent is None:
+                raise _unknown_status("session", session.status)
+            intent_id = session.payment_intent  # the customer was faster
+        sent = self._api.v1.payment_intents.cancel_async(intent_id, {"expand": ["latest_charge"]})
+        return Succeeded(await self._charge(await _change(sent, _Intent)))
+
+    async def _expire(self, session_id: str) -> _Session:
+        """Close a page, and return its session. If the customer has paid in the last moment, it is complete."""
+        try:
+            return await _change(self._api.v1.checkout.sessions.expire_async(session_id), _Session)
+        except ProviderRefused as refused:
+            if refused.is_retryable or (session := await self._session(session_id)).status == "open":
+                raise
+            return session
+
+    async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result:
+        sent = self._api.v1.refunds.create_async(
+            {"payment_intent": request.charge, "amount": request.amount, "metadata": {KEY_FIELD: request.key}},
+            {"idempotency_key": request.key},
+        )
+        return await self._refund_result(await _change(sent, _Refund), request.charge)
+
+    async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+        operation = parts_of_key(lookup.key)[2]
+        if operation is Operation.REFUND:
+            return await self._find_refund(lookup)
+        if not (intent_id := lookup.charge or await self._sessions.find(lookup)):
+            return None
+        if _is_session(intent_id):
+            session = await self._session(intent_id)
+            if operation is Operation.AUTHORISE:
+                return await self._session_result(session)
+            if operation is Operation.VOID and session.status == "expired":
+                return _closed(session)
+            if session.payment_intent is None:
+                return None
+            intent_id = session.payment_intent
+        intent = await self._intent(intent_id)
+        if operation is Operation.AUTHORISE:
+            return await self._intent_result(intent)
+        is_done = intent.status == "canceled" if operation is Operation.VOID else intent.amount_received > 0
+        return Succeeded(await self._charge(intent)) if is_done else None
+
+    async def _find_refund(self, lookup: Lookup) -> Result | None:
+        if lookup.refund:
+            refund = await _read(self._api.v1.refunds.retrieve_async(lookup.refund), _Refund)
+            return await self._refund_result(refund, lookup.charge)
+        found = next((one for one in await self._refunds_of(lookup.charge) if one.key == lookup.key), None)
+        return None if found is None else await self._refund_result(found, lookup.charge)
+
+    # --- webhooks -----------------------------------------------------------------------------------------------------
+
+    async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
+        header = headers.get("Stripe-Signature", "")
+        if not any(_is_signed(body, header, secret) for secret in newest(self._secrets)):
+            raise InvalidWebhook("signature_invalid", "The webhook has no valid signature of Stripe")
+        # The package would use its own clock, and accept any time in the future. It has checked the first `t`.
+        signed_s = int(next(part for part in header.split(",") if part.startswith("t=")).split("=")[1])
+        if abs(now_s - signed_s) > _WEBHOOK_AGE_MAX_S:
+            raise InvalidWebhook("timestamp_invalid", f"The webhook was not signed within {_WEBHOOK_AGE_MAX_S} s")
+        try:
+            event = _decode(body, _Event)
+        except ProviderUnknown as error:
+            raise InvalidWebhook("body_invalid", error.detail) from None
+        return Webhook(await self._ours(event))
+
+    async def changes(self, since_ms: int, after: str = "") -> ChangesPage:
+        kinds = [kind for kind, news in EVENTS.items() if news is News.CHANGE]
+        read, since = self._api.v1.events.list_async, {"gte": since_ms // 1000}
+        page = await _page(read, _Page[_Event], after, types=kinds, created=since)
+        return ChangesPage(tuple([one for event in page.data for one in await self._ours(event)]), page.after)
+
+    async def _ours(self, event: _Event) -> tuple[WebhookEvent, ...]:
+        """Return the event as the shop needs it, or nothing if it does not concern the shop."""
+        if event.type not in EVENTS:
+            return ()
+        subject = event.data.object
+        key = subject.key
+        if not key and subject.payment_intent:  # a dispute, a warning, or a refund from Stripe's dashboard
+            key = (await self._intent(subject.payment_intent)).key
+        if not key:
+            return ()
+        charge_id = subject.payment_intent or subject.id
+        news = EVENTS[event.type]
+        return (WebhookEvent(event.id, event.type, key, charge_id, event.created * 1000, news, event.warning),)
+
+    # --- lists for the auditor ----------------------------------------------------------------------------------------
+
+    async def charges(self, after: str = "") -> list[ChargeEntry]:
+        read = self._api.v1.payment_intents.list_async
+        async with aclosing(_each(read, _Page[_Intent], after, expand=["data.latest_charge"])) as pages:
+            async for page in pages:
+                if found := [ChargeEntry(one.key, await self._charge(one)) for one in page if one.was_authorised]:
+                    return found
+        return []
+
+    async def refunds(self, after: str = "") -> list[RefundEntry]:
+        page = await _page(self._api.v1.refunds.list_async, _Page[_Refund], after)
+        return [
+            RefundEntry(one.id, one.key, one.payment_intent or "", one.amount, one.currency.upper(), one.state)
+            for one in page.data
+        ]
+
+    # --- from Stripe's objects to results -----------------------------------------------------------------------------
+
+    async def _session(self, session_id: str) -> _Session:
+        return await _read(self._api.v1.checkout.sessions.retrieve_async(session_id), _Session)
+
+    async def _intent(self, intent_id: str) -> _Intent:
+        sent = self._api.v1.payment_intents.retrieve_async(intent_id, {"expand": ["latest_charge"]})
+        return await _read(sent, _Intent)
+
+    async def _refunds_of(self, intent_id: str) -> list[_Refund]:
+        pages = _each(self._api.v1.refunds.list_async, _Page[_Refund], payment_intent=intent_id)
+        return [one async for page in pages for one in page]
+
+    async def _session_result(self, session: _Session) -> Result:
+        if session.status == "open" and session.url:  # also after a declined card: the customer may try another one
+            return RequiresAction(session.id, session.url)
+        if session.status == "expired":
+            return Declined(DeclineCode.VOIDED, "expired", session.id)
+        if session.status == "complete" and session.payment_intent:
+            return await self._intent_result(await self._intent(session.payment_intent))
+        raise _unknown_status("session", session.status)
+
+    async def _intent_result(self, intent: _Intent) -> Result:
+        if intent.was_authorised:
+            return Succeeded(await self._charge(intent))
+        if intent.status == "processing":
+            return Pending(intent.id)
+        if intent.status in ("canceled", "requires_payment_method"):
+            code = DeclineCode.VOIDED if intent.status == "canceled" else DeclineCode.OTHER
+            return Declined(code, intent.status, intent.id)
+        raise _unknown_status("intent", intent.status)
+
+    async def _refund_result(self, refund: _Refund, intent_id: str) -> Result:
+        if refund.state == "succeeded":
+            return Succeeded(await self._charge(await self._intent(intent_id)), refund.id, refund.amount)
+        if refund.state == "pending":
+            return Pending(intent_id, refund.id, refund.amount)
+        return Declined(DeclineCode.REFUND_FAILED, refund.status, intent_id)
+
+    async def _charge(self, intent: _Intent) -> Charge:
+        refunded = disputed = lost = 0
+        if intent.latest_charge is not None and intent.amount_received:
+            if intent.latest_charge.amount_refunded:  # Stripe does not say whether that sum includes failed refunds
+                refunded = sum(one.amount for one in await self._refunds_of(intent.id) if one.state != "failed")
+            if intent.latest_charge.disputed:
+                pages = _each(self._api.v1.disputes.list_async, _Page[_Dispute], payment_intent=intent.id)
+                taken = [one async for page in pages for one in page if one.has_money]
+                disputed = sum(one.amount for one in taken)
+                lost = sum(one.amount for one in taken if one.status not in _DISPUTES_OPEN)
+        try:
+            return Charge(
+                intent.id,
+                intent.currency.upper(),
+                intent.amount if intent.was_authorised else 0,
+                intent.amount_received,
+                refunded,
+                is_voided=intent.status == "canceled",
+                charged_back=min(disputed, intent.amount_received),  # a bank may take more, by a rate of exchange
+                lost=min(lost, intent.amount_received),
+                is_risky=intent.is_risky,
+            )
+        except ValueError as error:
+            raise ProviderUnknown("answer_invalid", str(error)) from None
+
+
+class _SessionIndex:
+    """Finds a session by our key. Stripe can only list sessions by time, and its search may be an hour behind.
+
+    After an outage many payments are looked for at once. So they share the lists, and each list reads only the sessions
+    that are new. Only ids are kept, which never change."""
+
+    def __init__(self, read: _List) -> None:
+        self._read = read
+        self._ids: dict[str, str] = {}
+        self._from_s = self._until_s = 0  # `_ids` has all sessions that were created in this time
+        self._begun = self._ended = 0  # the numbers of the last list that has begun, and that was read to its end
+        self._listing = asyncio.Lock()
+
+    async def find(self, lookup: Lookup) -> str | None:
+        """Return the id of the payment's session, or None if there is none. Raises `ProviderUnknown`."""
+        key, since_s, begun = payment_key(lookup.key), max(0, lookup.sent_ms // 1000 - _CLOCKS_S), self._begun
+        async with self._listing:
+            is_covered = self._ended > 0 and self._from_s <= since_s <= self._until_s + 2 * _CLOCKS_S
+            if key in self._ids or (is_covered and self._ended > begun):
+                return self._ids.get(key)
+            is_covered = is_covered and len(self._ids) < _PAGES_MAX * LIST_MAX
+            self._begun += 1
+            ids: dict[str, str] = {}
+            until_s = self._until_s if is_covered else since_s
+            async for page in _each(self._read, _Page[_Session], created={"gte": until_s}):
+                ids |= {one.key: one.id for one in page}
+                until_s = max([until_s, *(one.created - _LISTED_LATE_S for one in page)])
+            if not is_covered:
+                self._ids, self._from_s = {}, since_s
+            self._ids |= ids
+            self._until_s, self._ended = until_s, self._begun
+            return self._ids.get(key)
+
+
+def _is_session(charge_id: str) -> bool:
+    return charge_id.startswith("cs_")
+
+
+def _closed(session: _Session) -> Succeeded:
+    return Succeeded(Charge(session.id, "", 0, 0, 0, is_voided=True))
+
+
+def _is_signed(body: bytes, header: str, secret: str) -> bool:
+    with suppress(stripe.SignatureVerificationError, UnicodeError):
+        return header.isascii() and bool(stripe.WebhookSignature.verify_header(body.decode(), header, secret))
+    return False
+
+
+# --- settings ---------------------------------------------------------------------------------------------------------
+
+
+def open_stripe(session: aiohttp.ClientSession) -> StripeProvider:
+    """Return the adapter, with STRIPE_API_KEY and STRIPE_WEBHOOK_SECRETS. Raises `kvstore.StartupError`."""
+    api_key = _secret("STRIPE_API_KEY", r"[sr]k_\w+", "a secret key of your Stripe account, sk_… or rk_…")
+    secrets = _secret("STRIPE_WEBHOOK_SECRETS", r"whsec_\S+(\s+whsec_\S+)*", "the secret of your webhook, whsec_…")
+    if is_test := "_test_" in api_key():
+        log.warning("STRIPE_API_KEY is a test key: anybody can pay with a test card, and no money comes")
+    rate = variable("STRIPE_CALLS_PER_S") or str(_TEST_CALLS_PER_S if is_test else STRIPE.calls_per_s)
+    if not re.fullmatch(r"[1-9][0-9]{0,4}", rate):
+        raise kvstore.StartupError(f"STRIPE_CALLS_PER_S must be a whole number from 1 to 99999, not {rate!r}")
+    method = replace(STRIPE, calls_per_s=int(rate), is_test=is_test)
+    return StripeProvider(session, api_key, lambda: secrets().split(), method=method)
+
+
+def _secret(name: str, form: str, what: str) -> Callable[[], str]:
+    def checked(text: str) -> str:
+        if not re.fullmatch(form, text.strip(), re.ASCII):
+            raise kvstore.StartupError(f"The provider stripe needs {name}: set it to {what}")
+        return text.strip()
+
+    if not secret_file(name).exists():  # otherwise a random secret would be made
+        checked(variable(name))
+    return renewed_secret(name, checked)

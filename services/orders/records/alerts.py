@@ -1,0 +1,52 @@
+"""Alarms: things about the whole shop that its owner must learn.
+
+    await raise_alarm(store, Alarm.UNPAID_ORDERS)
+
+An alarm is logged, and the back office shows it for `SHOWN_MS`. The owner gets an email, at most once a day for each
+kind (`emails/owner.py`). A new kind needs words in `ALARMS` of `services/pages/wording.py`. The email has a general
+sentence for it, unless the template `owner-summary` has a better one.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+from weakref import WeakKeyDictionary
+
+import structlog
+
+import kvstore
+from services.contracts.shop import Alarm
+from services.orders.records.settings import StoredAlarm, alarm_key, decode_alarm
+from services.shared.store.ids import now_ms
+from services.shared.store.records import encode, read_keys
+
+__all__ = ["Alarm", "raise_alarm", "recent_alarms"]
+
+SHOWN_MS: Final = 3 * 24 * 3600_000  # an alarm of Friday evening is still there on Monday
+_AGAIN_AFTER_S: Final = 60.0  # a flood of requests must not become a flood of writes
+
+_raised_s: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKeyDictionary()
+
+log = structlog.get_logger("services.orders")
+
+
+async def raise_alarm(store: kvstore.Client, alarm: Alarm) -> None:
+    """Record an alarm, unless this process has done so within the last minute. Raises `KvError`."""
+    raised_s = _raised_s.setdefault(store, {})
+    if alarm in raised_s and time.monotonic() - raised_s[alarm] < _AGAIN_AFTER_S:
+        return
+    raised_s[alarm] = time.monotonic()
+    log.error("alarm", alarm=alarm.value)
+    try:
+        await store.put(alarm_key(alarm), encode(StoredAlarm(now_ms())))
+    except BaseException:
+        raised_s.pop(alarm, None)  # the next call tries again
+        raise
+
+
+async def recent_alarms(store: kvstore.Client) -> dict[Alarm, int]:
+    """Return the alarms of the last `SHOWN_MS`, each with its newest time in milliseconds. Raises `KvError`."""
+    records = zip(Alarm, await read_keys(store, map(alarm_key, Alarm)), strict=True)
+    raised = {alarm: decode_alarm(record.value).raised_ms for alarm, record in records if record is not None}
+    return {alarm: at_ms for alarm, at_ms in raised.items() if now_ms() - at_ms < SHOWN_MS}

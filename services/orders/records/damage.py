@@ -1,0 +1,45 @@
+"""One damaged record must not stop the work on all others.
+
+    orders = await readable(store, records, decode_order)
+
+Code that reads the records of many orders leaves a damaged one out. The log names its key, and the owner gets an alarm.
+Code that works on one order fails instead, because it must not decide without a part of that order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final, TypeVar
+
+import msgspec
+import structlog
+
+import kvstore
+from services.orders.records.alerts import Alarm, raise_alarm
+from services.shared.store.sealing import Unreadable
+
+T = TypeVar("T")
+
+DAMAGED: Final = (msgspec.DecodeError, UnicodeDecodeError, Unreadable)  # what the decoding of such a record raises
+
+log = structlog.get_logger("services.orders")
+
+
+async def report_damage(store: kvstore.Client, key: bytes) -> None:
+    """Log the key of a damaged record, and raise the alarm. Raises `KvError`."""
+    log.error("a damaged record is left out", record=key.decode(errors="replace"))
+    await raise_alarm(store, Alarm.DAMAGED_RECORD)
+
+
+async def readable(
+    store: kvstore.Client, records: Iterable[kvstore.Record | None], decode: Callable[[bytes], T]
+) -> list[T]:
+    """Return the values of the records that exist and are not damaged. Raises `KvError`."""
+    values = []
+    for record in records:
+        if record is not None:
+            try:
+                values.append(decode(record.value))
+            except DAMAGED:
+                await report_damage(store, record.key)
+    return values

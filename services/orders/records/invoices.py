@@ -1,0 +1,201 @@
+"""The store's records of invoices and their keys, and the writes with which a change of an order asks for a document.
+
+| key, after `orders/` | holds |
+|---|---|
+| `invoicing` | `StoredInvoicing`. It is never deleted. A change also writes the version of the price tables |
+| `document-waiting/{revision}-{n}` | `Cause`: a document that has no number yet. The keys are in the order of commits |
+| `document-failed/{order}/{revision}-{n}` | `Cause`: its document could not be made. The order is 0 if it is unknown |
+| `document-counter` | `Counter`: the last number |
+| `document/{number}` | `StoredSummary` |
+| `order-document/{order}/{number}` | `StoredDocument` |
+| `document-buyer/{order}` | `Buyer`. It is written before the order's address is changed or erased (`buyers.py`) |
+| `document-buyer/{order}/{edition}` | `Buyer` of an invoice that was issued again, and of the documents after it |
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final, Protocol
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts import credit
+from services.contracts.addresses import PostalAddress
+from services.contracts.invoices import Document, DocumentKind, Invoicing, Summary
+from services.contracts.prices import Taxed
+from services.contracts.states import RefundState
+from services.orders.records.orders import Order, Payment, Refund, ShipTo
+from services.shared.store.owners import Service
+from services.shared.store.records import body_of
+from services.shared.work import jobs
+
+SETTINGS_KEY: Final = b"orders/invoicing"
+WAITING: Final = b"orders/document-waiting/"
+FAILED: Final = b"orders/document-failed/"
+COUNTER_KEY: Final = b"orders/document-counter"
+SUMMARIES: Final = b"orders/document/"
+DOCUMENTS: Final = b"orders/order-document/"
+BUYERS: Final = b"orders/document-buyer/"
+
+ISSUE_JOB: Final = "issue-documents"
+# Each time takes new numbers, and writes all credit notes again. Nobody misspells a name more often.
+REISSUES_MAX: Final = 5
+OUTSIDE: Final = "outside"  # in the place of a provider
+# All causes within this time share one job, which is due at the end of it. So a busy shop numbers many at once.
+_SHARED_MS: Final = 250
+_GIVEN: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
+
+
+class StoredInvoicing(Invoicing, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class StoredSummary(Summary, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class StoredDocument(Document, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class Buyer(PostalAddress, frozen=True, tag_field="v", tag=1):
+    """The address on an order's documents, encrypted with the shop's key. It outlives an erasure, so it has only what
+    an invoice needs: no email, no phone, and no second address."""
+
+    @classmethod
+    def of(cls, ship_to: ShipTo) -> Buyer:
+        return body_of(cls, ship_to.bill_to or ship_to, phone="")
+
+
+class Counter(Struct, frozen=True, tag_field="v", tag=1):
+    """The number and the time of the newest document."""
+
+    number: int = 0
+    issued_ms: int = 0
+
+
+class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` and `uncharged` have
+    these fields of each line at that moment, or are empty without cancelled pieces. `by_rate` is the refund's split
+    then. `edition` is the order's."""
+
+    kind: DocumentKind
+    order_id: int
+    amount: int
+    provider: str
+    charge: str
+    refund: int = 0
+    by_rate: tuple[Taxed, ...] = ()
+    place: int = 0
+    at_ms: int = 0
+    cancelled: tuple[int, ...] = ()
+    uncharged: tuple[int, ...] = ()
+    edition: int = 0
+
+
+decode_settings = msgspec.json.Decoder(StoredInvoicing).decode
+decode_summary = msgspec.json.Decoder(StoredSummary).decode
+decode_document = msgspec.json.Decoder(StoredDocument).decode
+decode_counter = msgspec.json.Decoder(Counter).decode
+decode_cause = msgspec.json.Decoder(Cause).decode
+
+
+def summary_key(number: int) -> bytes:
+    return b"%b%016d" % (SUMMARIES, number)
+
+
+def documents_of(order_id: int) -> bytes:
+    return b"%b%d/" % (DOCUMENTS, order_id)
+
+
+def document_key(order_id: int, number: int) -> bytes:
+    return b"%b%016d" % (documents_of(order_id), number)
+
+
+def failed_of(order_id: int) -> bytes:
+    return b"%b%d/" % (FAILED, order_id)
+
+
+def buyer_key(order_id: int, edition: int = 0) -> bytes:
+    return b"%b%d/%d" % (BUYERS, order_id, edition) if edition else b"%b%d" % (BUYERS, order_id)
+
+
+def issue_job(now_ms: int) -> kvstore.Put:
+    """Return the write of the job that numbers all waiting documents."""
+    due_ms = (now_ms // _SHARED_MS + 1) * _SHARED_MS
+    return jobs.put(Service.ORDERS, ISSUE_JOB, "all", due_ms=due_ms, traceparent="")
+
+
+class Books(Protocol):
+    """An order with its money, before or after a change."""
+
+    @property
+    def order(self) -> Order: ...
+    @property
+    def payments(self) -> Mapping[int, Payment]: ...
+    @property
+    def refunds(self) -> Mapping[int, Refund]: ...
+
+
+def causes(old: Books, new: Books) -> Iterator[Cause]:
+    """Yield the documents that a change of an order needs. This compares records, so no rule can forget one."""
+    edition = old.order.edition
+    for cause in _moved(old, new):
+        yield replace(cause, edition=edition) if edition else cause
+    if new.order.edition != edition:
+        payment = new.payments[new.order.live_payment]
+        yield from _issued_again(new, payment, new.order.captured, edition, new.order.edition)
+
+
+def _issued_again(books: Books, payment: Payment, invoiced: int, old: int = 0, new: int = 0) -> Iterator[Cause]:
+    """Yield the documents that replace the invoices so far, which are for `invoiced` minor units, by one for all money
+    of the payment. The credit notes in `books` are replaced too, so that they refer to the new invoice and have its tax
+    rates. `old` and `new` are the editions."""
+    given = [one for one in books.refunds.values() if one.state in _GIVEN and one.is_for_customer]
+    where = payment.provider, payment.charge
+    yield from (_of_refund(DocumentKind.CORRECTION, one, books, old) for one in given)
+    yield Cause(DocumentKind.CANCELLATION, payment.order_id, invoiced, *where, edition=old)
+    yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured, *where, edition=new)
+    yield from (_of_refund(DocumentKind.CREDIT_NOTE, one, books, new) for one in given)
+
+
+def _moved(old: Books, new: Books) -> Iterator[Cause]:
+    for attempt, payment in new.payments.items():
+        was = old.payments.get(attempt)
+        where, invoiced = (payment.provider, payment.charge), was.captured if was else 0
+        # The tax of a part payment is a guess: goods may be cancelled after it. So the end replaces all parts.
+        if invoiced and payment.captured == new.order.captured and _is_paid(new.order) and not _is_paid(old.order):
+            yield from _issued_again(old, payment, invoiced)
+        elif payment.captured > invoiced:
+            yield Cause(DocumentKind.INVOICE, payment.order_id, payment.captured - invoiced, *where)
+        if twice := payment.given_twice - (was.given_twice if was else 0):
+            yield Cause(DocumentKind.LOSS if twice > 0 else DocumentKind.RECOVERY, payment.order_id, abs(twice), *where)
+    for number, refund in new.refunds.items():
+        before = old.refunds.get(number)
+        if before is not None and before.state is refund.state:
+            continue
+        for kind, one in ((DocumentKind.CORRECTION, before), (DocumentKind.CREDIT_NOTE, refund)):
+            if one is not None and one.state in _GIVEN:
+                yield _of_refund(kind, one, new)
+    for news, amount in new.order.disputes.news_since(old.order.disputes):
+        payment = new.payments[new.order.live_payment]
+        yield Cause(DocumentKind(news), payment.order_id, amount, payment.provider, payment.charge)
+
+
+def _is_paid(order: Order) -> bool:
+    return order.captured + sum(line.uncharged for line in order.lines) >= order.total
+
+
+def _of_refund(kind: DocumentKind, refund: Refund, books: Books, edition: int = 0) -> Cause:
+    where = _way_of(refund, books.payments[refund.attempt])
+    return Cause(kind, refund.order_id, refund.amount, *where, refund.number, refund.by_rate, edition=edition)
+
+
+def _way_of(refund: Refund, payment: Payment) -> tuple[str, str]:
+    """Return the provider and the charge on whose books a refund is."""
+    if refund.state is RefundState.SETTLED_OUTSIDE:
+        return OUTSIDE, ""
+    return (credit.PROVIDER, "") if refund.to_credit else (payment.provider, payment.charge)

@@ -1,0 +1,666 @@
+"""The store's records of orders, and their keys. A record is JSON, with its format version in `v`.
+
+| key, after `orders/` | holds |
+|---|---|
+| `order/{id}` | `Order` |
+| `user-orders/{user}/{inverted time}/{order}` | nothing: the index of a user's orders, newest first |
+| `order-state/{state}/{inverted id}` | nothing: the index by state, newest first. It has each order once |
+| `order-attention/{inverted id}` | `Order.needs_attention`: the index of orders that staff have to look at |
+| `open-return/{decision or goods}/{inverted id}` | nothing: the index of orders with a return that waits for this |
+| `order-index/…`, `order-index-position` | the index for staff: see `staff/index.py` |
+| `order-address/{order}` | `ShipTo` |
+| `order-proof/{order}` | `Proof` |
+| `unreported-erasure/{order}` | nothing: see `erasure_reports.py` |
+| `order-note/{order}/{n}` | `Note` |
+| `order-event/{order}/{seq}` | `EventRecord`, without those that the order itself tells: see `first_events` |
+| `payment/{order}/{attempt}` | `Payment` |
+| `payment-declined/{time}/…` | nothing: see `declined_cards.py` |
+| `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
+| `movement/{time}/{order}/{n}` | `Movement`, for the statistics: see `movements.py` |
+| `budget/…` | the budget for unpaid orders: see `unpaid_counts.py` and `checkout/budget.py` |
+| `inbox/{provider}/{event}` | `InboxMark`, under a lease |
+| `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `job_handlers.py` |
+
+The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six
+digits in keys, so that they sort. The `machine` of a part is the table of its states. Its noun, such as `payment`,
+begins the part's key.
+
+Some records leave out the fields that have their default value. So a default must never change.
+
+Money is an integer of minor units (cents), with a currency. There are no floats. `services/orders/records/products.py`
+has the records of products and stock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import StrEnum
+from typing import Any, ClassVar, Final, TypeVar
+
+import msgspec
+from msgspec import Struct
+
+from services.contracts.addresses import PostalAddress
+from services.contracts.orders import (
+    CaptureMode,
+    Disputes,
+    HoldReason,
+    LineItem,
+    PaymentFlow,
+    RefundLine,
+    RefundOrigin,
+    without,
+)
+from services.contracts.prices import Quote, Taxed, price_without
+from services.contracts.states import (
+    PAYMENT,
+    REFUND,
+    RETURN,
+    SHIPMENT,
+    OrderState,
+    PaymentState,
+    RefundState,
+    ReturnState,
+    ShipmentState,
+    StateMachine,
+)
+from services.shared.store.ids import ID_MAX
+from services.shared.store.sealing import Personal
+
+TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
+PAYING_MS: Final = 5 * 60_000  # time enough to type a card into the provider's page, and to confirm it at the bank
+SMALL_UNITS: Final = 20  # of an order. A private customer seldom buys more, also in a flash sale
+_HOLD_REASONS: Final = frozenset(HoldReason)
+
+# --- an order and its parts -------------------------------------------------------------------------------------------
+
+
+class StockHeld(StrEnum):
+    """The number in which the stock of an order's unshipped pieces counts: reserved, allocated, or neither."""
+
+    RESERVED = "reserved"
+    ALLOCATED = "allocated"
+    NONE = "none"
+
+
+class Reservation(StrEnum):
+    """How long an unpaid order keeps its goods from other customers. `checkout/budget.py` explains each kind."""
+
+    PAYING = "paying"
+    LARGE = "large"
+    MINUTES = "minutes"
+    DAYS = "days"
+
+
+class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
+    """One product in an order, as it was when the order was placed, and the progress of its pieces.
+
+    - `total`: what the customer pays for the line: after its `discount`, and with its `tax` at `rate`.
+      `contracts/prices.py` says what some of its pieces are worth. That is not `unit_price` × pieces.
+    - `shipped`: pieces that are on their way or delivered.
+    - `delivered`: pieces that arrived.
+    - `returning`: pieces in an open return. `returned`: pieces that came back.
+    - `unheld`: pieces that are still to be shipped, but have no stock, because their parcel was lost, or because they
+      were written off when the whole order was cancelled.
+    - `missed`: pieces whose parcel was lost or came back, and that are neither shipped again nor cancelled yet.
+    - `written_off`: pieces that broke or went missing in the shop, and were cancelled. They have left the stock.
+    - `uncharged`: the part of `total` that was never captured, because pieces were cancelled before.
+    - `refunded_open`: pieces that were refunded, and then did not arrive. They can only be cancelled. After that they
+      count as `refunded_cancelled`. A refund may fail later, so rules ask `Refunded` (`refund_parts.py`).
+    - `is_counted`: whether the variant's stock was counted when the order was placed. If not, nothing that happens to
+      this line changes the stock, even if it is counted later.
+    - `needs_shipping`: false if the line has no part in the shipping costs.
+    """
+
+    sku: str
+    name: str
+    quantity: int
+    unit_price: int
+    total: int
+    shipped: int = 0
+    delivered: int = 0
+    cancelled: int = 0
+    returning: int = 0
+    returned: int = 0
+    unheld: int = 0
+    discount: int = 0
+    rate: int = 0
+    tax: int = 0
+    uncharged: int = 0
+    written_off: int = 0
+    refunded_open: int = 0
+    refunded_cancelled: int = 0
+    missed: int = 0
+    is_counted: bool = True
+    needs_shipping: bool = True
+
+    @property
+    def open(self) -> int:
+        """The number of pieces that are still to be shipped."""
+        return self.quantity - self.cancelled - self.shipped
+
+    @property
+    def returnable(self) -> int:
+        """The number of pieces for which the customer can still request a return. Nobody has to mark them as
+        delivered first."""
+        return self.shipped - self.returning - self.returned
+
+    @property
+    def held(self) -> int:
+        """The number of open pieces that have stock. It is reserved or allocated, as the order's `stock` says."""
+        return self.open - self.unheld
+
+
+class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """An order. Every change of an order or of one of its parts also writes this record, and compares its revision. So
+    changes of one order follow each other.
+
+    - `user_id`: the account, or the number of a guest (`contacts.py`).
+    - `quote`: how `total` came about. It never changes.
+    - `coupon_limit`: the coupon's `customer_limit` when the order was placed. If it is not 0, the order counts for it.
+    - `coupon_max`: the coupon's `limit` at that time, or when a late transfer was accepted, or 0.
+    - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
+    - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
+    - `withdrawn_links`: the links of a guest that have a lower number are withdrawn (`contacts.py`).
+    - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
+    - `edition`: how often staff have issued its invoice again.
+    - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each
+      change of the refunded money or of the attention codes. The expected answer to a capture or refund does not count.
+    - `stock`: the number in which the stock of the unshipped pieces counts.
+    - `live_payment`: the attempt of the live payment, or 0.
+    - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
+    - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
+    - `disputes`: the chargebacks of its live payment. They are not refunds, and do not count in `refunded`.
+    - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with blanks between
+      them. The reasons of a hold are among them.
+    - `forget_by_ms`: 0, unless the customer is erased. Then the address is deleted as soon as the order is no
+      longer under way and owes no refund, and at this moment at the latest (`erasure.py`).
+    - `proof_until_ms`: 0, unless the order has a `Proof`. That is deleted at this moment, or when its dispute ends.
+    - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
+    - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
+    - `is_mailed`: it has a contact, and the shop sent mails when it was placed. So its changes cause mails.
+    - `reservation`: None unless the order is unpaid. Orders of 1.0.0 have none, and do not count in the budget.
+    - `is_proved`: the customer has shown that they read the emails to the contact. Also true if the shop sends none,
+      and for orders of 1.0.0.
+    - `with_payment`: the transaction that placed the order also stored its first payment.
+    - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
+    - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.
+    """
+
+    id: int
+    number: str
+    user_id: int
+    state: OrderState
+    currency: str
+    lines: tuple[OrderLine, ...]
+    total: int
+    created_ms: int
+    expires_ms: int = 0
+    updated_ms: int = 0
+    stock: StockHeld = StockHeld.RESERVED
+    live_payment: int = 0
+    payments: int = 0
+    refunds: int = 0
+    shipments: int = 0
+    returns: int = 0
+    events: int = 0
+    authorised: int = 0
+    captured: int = 0
+    refunded: int = 0
+    refunds_pending: int = 0
+    disputes: Disputes = Disputes()
+    return_status: ReturnState | None = None
+    needs_attention: str = ""
+    cancel_reason: str = ""
+    cart_id: int = 0
+    forget_by_ms: int = 0
+    proof_until_ms: int = 0
+    trace: str = ""
+    with_payment: bool = False
+    paid_ms: int = 0
+    is_due_on_delivery: bool = False
+    is_mailed: bool = False
+    is_proved: bool = True
+    reservation: Reservation | None = None
+    quote: Quote = Quote()
+    coupon_limit: int = 0
+    coupon_max: int = 0
+    is_written_off: bool = False
+    is_cancelled_by_shop: bool = False
+    withdrawn_links: int = 0
+    is_invoiced: bool = False
+    documents: int = 0
+    edition: int = 0
+    changes: int = 0
+    text_key: bytes = b""
+
+    @property
+    def version(self) -> str:
+        """The value for `If-Match` that allows a command only until the next of these `changes`."""
+        return f'"v{self.changes}"'
+
+    @property
+    def is_first_paying(self) -> bool:
+        """Whether the order was placed with its payment, and nothing has happened since. Such an order cannot expire,
+        so it has no job for that yet. Most orders never need one."""
+        return self.with_payment and self.events == 2
+
+    @property
+    def is_unpaid(self) -> bool:
+        """Whether the order has goods, and the shop waits for their money."""
+        return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
+
+    @property
+    def waits_for_confirmation(self) -> bool:
+        """Whether the customer has chosen a bank transfer, and gets days for it only after proving the mailbox."""
+        return self.reservation is Reservation.DAYS and not self.is_proved
+
+    @property
+    def expiry_due_ms(self) -> int:
+        """When the job for the order's expiry is due."""
+        if not self.is_paying:
+            return self.expires_ms
+        is_uncounted = self.reservation is Reservation.PAYING and self.units > SMALL_UNITS
+        return min(self.expires_ms, self.created_ms + (0 if is_uncounted else PAYING_MS))
+
+    @property
+    def is_paying(self) -> bool:
+        """Whether it came with a payment at once, and does not count as an unpaid order yet."""
+        return self.reservation in (Reservation.PAYING, Reservation.LARGE)
+
+    @property
+    def units(self) -> int:
+        """The units of counted stock that the order keeps from other customers, until they are delivered."""
+        return sum(line.quantity - line.cancelled - line.delivered for line in self.lines if line.is_counted)
+
+    @property
+    def is_under_way(self) -> bool:
+        """Whether goods may still have to be shipped or to arrive. Only a late transfer can make it true again."""
+        if self.state is OrderState.CONFIRMED:
+            return any(line.delivered + line.cancelled < line.quantity for line in self.lines)
+        return self.state is OrderState.PENDING_PAYMENT
+
+    @property
+    def has_open_dispute(self) -> bool:
+        """Whether the customer has disputed the payment, and their bank has not decided yet."""
+        return self.disputes.open > 0
+
+    @property
+    def refundable(self) -> int:
+        """The money that the shop has and can still give back, in minor units."""
+        return max(0, self.captured - self.refunded - self.disputes.taken)
+
+    @property
+    def owes_refund(self) -> bool:
+        """Whether the shop may still have to reach the customer about money: a refund is pending, or has failed and
+        staff have not dealt with that, or the order has ended without goods and the shop still has money of it."""
+        if self.state in (OrderState.CANCELLING, OrderState.CANCELLED, OrderState.EXPIRED):
+            return self.refundable > 0 or self.refunds_pending > 0
+        return self.refunds_pending > 0 or "refund_failed" in self.attention_codes
+
+    @property
+    def first_state(self) -> OrderState:
+        """The state in which the order was placed."""
+        return OrderState.PENDING_PAYMENT if self.total else OrderState.CONFIRMED
+
+    @property
+    def attention_codes(self) -> tuple[str, ...]:
+        """The codes for which staff have to look at the order, the oldest first. Each comes once."""
+        return tuple(self.needs_attention.split())
+
+    @property
+    def holds(self) -> tuple[str, ...]:
+        """The reasons for which the order is on hold. It is empty if the order is not held."""
+        return tuple(code for code in self.attention_codes if code in _HOLD_REASONS)
+
+    @property
+    def owed(self) -> int:
+        """The price of the pieces that were not cancelled, with shipping, in minor units."""
+        return price_without(self.total, [(line, line.cancelled) for line in self.lines])
+
+
+class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
+    """The delivery address of an order: a copy of the address that the customer gave. It is encrypted with the shop's
+    key, and not with the customer's: an order that is under way needs its address, also if the account is erased.
+
+    It also has the rest of the order's personal data, so that a sale needs one record for it. `email` and `language`
+    are for the order's mails, and empty if it gets none. `bill_to` is None if the invoice has the delivery address.
+    `buyer_name` is the name of the person who ordered, if it was given."""
+
+    email: Personal[str] = ""
+    language: str = ""
+    bill_to: Personal[PostalAddress | None] = None
+    buyer_name: Personal[str] = ""
+
+
+class Proof(Struct, frozen=True, tag_field="v", tag=1):
+    """The data that an erasure has taken out of a paid order: its `ShipTo` as it was stored, and its `text_key`. Both
+    are encrypted. Only `GET /v1/orders/{id}/proof` reads this record, so the data is hidden everywhere else."""
+
+    ship_to: bytes
+    text_key: bytes
+
+
+class Note(Struct, frozen=True, tag_field="v", tag=1):
+    """A note of staff on an order (`notes.py`). `user_id` is its author. The text is encrypted with the shop's key."""
+
+    order_id: int
+    number: int
+    text: Personal[str]
+    user_id: int
+    created_ms: int
+
+
+class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """One attempt to pay an order. Amounts are in minor units.
+
+    - `user_id`: the owner of the order.
+    - `request_key`: the key of the present or last request to the provider. It is stored before the provider is called.
+    - `requested_ms`: when that key was stored, or 0 for the authorisation, whose time is `created_ms`.
+    - `provider`, `flow`: the provider's name, and what the customer does to pay.
+    - `expires_ms`: the end of the time to pay, as the provider is told it. 0 if the flow is `token`.
+    - `reference`: the proof with which staff marked it as paid, such as the number of a bank statement.
+    - `network`: the number of the network address from which a card came, or 0 (`declines.py`).
+    - `charge`: the provider's id of the charge.
+    - `captures`, `capture_amount`: how often the shop has asked for a capture, and for how much the last time.
+    - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
+      taken the money before the other card was sent, it pays the order.
+    - `failure`, `detail`: why the payment failed.
+    - `poll_ms`: when the provider is asked again whether the customer has confirmed the payment.
+    - `given_twice`: money that was refunded twice: by the shop in another way, and then by somebody at the provider.
+      It does not count in `refunded`, which is never more than `captured`.
+    """
+
+    machine: ClassVar[StateMachine[Any, Any]] = PAYMENT
+
+    order_id: int
+    attempt: int
+    user_id: int
+    state: PaymentState
+    amount: int
+    currency: str
+    token: str
+    capture: CaptureMode
+    request_key: str
+    created_ms: int
+    updated_ms: int
+    provider: str
+    flow: PaymentFlow = PaymentFlow.TOKEN
+    requested_ms: int = 0
+    expires_ms: int = 0
+    reference: str = ""
+    charge: str = ""
+    action_url: str = ""
+    action_qr: str = ""
+    instructions: str = ""
+    return_url: str = ""
+    authorised: int = 0
+    captured: int = 0
+    refunded: int = 0
+    captures: int = 0
+    capture_amount: int = 0
+    is_unwanted: bool = False
+    failure: str = ""
+    detail: str = ""
+    poll_ms: int = 0
+    given_twice: int = 0
+    network: int = 0
+
+    @property
+    def number(self) -> int:
+        """The attempt, under the name that the number of any other part has."""
+        return self.attempt
+
+
+class Refund(Struct, frozen=True, tag_field="v", tag=1):
+    """Money that goes back to the customer.
+
+    - `attempt`: the payment that is refunded. `return_number`: the return that the refund is for, or 0.
+    - `note`: how staff gave the money back by other means, or why it came back.
+    - `lines`, `shipping`: what the money is for. `by_rate`: the whole amount by tax rate (`refund_parts.py`).
+    - `to_credit`: the customer gets store credit. So the refund is not on the books of the payment's provider.
+    - `request_key`: if `origin` is not the shop, the key was never sent.
+    """
+
+    machine: ClassVar[StateMachine[Any, Any]] = REFUND
+
+    order_id: int
+    number: int
+    attempt: int
+    state: RefundState
+    amount: int
+    currency: str
+    reason: str
+    request_key: str
+    created_ms: int
+    updated_ms: int
+    return_number: int = 0
+    provider_id: str = ""
+    failure: str = ""
+    note: str = ""
+    origin: RefundOrigin = RefundOrigin.SHOP
+    to_credit: bool = False
+    lines: tuple[RefundLine, ...] = ()
+    shipping: tuple[Taxed, ...] = ()
+    by_rate: tuple[Taxed, ...] = ()
+
+    @property
+    def is_goodwill(self) -> bool:
+        """Whether the shop gave the money for something else than goods or shipping: a parcel came late, for example.
+        The customer keeps it even if the goods are returned."""
+        return self.origin is RefundOrigin.SHOP and not (self.lines or self.shipping)
+
+    @property
+    def is_for_customer(self) -> bool:
+        """Whether customers see it. Version 1.0.0 recorded a dispute as a refund, and they do not see that."""
+        return self.origin is not RefundOrigin.CHARGEBACK
+
+
+class Shipment(Struct, frozen=True, tag_field="v", tag=1):
+    """A parcel. `lines` are the pieces that were sent, and `missing` those that got lost. `reason` says why goods did
+    not arrive. `restocked` are the pieces that came back and can be sold again."""
+
+    machine: ClassVar[StateMachine[Any, Any]] = SHIPMENT
+
+    order_id: int
+    number: int
+    state: ShipmentState
+    lines: tuple[LineItem, ...]
+    carrier: str
+    tracking: str
+    created_ms: int
+    updated_ms: int
+    reason: str = ""
+    restocked: tuple[LineItem, ...] = ()
+    missing: tuple[LineItem, ...] = ()
+
+    @property
+    def goods(self) -> tuple[LineItem, ...]:
+        """The pieces that were sent, without the missing ones."""
+        return without(self.lines, self.missing)
+
+
+class ReturnWait(StrEnum):
+    """The thing that an open return waits for: a decision of staff, or the goods."""
+
+    DECISION = "decision"
+    GOODS = "goods"
+
+
+_RETURN_WAITS: Final = {
+    ReturnState.REQUESTED: ReturnWait.DECISION,
+    ReturnState.APPROVED: ReturnWait.GOODS,
+    ReturnState.PARTIALLY_RECEIVED: ReturnWait.GOODS,
+}
+
+
+class Return(Struct, frozen=True, tag_field="v", tag=1):
+    """Goods that a customer sends back, perhaps in several parcels. `lines` are the pieces that the customer announced.
+    `received` are those that arrived. `restocked` are those that can be sold again; the others were
+    scrapped. `refund_number` is the newest refund for the return: each parcel has at most one."""
+
+    machine: ClassVar[StateMachine[Any, Any]] = RETURN
+
+    order_id: int
+    number: int
+    state: ReturnState
+    lines: tuple[LineItem, ...]
+    reason: str
+    created_ms: int
+    updated_ms: int
+    note: str = ""
+    restocked: tuple[LineItem, ...] = ()
+    refund_number: int = 0
+    received: tuple[LineItem, ...] = ()
+
+    @property
+    def to_come(self) -> tuple[LineItem, ...]:
+        """The announced pieces that have not arrived."""
+        return without(self.lines, self.received)
+
+    @property
+    def waits_for(self) -> ReturnWait | None:
+        """The thing that the return waits for, or None if it has ended."""
+        return _RETURN_WAITS.get(self.state)
+
+
+Part = Payment | Refund | Shipment | Return
+P = TypeVar("P", bound=Part)
+
+
+class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """Something that happened to an order, for its owner and for staff. `type` names the thing and its new state:
+    `order.confirmed`, `payment.failed`. `actor` is the user who gave the command, or 0 for a worker. Only staff see
+    it."""
+
+    order_id: int
+    seq: int
+    type: str
+    at_ms: int
+    data: dict[str, Any] = {}
+    actor: int = 0
+
+
+def paid_events(order_id: int, at_ms: int) -> list[EventRecord]:
+    """Return the events with which the usual sale ends: the payment that came with the order has paid it."""
+    return [
+        EventRecord(order_id, 3, "payment.captured", at_ms, {"attempt": 1}),
+        EventRecord(order_id, 4, "order.confirmed", at_ms),
+    ]
+
+
+def first_events(order: Order) -> list[EventRecord]:
+    """Return the events of the order's placement, and of the end of the usual sale. They have no records, because the
+    order says the same."""
+    events = [EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)]
+    if order.with_payment:
+        events.append(EventRecord(order.id, 2, "payment.authorising", order.created_ms, {"attempt": 1}, order.user_id))
+    if order.paid_ms:
+        events += paid_events(order.id, order.paid_ms)
+    return events[: order.events]
+
+
+class InboxMark(Struct, frozen=True, tag_field="v", tag=1):
+    """A provider's event that was received. The mark makes a second copy of the event have no effect."""
+
+    kind: str
+    key: str
+    at_ms: int
+
+
+decode_order = msgspec.json.Decoder(Order).decode
+decode_payment = msgspec.json.Decoder(Payment).decode
+decode_refund = msgspec.json.Decoder(Refund).decode
+decode_shipment = msgspec.json.Decoder(Shipment).decode
+decode_return = msgspec.json.Decoder(Return).decode
+decode_proof = msgspec.json.Decoder(Proof).decode
+decode_event = msgspec.json.Decoder(EventRecord).decode
+DECODERS: Final[dict[type[Part], Callable[[bytes], Part]]] = {
+    Payment: decode_payment, Refund: decode_refund, Shipment: decode_shipment, Return: decode_return,
+}  # fmt: skip
+
+
+def order_key(order_id: int) -> bytes:
+    return b"orders/order/%d" % order_id
+
+
+def user_order_key(user_id: int, order_id: int, created_ms: int) -> bytes:
+    """Return the key of an order in the index of its user's orders. The time is inverted, so the newest comes first."""
+    return b"%b%016d/%d" % (user_orders_of(user_id), ID_MAX - created_ms, order_id)
+
+
+def user_orders_of(user_id: int) -> bytes:
+    return b"orders/user-orders/%d/" % user_id
+
+
+STATE_INDEX: Final = b"orders/order-state/"
+ATTENTION: Final = b"orders/order-attention/"
+OPEN_RETURNS: Final = b"orders/open-return/"
+PAYMENTS: Final = b"orders/payment/"
+EVENTS: Final = b"orders/order-event/"
+ADDRESSES: Final = b"orders/order-address/"
+PROOFS: Final = b"orders/order-proof/"
+UNREPORTED: Final = b"orders/unreported-erasure/"
+NOTES: Final = b"orders/order-note/"
+
+
+def inverted(number: int) -> bytes:
+    """Return 16 digits that sort in the reverse order of the numbers."""
+    return b"%016d" % (ID_MAX - number)
+
+
+def order_state_key(state: OrderState, order_id: int) -> bytes:
+    return b"%b%b/%b" % (STATE_INDEX, state.encode(), inverted(order_id))
+
+
+def attention_key(order_id: int) -> bytes:
+    return ATTENTION + inverted(order_id)
+
+
+def open_returns_of(wait: ReturnWait) -> bytes:
+    return b"%b%b/" % (OPEN_RETURNS, wait.encode())
+
+
+def open_return_key(wait: ReturnWait, order_id: int) -> bytes:
+    return open_returns_of(wait) + inverted(order_id)
+
+
+def address_key(order_id: int) -> bytes:
+    return b"%b%d" % (ADDRESSES, order_id)
+
+
+def proof_key(order_id: int) -> bytes:
+    return b"%b%d" % (PROOFS, order_id)
+
+
+def unreported_key(order_id: int) -> bytes:
+    return b"%b%d" % (UNREPORTED, order_id)
+
+
+def notes_of(order_id: int) -> bytes:
+    return b"%b%d/" % (NOTES, order_id)
+
+
+def note_key(order_id: int, number: int) -> bytes:
+    return b"%b%06d" % (notes_of(order_id), number)
+
+
+def events_of(order_id: int) -> bytes:
+    return b"%b%d/" % (EVENTS, order_id)
+
+
+def event_key(order_id: int, seq: int) -> bytes:
+    return b"%b%06d" % (events_of(order_id), seq)
+
+
+def part_prefix(kind: str, order_id: int) -> bytes:
+    """Return the prefix of an order's parts of one kind: `payment`, `refund`, `shipment` or `return`."""
+    return b"orders/%b/%d/" % (kind.encode(), order_id)
+
+
+def part_key(kind: str, order_id: int, number: int) -> bytes:
+    return b"%b%06d" % (part_prefix(kind, order_id), number)
+
+
+def inbox_key(provider: str, event_id: str) -> bytes:
+    return f"orders/inbox/{provider}/{event_id}".encode()

@@ -1,0 +1,67 @@
+"""The store's records of tables and coupons, and their keys. A record is JSON, with its format version in `v`.
+
+| key, after `orders/` | holds |
+|---|---|
+| `prices/tables` | `StoredTables` |
+| `prices/coupon/{CODE}` | `StoredCoupon`. It is never deleted, because orders name it |
+| `prices/version` | nothing. Each change of the tables or of a coupon writes it, so an order compares only this key |
+| `coupon-uses/{CODE}` | an integer: the orders that have the coupon, without those that gave it back |
+| `coupon-uses/{CODE}/{user}` | the same for one customer. Only a coupon with a `customer_limit` counts here |
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+import kvstore
+from services.contracts.price_tables import Coupon, PriceTables
+from services.orders.records.orders import Order
+
+TABLES_KEY: Final = b"orders/prices/tables"
+VERSION_KEY: Final = b"orders/prices/version"
+COUPONS: Final = b"orders/prices/coupon/"
+USES: Final = b"orders/coupon-uses/"
+NEW_VERSION: Final = kvstore.Put(VERSION_KEY, b"")
+
+
+class StoredTables(PriceTables, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class StoredCoupon(Coupon, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+decode_tables = msgspec.json.Decoder(StoredTables).decode
+decode_coupon = msgspec.json.Decoder(StoredCoupon).decode
+
+
+def coupon_key(code: str) -> bytes:
+    return COUPONS + code.encode()
+
+
+def uses_key(code: str) -> bytes:
+    return USES + code.encode()
+
+
+def customer_uses_key(code: str, user_id: int) -> bytes:
+    return b"%b%b/%d" % (USES, code.encode(), user_id)
+
+
+def take_coupon(order: Order, limit: int) -> list[kvstore.Operation]:
+    """Return the writes that count the coupon of a new order: in all, and then for its customer. The store refuses them
+    with `out_of_range` above a limit. Nothing is compared, so buyers of one coupon never conflict."""
+    code = order.quote.coupon
+    writes: list[kvstore.Operation] = [kvstore.Add(uses_key(code), 1, max=limit or None)]
+    if order.coupon_limit:
+        writes.append(kvstore.Add(customer_uses_key(code, order.user_id), 1, max=order.coupon_limit))
+    return writes
+
+
+def give_back_coupon(order: Order) -> list[kvstore.Operation]:
+    """Return the writes that undo `take_coupon`."""
+    code = order.quote.coupon
+    keys = [uses_key(code), customer_uses_key(code, order.user_id)] if order.coupon_limit else [uses_key(code)]
+    return [kvstore.Add(key, -1, min=0) for key in keys]

@@ -1,0 +1,276 @@
+"""The store's records of products and their stock, and their keys. A record is JSON, with its format version in `v`.
+
+| key, after `orders/` | holds |
+|---|---|
+| `product/{id}` | `Product`, with its variants |
+| `product-changed` | nothing. Each write of a product writes it, so that the search knows whether it is fresh |
+| `handle/{handle}` | the id of the product with this handle |
+| `item/{sku in small letters}/{sku}` | `Item`: all that a sale needs to know of a variant |
+| `category/{id}` | `Category` |
+| `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
+| `picture/{hash}/of/{id}` | nothing: the products that show this picture |
+| `stock/{sku}/on_hand` | an integer: pieces that can be sold |
+| `stock/{sku}/reserved` | an integer: pieces of orders that are not paid yet |
+| `stock/{sku}/allocated` | an integer: pieces of paid orders that are not shipped yet |
+| `stock/{sku}/adjustment/{inverted id}` | `Adjustment`: a change of `on_hand` that staff made; the newest comes first |
+
+In a key, a SKU has `%2F` for a slash and `%25` for a percent sign. Products and items are never deleted.
+
+A price is an integer of minor units (cents), with a currency. There are no floats.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+from urllib.parse import unquote
+
+import msgspec
+from msgspec import Meta, Struct
+
+from services.contracts.catalogue.products import (
+    ITEM_NAME_CHARS_MAX,
+    PRICE_MAX,
+    SKU_BYTES_MAX,
+    SKU_CHARS_MAX,
+    SKU_PATTERN,
+)
+from services.contracts.prices import STANDARD_CLASS
+from services.shared.store.ids import ID_MAX
+
+STOCK_MAX: Final = 2**53 - 1
+
+Sku = Annotated[
+    str,
+    Meta(
+        max_length=SKU_CHARS_MAX,
+        pattern=SKU_PATTERN,
+        description=f"Up to {SKU_CHARS_MAX} printable characters and {SKU_BYTES_MAX} bytes of UTF-8, without a blank "
+        "at either end.",
+        examples=["mug-blue"],
+    ),
+]
+TaxClass = Annotated[
+    str,
+    Meta(
+        max_length=32,
+        pattern=r"\A[a-z0-9]+(-[a-z0-9]+)*\Z",
+        description="A name that the shop chooses. Its table has a tax rate for each country and class.",
+        examples=["standard", "reduced"],
+    ),
+]
+Currency = Annotated[str, Meta(pattern=r"\A[A-Z]{3}\Z", description="ISO 4217, three letters.", examples=["EUR"])]
+Price = Annotated[int, Meta(ge=0, le=PRICE_MAX)]
+
+PRODUCTS: Final = b"orders/product/"
+PRODUCTS_CHANGED: Final = b"orders/product-changed"  # it comes just before `PRODUCTS`, so one watch has both
+HANDLES: Final = b"orders/handle/"
+ITEMS: Final = b"orders/item/"
+CATEGORIES: Final = b"orders/category/"
+PICTURES: Final = b"orders/picture/"
+STOCK: Final = b"orders/stock/"
+
+_OPTIONS_CHARS_MAX: Final = 200  # in the name of an item. The rest is left for the product's name
+
+
+class Variant(Struct, frozen=True, omit_defaults=True):
+    """A form in which a product is sold, such as one size of it.
+
+    - `options`: a value for each option of the product. It is empty if the option does not apply.
+    - `former_price`: the price to show crossed out, or 0.
+    - `tax_class`: which of a country's tax rates applies. `weight_g`: the weight of one piece, in grams.
+    - `customer_limit`: how many pieces a customer may have in one order, and in all unpaid orders together. With 0 the
+      shop's general limits apply (`limits.py`).
+    - `is_counted`: false if the variant is never sold out. Then orders leave its stock alone.
+    - `picture`: the hash of one of the product's pictures, or empty.
+    - `needs_shipping`: false for a service or a download. Then it adds nothing to the shipping costs.
+    """
+
+    sku: str
+    price: int
+    options: tuple[str, ...] = ()
+    former_price: int = 0
+    barcode: str = ""
+    weight_g: int = 0
+    tax_class: str = STANDARD_CLASS
+    customer_limit: int = 0
+    is_counted: bool = True
+    is_active: bool = True
+    picture: str = ""
+    needs_shipping: bool = True
+
+
+class ProductPicture(Struct, frozen=True, omit_defaults=True):
+    """A picture of a product. `source` is the address or the name of the file that it was imported from, or empty."""
+
+    hash: str
+    alt: str = ""
+    source: str = ""
+
+
+class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """A product: what has a page.
+
+    - `handle`: its name in addresses, and in the files of an import. No other product has it.
+    - `description`: clean HTML (`descriptions.py`).
+    - `category_ids`: may name categories that were deleted since. Readers ignore those.
+    - `options`: the names of that in which the variants differ. Without options there is one variant.
+    - `is_active`: false for a draft or an archived product. Then only staff see it, and nobody can order it.
+    - `changed_by`: the member of staff who wrote the record. It is 0 if a command of the operator did.
+      Only changes of staff are in the audit log.
+    """
+
+    id: int
+    handle: str
+    name: str
+    currency: str
+    variants: tuple[Variant, ...]
+    created_ms: int
+    updated_ms: int
+    description: str = ""
+    brand: str = ""
+    tags: tuple[str, ...] = ()
+    category_ids: tuple[int, ...] = ()
+    options: tuple[str, ...] = ()
+    pictures: tuple[ProductPicture, ...] = ()
+    is_active: bool = True
+    changed_by: int = 0
+
+
+class Item(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
+    """The one record that a sale reads and compares for a SKU. `item_of` makes it from the product.
+
+    If the product no longer has the variant, the item stays with `is_removed`, because orders and stock still name the
+    SKU. Any product may then take the SKU, and gets its stock."""
+
+    sku: str
+    product_id: int
+    name: str
+    price: int
+    currency: str
+    is_active: bool = True
+    is_counted: bool = True
+    customer_limit: int = 0
+    tax_class: str = STANDARD_CLASS
+    weight_g: int = 0
+    picture: str = ""
+    is_removed: bool = False
+    needs_shipping: bool = True
+
+
+class Category(Struct, frozen=True, tag_field="v", tag=1):
+    """A category. `parent_id` is 0 at the top of the tree."""
+
+    id: int
+    name: str
+    parent_id: int = 0
+
+
+class Adjustment(Struct, frozen=True, tag_field="v", tag=1):
+    """A change of the stock on hand that staff made. `user_id` is 0 if a command of the operator made it."""
+
+    id: int
+    sku: str
+    delta: int
+    reason: str
+    user_id: int
+    created_ms: int
+
+
+decode_product = msgspec.json.Decoder(Product).decode
+decode_item = msgspec.json.Decoder(Item).decode
+decode_category = msgspec.json.Decoder(Category).decode
+decode_adjustment = msgspec.json.Decoder(Adjustment).decode
+
+
+def item_of(product: Product, variant: Variant) -> Item:
+    """Return the item of a variant. Its name is such as "Hoodie (Blue, M, Logo: No)". A bare yes or no would tell the
+    packer nothing. A long name is cut before its options."""
+    named = zip(product.options, variant.options, strict=False)
+    values = ", ".join(f"{name}: {one}" if one.lower() in ("yes", "no") else one for name, one in named if one)
+    options = f" ({_cut(values, _OPTIONS_CHARS_MAX)})" if values else ""
+    return Item(
+        sku=variant.sku,
+        product_id=product.id,
+        name=_cut(product.name, ITEM_NAME_CHARS_MAX - len(options)) + options,
+        price=variant.price,
+        currency=product.currency,
+        is_active=product.is_active and variant.is_active,
+        is_counted=variant.is_counted,
+        customer_limit=variant.customer_limit,
+        tax_class=variant.tax_class,
+        weight_g=variant.weight_g,
+        picture=variant.picture or (product.pictures[0].hash if product.pictures else ""),
+        needs_shipping=variant.needs_shipping,
+    )
+
+
+def _cut(text: str, chars_max: int) -> str:
+    return text if len(text) <= chars_max else text[: chars_max - 1] + "…"
+
+
+def product_key(product_id: int) -> bytes:
+    return b"%b%016d" % (PRODUCTS, product_id)
+
+
+def handle_key(handle: str) -> bytes:
+    return HANDLES + handle.encode()
+
+
+def category_key(category_id: int) -> bytes:
+    return b"%b%016d" % (CATEGORIES, category_id)
+
+
+def _in_key(sku: str) -> bytes:
+    return sku.replace("%", "%25").replace("/", "%2F").encode()
+
+
+def sku_in(part: bytes) -> str:
+    """Return the SKU that a part of a key stands for."""
+    return unquote(part.decode(errors="replace"))
+
+
+def spellings_of(sku: str) -> bytes:
+    """Return the prefix of the items whose SKUs differ from this one at most in their capitals."""
+    return ITEMS + _in_key(sku.lower()) + b"/"
+
+
+def item_key(sku: str) -> bytes:
+    return spellings_of(sku) + _in_key(sku)
+
+
+def picture_records_of(picture_hash: str) -> bytes:
+    """Return the prefix of all records of a picture."""
+    return b"%b%b/" % (PICTURES, picture_hash.encode())
+
+
+def picture_file_key(picture_hash: str, size: str) -> bytes:
+    return picture_records_of(picture_hash) + size.encode()
+
+
+def picture_users_of(picture_hash: str) -> bytes:
+    """Return the prefix of the index of the products that show a picture."""
+    return picture_records_of(picture_hash) + b"of/"
+
+
+def picture_user_key(picture_hash: str, product_id: int) -> bytes:
+    return b"%b%016d" % (picture_users_of(picture_hash), product_id)
+
+
+def on_hand_key(sku: str) -> bytes:
+    return STOCK + _in_key(sku) + b"/on_hand"
+
+
+def reserved_key(sku: str) -> bytes:
+    return STOCK + _in_key(sku) + b"/reserved"
+
+
+def allocated_key(sku: str) -> bytes:
+    return STOCK + _in_key(sku) + b"/allocated"
+
+
+def adjustments_of(sku: str) -> bytes:
+    return STOCK + _in_key(sku) + b"/adjustment/"
+
+
+def adjustment_key(sku: str, adjustment_id: int) -> bytes:
+    return b"%b%016d" % (adjustments_of(sku), ID_MAX - adjustment_id)

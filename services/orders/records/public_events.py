@@ -1,0 +1,101 @@
+"""The events of orders, products and stock for other services (`services/shared/events/log.py`).
+
+An order's own history (`EventRecord`) stays for ever, and may quote what people typed. These events have only ids,
+states and numbers.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import kvstore
+from services.contracts import events
+from services.orders.records.orders import Order, Part, Payment, Refund
+from services.shared.events.log import EventLog, Happened
+from services.shared.store.owners import Service
+
+_STOCK_OF_ORDER: Final = "stock"  # the type of a short form. No reader sees it
+_SHOP_NEWS: Final = "shop-news"  # the same. It stands for no event
+
+
+def placed(order: Order) -> Happened:
+    """Return the short form of all events of a new order. `_expand` makes them from it when somebody reads them."""
+    lines = {line.sku: line.quantity for line in order.lines}
+    form = "paying" if order.with_payment else "of"
+    data: dict[str, Any] = {form: (order.id, order.user_id, order.total, order.currency, lines)}
+    if uncounted := [line.sku for line in order.lines if not line.is_counted]:
+        data["uncounted"] = uncounted
+    return events.ORDER_PLACED, "", data
+
+
+def of_order(type_: str, order: Order, part: Part | None = None, **more: Any) -> Happened:
+    """Return an event of an order, or of one of its parts."""
+    data = {"order_id": order.id, "user_id": order.user_id, **more}
+    if isinstance(part, Payment):
+        data |= {"attempt": part.attempt, "amount": part.amount, "captured": part.captured, "currency": part.currency}
+    elif isinstance(part, Refund):
+        data |= {"number": part.number, "amount": part.amount, "currency": part.currency}
+    elif part is not None:
+        data |= {"number": part.number, "lines": part.lines}
+    return type_, events.order(order.id), data
+
+
+def stock_changed(sku: str, on_hand: int, reserved: int = 0, allocated: int = 0, **cause: int) -> Happened:
+    """Return the event that a product's three numbers have changed by these amounts."""
+    data = {"sku": sku, "on_hand": on_hand, "reserved": reserved, "allocated": allocated, **cause}
+    return events.STOCK_CHANGED, events.stock(sku), data
+
+
+def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> Happened:
+    """Return the short form of one `stock_changed` for each SKU. `changes` has the three amounts of each."""
+    return _STOCK_OF_ORDER, "", {"of": (order_id, changes)}
+
+
+def shop_news(order_id: int, names: list[str]) -> list[Happened]:
+    """Return the shop's new notices of an order (`rules/notifications.py`), to be appended after the events of their cause."""
+    return [(_SHOP_NEWS, "", {"of": (order_id, names)})] if names else []
+
+
+def shop_news_in(record: kvstore.Record) -> list[tuple[int, str]]:
+    """Return the shop's notices in a record of the log, each as the order's id and a name. A damaged one has none."""
+    found = [data["of"] for type_, _, data in EVENT_LOG.happened_in(record, expands=False) or () if type_ == _SHOP_NEWS]
+    return [(order_id, name) for order_id, names in found for name in names]
+
+
+def of_product(product_id: int, skus: list[str], *, is_new: bool) -> Happened:
+    """Return the event that a product was written. `skus` are the variants whose items have changed."""
+    type_ = events.PRODUCT_CREATED if is_new else events.PRODUCT_UPDATED
+    return type_, events.product(product_id), {"product_id": product_id, "skus": skus}
+
+
+def _expand(stored: Happened) -> Iterator[Happened]:
+    type_, _, data = stored
+    if type_ == _SHOP_NEWS:
+        return
+    if type_ == _STOCK_OF_ORDER:
+        order_id, changes = data["of"]
+        yield from (stock_changed(sku, *amounts, order_id=order_id) for sku, amounts in changes.items())
+        return
+    if type_ != events.ORDER_PLACED:
+        yield stored
+        return
+    order_id, user_id, total, currency, quantities = data.get("paying") or data["of"]
+    subject, ids = events.order(order_id), {"order_id": order_id, "user_id": user_id}
+    lines = [{"sku": sku, "quantity": quantity} for sku, quantity in quantities.items()]
+    yield type_, subject, {**ids, "total": total, "currency": currency, "lines": lines}
+    if not total:  # an order that costs nothing is confirmed at once, and its stock is allocated
+        yield "order.confirmed", subject, ids
+    uncounted = set(data.get("uncounted", ()))
+    for sku, quantity in quantities.items():
+        if sku not in uncounted:
+            yield stock_changed(sku, -quantity, *((quantity, 0) if total else (0, quantity)), order_id=order_id)
+    if "paying" in data:
+        yield (
+            "payment.authorising",
+            subject,
+            {**ids, "attempt": 1, "amount": total, "captured": 0, "currency": currency},
+        )
+
+
+EVENT_LOG: Final = EventLog(Service.ORDERS, _expand)

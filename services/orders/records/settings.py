@@ -1,0 +1,105 @@
+"""The store's records of the shop's name, logo and legal texts. All but the logo are JSON, with their version in `v`.
+
+| key, after `orders/shop/` | holds |
+|---|---|
+| `identity` | `StoredShop` |
+| `logo` | a PNG file. It changes together with `identity`, which has its hash |
+| `text/{name}/{language}` | `StoredText` |
+| `test-mail` | `StoredTestMail` |
+| `owner` | `StoredOwner`. It exists only with an email |
+| `unsent` | `Unsent`: see `emails/owner.py` |
+| `alarm/{kind}` | `StoredAlarm` |
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+import kvstore
+from services.contracts.shop import Alarm, OwnerMailsBody, ShopBody, TextBody, TextName
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
+
+IDENTITY_KEY: Final = b"orders/shop/identity"
+LOGO_KEY: Final = b"orders/shop/logo"
+TEXTS: Final = b"orders/shop/text/"
+TEST_MAIL_KEY: Final = b"orders/shop/test-mail"
+OWNER_KEY: Final = b"orders/shop/owner"
+UNSENT_KEY: Final = b"orders/shop/unsent"
+
+
+class StoredShop(ShopBody, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class StoredText(Struct, frozen=True, tag_field="v", tag=1):
+    text: str
+
+
+class StoredTestMail(Struct, frozen=True, tag_field="v", tag=1):
+    """The newest test mail. `route` names the server and the sender that it has tried."""
+
+    route: str
+    sent_ms: int
+    failure: str
+
+
+class StoredOwner(OwnerMailsBody, frozen=True, tag_field="v", tag=1):
+    pass
+
+
+class StoredAlarm(Struct, frozen=True, tag_field="v", tag=1):
+    raised_ms: int
+
+
+decode_alarm = msgspec.json.Decoder(StoredAlarm).decode
+decode_shop = msgspec.json.Decoder(StoredShop).decode
+decode_text = msgspec.json.Decoder(StoredText).decode
+decode_test_mail = msgspec.json.Decoder(StoredTestMail).decode
+
+
+def alarm_key(alarm: Alarm) -> bytes:
+    return f"orders/shop/alarm/{alarm}".encode()
+
+
+def texts_of(name: TextName) -> bytes:
+    return TEXTS + f"{name}/".encode()
+
+
+def shop_in(record: kvstore.Record | None) -> ShopBody:
+    stored = StoredShop() if record is None else decode_shop(record.value)
+    return ShopBody(stored.name, stored.logo)
+
+
+async def read_text(store: kvstore.Client, name: TextName, language: str) -> tuple[TextBody, int] | None:
+    """Return a legal text and its revision. If the shop has it only in another language, return that one and 0. Return
+    None if it has none. Raises `KvError`."""
+    start = texts_of(name)
+    reads = [kvstore.Range(start + language.encode()), kvstore.Range(start, kvstore.prefix_end(start), 1)]
+    own, other = (found.records for found in (await store.txn(success=reads)).ranges)
+    if not other:
+        return None
+    record = (own or other)[0]
+    body = TextBody(record.key.removeprefix(start).decode(), decode_text(record.value).text)
+    return body, record.mod_revision if own else 0
+
+
+async def read_owner(store: kvstore.Client) -> StoredOwner:
+    """Return the settings of the emails to the owner. Raises `KvError`."""
+    record = await store.get(OWNER_KEY)
+    return await personal_data(store, Service.ORDERS).decode(StoredOwner, record.value) if record else StoredOwner()
+
+
+async def owner_write(store: kvstore.Client, owner: StoredOwner) -> kvstore.Operation:
+    """Return the write of these settings. Raises `KvError`."""
+    if not owner.email:
+        return kvstore.Delete(OWNER_KEY)
+    return kvstore.Put(OWNER_KEY, await personal_data(store, Service.ORDERS).encode(owner, SHOP))
+
+
+async def read_shop(store: kvstore.Client) -> ShopBody:
+    """Return the name and the logo. Raises `KvError`."""
+    return shop_in(await store.get(IDENTITY_KEY))

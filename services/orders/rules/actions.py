@@ -1,0 +1,209 @@
+"""Says which actions an order allows, so that no client has to know its rules.
+
+This module has no rules of its own either. It tries each rule on a draft, and throws the draft away. An action is
+allowed if its rule does not refuse. The work is bounded, because an order has a limited number of parts.
+
+The stock is not read. So a shipment that replaces lost pieces, or a late transfer, may still be refused.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Concatenate, ParamSpec, TypeVar
+
+from services.contracts.orders import (
+    ActionBody,
+    CaptureMode,
+    ContactBody,
+    LineItem,
+    OrderAction,
+    OverviewBody,
+    PackingSlipBody,
+    PaymentFlow,
+    RefundBody,
+    ReturnBody,
+    ShipmentBody,
+    ShippingHold,
+)
+from services.contracts.states import OrderState
+from services.orders.providers.provider import Ability, Method
+from services.orders.records.restores import Restore
+from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules, staff_rights
+from services.orders.rules.bodies import order_of, payment_body
+from services.orders.rules.draft import Draft, FullOrder
+from services.orders.rules.refund_parts import Refunded
+from services.orders.rules.waiting_for import turns_of
+from services.shared.problems import Problem
+from services.shared.store.records import body_of
+
+Arguments = ParamSpec("Arguments")
+T = TypeVar("T")
+
+# A way to pay that no payment has used, and that takes any amount.
+_ANOTHER_METHOD = Method(name="another", title="", flow=PaymentFlow.TOKEN, abilities=frozenset(Ability))
+
+
+def overview_of(
+    found: FullOrder, now_ms: int, restore: Restore, *, is_staff: bool, needs_colleague: bool = False
+) -> OverviewBody:
+    """Return an order with its parts, and with the actions that its customer or staff can take at this moment."""
+    trials = _Trials(found, now_ms, restore)
+    owed = tuple(number for number in found.refunds if trials.allows(payment_rules.settle_outside, number, ""))
+    trials.needs_colleague = needs_colleague
+    actions = list(_of_customers(trials))
+    if is_staff:
+        actions += [*_with_money(trials), *_with_goods(trials), *_with_parcels(trials)]
+        actions += [ActionBody(OrderAction.SETTLE_OUTSIDE, number) for number in owed if not needs_colleague]
+    return OverviewBody(
+        order=order_of(found.order),
+        payments=[payment_body(one) for one in found.payments.values()],
+        refunds=[body_of(RefundBody, one) for one in found.refunds.values() if one.is_for_customer or is_staff],
+        shipments=[body_of(ShipmentBody, one) for one in found.shipments.values()],
+        returns=[body_of(ReturnBody, one) for one in found.returns.values()],
+        actions=actions,
+        turns=list(turns_of(found)),
+        shipping_hold=_shipping_hold(trials, is_staff=is_staff),
+        owed_refunds=owed,
+        disputes=found.order.disputes if is_staff else None,
+        has_documents=found.order.documents > 0,
+        version=found.order.version,
+        needs_colleague=needs_colleague,
+    )
+
+
+def packing_slip_of(found: FullOrder, contact: ContactBody | None, now_ms: int, restore: Restore) -> PackingSlipBody:
+    """Return the slip of the next parcel, or of the newest one if all is shipped."""
+    lines = _to_ship(_Trials(found, now_ms, restore))
+    is_shipped = not lines and bool(found.shipments) and not any(line.open for line in found.order.lines)
+    if is_shipped:
+        lines = found.shipments[max(found.shipments)].lines
+    return PackingSlipBody(order_of(found.order), contact.ship_to if contact else None, lines, is_shipped)
+
+
+class _Trials:
+    """Tries rules on an order, each on a new draft."""
+
+    def __init__(self, found: FullOrder, now_ms: int, restore: Restore) -> None:
+        self.found = found
+        self.restore = restore
+        self._now_ms = now_ms
+        self.needs_colleague = False
+        self.refunded = Refunded(Draft(found, now_ms))
+
+    def results(
+        self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
+    ) -> list[T]:
+        """Return a list with the result of the rule. It is empty if the rule refuses."""
+        draft = Draft(self.found, self._now_ms)
+        try:
+            result = rule(draft, *arguments, **options)
+        except Problem:
+            return []
+        return [] if self.needs_colleague and staff_rights.decides_on_money(self.found, draft) else [result]
+
+    def allows(
+        self, rule: Callable[Concatenate[Draft, Arguments], T], *arguments: Arguments.args, **options: Arguments.kwargs
+    ) -> bool:
+        return bool(self.results(rule, *arguments, **options))
+
+
+def _of_customers(trials: _Trials) -> Iterator[ActionBody]:
+    if trials.allows(payment_rules.pay, _ANOTHER_METHOD, "", CaptureMode.AUTOMATIC):
+        yield ActionBody(OrderAction.PAY)
+    if not trials.found.order.is_proved and trials.allows(payment_rules.prove):
+        yield ActionBody(OrderAction.CONFIRM_EMAIL)
+    if trials.allows(cancellation_rules.cancel, ""):
+        yield ActionBody(OrderAction.CANCEL)
+    if trials.allows(fulfilment_rules.change_address, b""):
+        yield ActionBody(OrderAction.CHANGE_ADDRESS)
+    returnable = tuple(LineItem(line.sku, line.returnable) for line in trials.found.order.lines if line.returnable)
+    if returnable and trials.allows(fulfilment_rules.request_return, returnable[:1], ""):
+        yield ActionBody(OrderAction.REQUEST_RETURN, lines=returnable)
+
+
+def _with_money(trials: _Trials) -> Iterator[ActionBody]:
+    for attempt in trials.found.payments:
+        for payment in trials.results(payment_rules.capture, attempt):
+            yield ActionBody(OrderAction.CAPTURE, attempt, amount=payment.capture_amount)
+        for payment in trials.results(payment_rules.mark_paid, attempt, None, ""):
+            yield ActionBody(OrderAction.MARK_PAID, attempt, amount=payment.captured)
+        for payment in trials.results(payment_rules.accept_late, attempt, None, ""):
+            yield ActionBody(OrderAction.ACCEPT_LATE, attempt, amount=payment.captured)
+    if trials.allows(cancellation_rules.write_off, ""):
+        yield ActionBody(OrderAction.WRITE_OFF)
+    if trials.allows(Draft.reissue_invoice, b""):
+        yield ActionBody(OrderAction.REISSUE_INVOICE)
+    for number in trials.found.refunds:
+        if trials.allows(payment_rules.mark_failed, number, ""):
+            yield ActionBody(OrderAction.MARK_FAILED, number)
+    order = trials.found.order
+    if trials.allows(payment_rules.refund, 1, ""):
+        refunded = trials.refunded
+        pieces = tuple(
+            LineItem(line.sku, 0 if line.missed else line.shipped - refunded.pieces(line))
+            for line in order.lines
+            if refunded.left(line)
+        )
+        is_paid = order.captured >= order.owed
+        yield ActionBody(
+            OrderAction.REFUND,
+            lines=pieces if is_paid else (),
+            amount=order.refundable,
+            shipping=refunded.shipping_left if is_paid else 0,
+        )
+
+
+def _to_ship(trials: _Trials) -> tuple[LineItem, ...]:
+    """Return the pieces that can be shipped now."""
+    lines = trials.found.order.lines
+    paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.refunded.shippable(line)))
+    return paid if paid and not trials.restore.is_open and trials.allows(fulfilment_rules.ship, paid, "", "") else ()
+
+
+def _with_goods(trials: _Trials) -> Iterator[ActionBody]:
+    lines = trials.found.order.lines
+    unshipped = tuple(LineItem(line.sku, line.open) for line in lines if line.open)
+    if paid := _to_ship(trials):
+        yield ActionBody(OrderAction.SHIP, lines=paid)
+    if trials.allows(fulfilment_rules.release):
+        yield ActionBody(OrderAction.RELEASE)
+    elif unshipped and trials.allows(fulfilment_rules.hold_by_hand):
+        yield ActionBody(OrderAction.HOLD)
+    # After the last refund that an order may have, only a whole line can be cancelled.
+    least = [LineItem(one.sku, quantity) for one in unshipped[:1] for quantity in (1, one.quantity)]
+    if any(trials.allows(cancellation_rules.cancel_lines, (one,), "") for one in least):
+        yield ActionBody(OrderAction.CANCEL_LINES, lines=unshipped)
+
+
+def _with_parcels(trials: _Trials) -> Iterator[ActionBody]:
+    for number, shipment in trials.found.shipments.items():
+        goods = shipment.goods
+        if trials.allows(fulfilment_rules.change_tracking, number, shipment.carrier, shipment.tracking):
+            yield ActionBody(OrderAction.CHANGE_TRACKING, number)
+        if trials.allows(fulfilment_rules.deliver, number):
+            yield ActionBody(OrderAction.DELIVER, number)
+        if trials.allows(fulfilment_rules.lose, number, goods[:1], ""):
+            yield ActionBody(OrderAction.LOSE, number, goods)
+        if trials.allows(fulfilment_rules.take_back, number, (), ""):
+            yield ActionBody(OrderAction.TAKE_BACK, number, goods)
+    for number, one in trials.found.returns.items():
+        if trials.allows(fulfilment_rules.approve_return, number, ""):
+            yield ActionBody(OrderAction.APPROVE_RETURN, number)
+        if trials.allows(fulfilment_rules.reject_return, number, ""):
+            yield ActionBody(OrderAction.REJECT_RETURN, number)
+        if trials.allows(fulfilment_rules.receive_return, number, one.to_come[:1], (), 0, ""):
+            yield ActionBody(OrderAction.RECEIVE_RETURN, number, one.to_come)
+        if trials.allows(fulfilment_rules.close_return, number, ""):
+            yield ActionBody(OrderAction.CLOSE_RETURN, number)
+
+
+def _shipping_hold(trials: _Trials, *, is_staff: bool) -> ShippingHold | None:
+    order = trials.found.order
+    if is_staff and order.holds:
+        return ShippingHold.HELD
+    is_unpaid = order.state is OrderState.PENDING_PAYMENT
+    if trials.restore.doubts(order.id) if is_unpaid else is_staff and trials.restore.is_open:
+        return ShippingHold.RESTORED
+    if not any(line.open and not trials.refunded.shippable(line) for line in order.lines):
+        return None
+    return ShippingHold.DISPUTED if order.disputes.taken and not order.refundable else ShippingHold.REFUNDED

@@ -1,0 +1,174 @@
+"""The answers about orders and their parts, as customers and staff see them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from services.contracts.addresses import PostalAddress
+from services.contracts.orders import (
+    ContactBody,
+    EventBody,
+    FulfilmentStatus,
+    OrderBody,
+    OrderLineBody,
+    PaymentBody,
+    PaymentStatus,
+    RefundBody,
+    ReturnBody,
+    ShipmentBody,
+)
+from services.contracts.states import OrderState
+from services.orders.providers.provider import DeclineCode
+from services.orders.records.orders import (
+    EventRecord,
+    Order,
+    OrderLine,
+    Part,
+    Payment,
+    Refund,
+    Return,
+    Shipment,
+    ShipTo,
+)
+from services.shared.store.ids import timestamp
+from services.shared.store.records import body_of, encode
+
+
+def payment_status(order: Order) -> PaymentStatus:
+    given_back = order.refunded - order.refunds_pending
+    if not order.captured:
+        if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED) and order.owed == 0:
+            return PaymentStatus.PAID  # it costs nothing, perhaps because lines were cancelled
+        if order.is_due_on_delivery:
+            return PaymentStatus.DUE_ON_DELIVERY
+        return PaymentStatus.AUTHORISED if order.authorised else PaymentStatus.NONE
+    if given_back:
+        return PaymentStatus.REFUNDED if given_back >= order.captured else PaymentStatus.PARTIALLY_REFUNDED
+    return PaymentStatus.PAID if order.captured >= order.owed else PaymentStatus.PARTIALLY_PAID
+
+
+def fulfilment_status(lines: tuple[OrderLine, ...]) -> FulfilmentStatus:
+    shipped = sum(line.shipped for line in lines)
+    if not shipped:
+        return FulfilmentStatus.NONE
+    if any(line.open for line in lines):
+        return FulfilmentStatus.PARTIAL
+    return FulfilmentStatus.DELIVERED if shipped == sum(line.delivered for line in lines) else FulfilmentStatus.SHIPPED
+
+
+def order_of(order: Order) -> OrderBody:
+    return OrderBody(
+        id=order.id,
+        number=order.number,
+        user_id=order.user_id,
+        state=order.state,
+        payment_status=payment_status(order),
+        fulfilment_status=fulfilment_status(order.lines),
+        return_status=order.return_status,
+        currency=order.currency,
+        lines=tuple(
+            OrderLineBody(
+                line.sku,
+                line.name,
+                line.quantity,
+                line.unit_price,
+                line.total,
+                line.shipped,
+                line.delivered,
+                line.cancelled,
+                line.returned,
+                line.discount,
+                line.rate,
+                line.tax,
+            )
+            for line in order.lines
+        ),
+        total=order.total,
+        authorised=order.authorised,
+        captured=order.captured,
+        refunded=order.refunded - order.refunds_pending,
+        created_at=timestamp(order.created_ms),
+        expires_at=timestamp(order.expires_ms) if order.state is OrderState.PENDING_PAYMENT else None,
+        cancel_reason=order.cancel_reason or None,
+        cart_id=order.cart_id or None,
+        quote=order.quote,
+        proof_kept_until=timestamp(order.proof_until_ms) if order.proof_until_ms else None,
+    )
+
+
+def order_body(order: Order) -> bytes:
+    return encode(order_of(order))
+
+
+def placed_body(order: Order, expires_ms: int) -> bytes:
+    """Return the body that `order_body` returned when the order was placed, whatever has happened to it since.
+
+    `expires_ms` is the time to pay that the order had then. The other fields that are used here never change."""
+    lines = [
+        OrderLineBody(
+            one.sku, one.name, one.quantity, one.unit_price, one.total, 0, 0, 0, 0, one.discount, one.rate, one.tax
+        )
+        for one in order.lines
+    ]
+    # With more than 15 named arguments, Python would first build a dict of them.
+    body = OrderBody(
+        order.id,
+        order.number,
+        order.user_id,
+        order.first_state,
+        payment_status=PaymentStatus.NONE if order.total else PaymentStatus.PAID,
+        fulfilment_status=FulfilmentStatus.NONE,
+        currency=order.currency,
+        lines=tuple(lines),
+        total=order.total,
+        created_at=timestamp(order.created_ms),
+        expires_at=timestamp(expires_ms) if order.total else None,
+        cart_id=order.cart_id or None,
+        return_status=None, authorised=0, captured=0, refunded=0, cancel_reason=None, quote=order.quote,
+    )  # fmt: skip
+    return encode(body)
+
+
+def paid_body(placed: OrderBody, payment: Payment) -> bytes | None:
+    """Return the body of an order just after its first payment has paid it, without a read of the order. `placed` is
+    its body when it was placed. Return None if the payment does not prove that this has happened.
+
+    A cancellation may have come in between, but that makes the payment unwanted."""
+    if payment.captured != placed.total or payment.refunded or payment.is_unwanted:
+        return None
+    paid = replace(
+        placed,
+        state=OrderState.CONFIRMED,
+        payment_status=PaymentStatus.PAID,
+        authorised=payment.authorised,
+        captured=payment.captured,
+        expires_at=None,
+    )
+    return encode(paid)
+
+
+_PARTS: Final[dict[type[Part], type[Struct]]] = {Refund: RefundBody, Shipment: ShipmentBody, Return: ReturnBody}
+
+
+def part_body(part: Part) -> Struct:
+    return payment_body(part) if isinstance(part, Payment) else body_of(_PARTS[type(part)], part)
+
+
+def payment_body(payment: Payment) -> PaymentBody:
+    if payment.failure == DeclineCode.STOLEN_CARD:
+        payment = replace(payment, failure=DeclineCode.OTHER)  # a thief must not learn which cards were reported
+    return body_of(PaymentBody, payment)
+
+
+def contact_body(order_id: int, found: ShipTo) -> ContactBody:
+    ship_to = body_of(PostalAddress, found)
+    email, language, name = (text or None for text in (found.email, found.language, found.buyer_name))
+    return ContactBody(order_id, email, language, ship_to, found.bill_to, name)
+
+
+def event_of(event: EventRecord, *, for_staff: bool = False) -> EventBody:
+    actor = event.actor or None if for_staff else None
+    return EventBody(event.seq, event.type, timestamp(event.at_ms), event.data, actor)

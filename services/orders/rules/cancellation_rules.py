@@ -1,0 +1,124 @@
+"""The rules of cancellation and expiry. `draft.py` explains what a rule is."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from services.contracts.orders import LineItem, RefundLine
+from services.contracts.prices import pieces_of
+from services.contracts.states import TAKEN, OrderEvent, OrderState, PaymentState
+from services.orders.records.orders import StockHeld
+from services.orders.rules import payment_rules
+from services.orders.rules.draft import EXPIRY_JOB, PAYMENT_JOB, Draft, payment_subject, settle
+from services.orders.rules.fulfilment_rules import checked
+from services.orders.rules.refund_parts import Refunded, overpaid
+from services.shared.problems import Problem
+
+
+def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) -> None:
+    """Cancel the whole order. Its pieces go back on hand, except those that are `written_off`: they are broken or
+    missing. Returned pieces do not count as shipped while cash on delivery is unpaid: such an order could never end
+    otherwise. Raises `Problem`: `order_state`, also if part of the order is shipped; `not_in_order`, `invalid_body`."""
+    is_unpaid = draft.order.is_due_on_delivery
+    if any(line.shipped > (line.returned if is_unpaid else 0) for line in draft.order.lines):
+        raise Problem("order_state", "Part of the order is shipped: cancel the other lines, or return the goods")
+    _end(draft, reason, written_off)
+
+
+def write_off(draft: Draft, reason: str) -> None:
+    """Cancel an order whose cash on delivery will never come. The customer keeps the delivered goods, and the unshipped
+    ones go back on hand. Raises `Problem` `order_state`."""
+    order = draft.order
+    if not order.is_due_on_delivery or all(line.delivered == line.returned for line in order.lines):
+        raise Problem("order_state", "Only delivered goods with unpaid cash on delivery can be written off")
+    if any(line.shipped > line.delivered or line.returning for line in order.lines):
+        raise Problem("order_state", "Goods are still on their way: end the shipments and returns first")
+    draft.set(is_written_off=True)
+    _end(draft, reason, ())
+
+
+def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
+    draft.advance(OrderEvent.CANCEL, reason=reason)
+    draft.set(cancel_reason=reason)
+    changed = []
+    for line, quantity in checked(draft, written_off, lambda line: line.held, "are in the shop", "written_off"):
+        draft.take_from_stock(line.sku, quantity)
+        changed.append(replace(line, unheld=line.unheld + quantity, written_off=line.written_off + quantity))
+    draft.set_lines(changed)
+    for payment in (draft.waiting_payment, draft.live_payment):
+        if payment is not None:
+            payment_rules.withdraw(draft, payment)
+    settle(draft)
+
+
+def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restocked: tuple[LineItem, ...] = ()) -> None:
+    """Cancel unshipped pieces of a confirmed order, because they cannot be delivered. Their price is refunded.
+    `restocked` are those of them that can be sold again; the others are written off.
+
+    If the order has had its number of refunds, a line can only be cancelled completely: otherwise it could neither be
+    shipped nor cancelled. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`, `too_many_refunds`."""
+    if draft.order.state is not OrderState.CONFIRMED:
+        raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
+    overpaid_before = overpaid(draft)
+    not_captured = max(0, draft.order.owed - draft.order.captured)
+    changed, pieces = [], []
+    goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
+    # The pieces without stock are cancelled first: there may be none to replace them.
+    held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
+    back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "are cancelled and in the shop", "restocked")
+    sellable = {line.sku: quantity for line, quantity in back}
+    refunded = Refunded(draft)
+    for line, quantity in goods:
+        paid_back = min(quantity, refunded.open_pieces(line))
+        unheld = quantity - held[line.sku]
+        draft.take_from_stock(line.sku, held[line.sku])
+        draft.restock(line.sku, sellable.get(line.sku, 0))
+        uncharged = min(not_captured, pieces_of(line, line.cancelled, quantity).gross)
+        not_captured -= uncharged
+        pieces.append(RefundLine(line.sku, quantity, 0, is_cancelled=True))
+        changed.append(
+            replace(
+                line,
+                cancelled=line.cancelled + quantity,
+                unheld=line.unheld - unheld,
+                missed=max(0, line.missed - quantity),
+                refunded_open=refunded.open_pieces(line) - paid_back,
+                refunded_cancelled=line.refunded_cancelled + paid_back,
+                uncharged=line.uncharged + uncharged,
+                written_off=line.written_off + held[line.sku] - sellable.get(line.sku, 0),
+            )
+        )
+    draft.set_lines(changed)
+    if all(line.cancelled == line.quantity for line in draft.order.lines):
+        raise Problem("order_state", "These are all lines: cancel the order instead")
+    draft.add_event("order.lines_cancelled", lines=[msgspec.to_builtins(one) for one in items], reason=reason)
+    excess = payment_rules.refund_due(draft, overpaid_before)
+    if excess > 0:
+        if any(line.open for line in changed):
+            payment_rules.check_refund_count(draft)
+        payment_rules.give_back(draft, excess, payment_rules.REASON_CANCELLED, Refunded(draft).unpaid(pieces))
+    payment_rules.release(draft)
+    settle(draft)
+
+
+def expire(draft: Draft) -> None:
+    """Let the order expire if the time to pay is over.
+
+    While a payment is in progress, the order cannot expire. `settle` makes the expiry due again after that payment. If
+    the payment waits for the customer, ask the provider about it now. A customer who has confirmed it in time has paid
+    the order. Otherwise the payment's job voids it."""
+    order = draft.order
+    if order.state is not OrderState.PENDING_PAYMENT:
+        return
+    if draft.now_ms < order.expires_ms:
+        draft.schedule(EXPIRY_JOB, str(order.id), at_ms=order.expiry_due_ms)
+        return
+    if (waiting := draft.waiting_payment) is not None:
+        payment_rules.withdraw(draft, waiting)
+    payment = draft.live_payment
+    if payment is not None and payment.state is PaymentState.REQUIRES_ACTION:
+        draft.schedule(PAYMENT_JOB, payment_subject(order.id, payment.attempt), once=True)
+    if draft.live_payment is None or draft.live_payment.state in TAKEN:
+        draft.hold_stock_as(StockHeld.NONE)
+        draft.advance(OrderEvent.EXPIRE)

@@ -1,0 +1,386 @@
+"""The rules of shipments, deliveries and returns. `draft.py` explains what a rule is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from services.contracts.currencies import amount_text
+from services.contracts.orders import HoldReason, LineItem, RefundLine, added
+from services.contracts.states import (
+    RETURN,
+    SHIPMENT,
+    OrderState,
+    ReturnEvent,
+    ReturnState,
+    ShipmentEvent,
+    ShipmentState,
+)
+from services.orders.records.orders import OrderLine, Return, Shipment
+from services.orders.rules import payment_rules
+from services.orders.rules.draft import Draft, settle
+from services.orders.rules.refund_parts import Refunded, overpaid
+from services.shared.problems import Problem, field_problem
+from services.shared.store.records import encode
+
+# An order is read with all its parts. A shipment or return names each line up to three times, which is under 200 KB
+# with the most lines and the longest SKUs. So the largest order has under 8 MB. Twenty parcels are enough for every
+# order that we know of.
+SHIPMENTS_MAX: Final = 20
+RETURNS_MAX: Final = 20
+# Returns that wait for a decision. A customer who finds one more fault does not need more.
+OPEN_RETURNS_MAX: Final = 5
+# Of the parcels that the receipt of a return marks as delivered: some 700 usual lines. It writes each parcel twice, and
+# the largest receipt leaves only 90 KB of its transaction.
+_DELIVERED_BYTES_MAX: Final = 32 * 1024
+# Shipments whose goods did not arrive.
+_FAILED: Final = (ShipmentState.LOST, ShipmentState.RETURNED_TO_SENDER)
+
+
+def checked(
+    draft: Draft,
+    items: tuple[LineItem, ...],
+    at_most: Callable[[OrderLine], int],
+    what: str,
+    field: str = "lines",
+) -> list[tuple[OrderLine, int]]:
+    """Return the lines of the order that `items` names, each with its quantity. `at_most` gives the largest
+    quantity for a line, and `what` says in the message what this limit is: "can be returned". `field` is the field of
+    the body that has the quantities. Raises `Problem` with a pointer: `not_in_order` if the order has no such line or
+    too few pieces, `invalid_body` if a line is named twice."""
+    found: dict[str, tuple[OrderLine, int]] = {}
+    for position, one in enumerate(items):
+        line = draft.line(one.sku)
+        if line is None:
+            message = f"The order does not have the product {one.sku}"
+            raise field_problem(f"/{field}/{position}/sku", "unknown_product", message, problem="not_in_order")
+        if line.sku in found:
+            raise field_problem(f"/{field}/{position}/sku", "duplicate", f"{one.sku} is named twice")
+        if one.quantity > at_most(line):
+            message = f"{one.sku}: the number of pieces that {what} is {at_most(line)}"
+            raise field_problem(f"/{field}/{position}/quantity", "quantity_too_large", message, problem="not_in_order")
+        found[line.sku] = line, one.quantity
+    return list(found.values())
+
+
+def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str, has_left: bool = False) -> Shipment:
+    """Ship goods of the order. If pieces replace lost ones, they are taken from the stock on hand. A parcel that
+    `has_left` before a restore is recorded whatever has happened since: an erasure, a hold, a dispute. Raises
+    `Problem`: `order_state`, `not_paid`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
+    order = draft.order
+    state = SHIPMENT.next(None, ShipmentEvent.SHIP)
+    if order.state is not OrderState.CONFIRMED:
+        raise Problem("order_state", f"An order that is {order.state} cannot be shipped")
+    if order.captured < order.owed and not order.is_due_on_delivery:
+        captured, owed = (amount_text(amount, order.currency) for amount in (order.captured, order.owed))
+        raise Problem("not_paid", f"Only {captured} of {owed} are captured: capture it, or cancel unpaid goods")
+    if order.holds and not has_left:
+        raise Problem("order_held", f"The order is on hold ({', '.join(order.holds)}): check it, then release it")
+    if order.shipments >= SHIPMENTS_MAX:
+        raise Problem("order_state", f"An order may have at most {SHIPMENTS_MAX} shipments: cancel the other lines")
+    if not draft.has_address and not has_left:
+        raise Problem("no_delivery_address", _what_to_do_next(draft))
+    goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
+    refunded = Refunded(draft)
+    for line, quantity in goods:
+        if quantity > (most := refunded.shippable(line)) and not has_left:
+            what_to_do = f"ship at most {most}, and cancel the rest" if most else "cancel it, and ship the other lines"
+            raise Problem("not_paid", f"The money for {line.sku} has gone back: {what_to_do}")
+    changed = []
+    for line, quantity in goods:
+        held = min(quantity, line.held)
+        draft.take_from_stock(line.sku, held)
+        draft.replace_from_hand(line.sku, quantity - held)
+        unheld = line.unheld - (quantity - held)
+        missed = max(0, line.missed - quantity)
+        changed.append(replace(line, shipped=line.shipped + quantity, unheld=unheld, missed=missed))
+    draft.set_lines(changed)
+    number = order.shipments + 1
+    draft.set(shipments=number)
+    now_ms = draft.now_ms
+    return draft.put(Shipment(order.id, number, state, items, carrier, tracking, now_ms, now_ms))
+
+
+def hold_by_hand(draft: Draft) -> None:
+    """Put an order on hold because staff say so. Raises `Problem` `order_state`."""
+    if not draft.order.is_under_way:
+        raise Problem("order_state", "Nothing of this order is left to ship")
+    draft.hold(HoldReason.HELD_BY_STAFF)
+
+
+def release(draft: Draft) -> None:
+    """End the hold of an order, for all its reasons. Only a command of a person may call this. Raises `Problem`
+    `order_state`."""
+    if not draft.order.holds:
+        raise Problem("order_state", "The order is not on hold")
+    draft.mark_attended(*draft.order.holds)
+
+
+def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:
+    """Set the carrier and the tracking number of a parcel. If both stay, nothing is written, and no mail is sent.
+    Raises `Problem`: `not_found`, `customer_erased`."""
+    shipment = draft.find(Shipment, number)
+    if draft.order.forget_by_ms and not draft.has_address:  # the new texts would replace those of the hidden proof
+        raise Problem("customer_erased", "The tracking numbers of this order are erased, and cannot change")
+    if draft.is_same_text(shipment.carrier, carrier) and draft.is_same_text(shipment.tracking, tracking):
+        return shipment
+    return draft.put(shipment, carrier=carrier, tracking=tracking)
+
+
+def change_address(draft: Draft, ship_to: bytes) -> None:
+    """Set the delivery address to `ship_to`, a `ShipTo` as it is stored. It can change until something is shipped. It
+    can change again after a parcel was lost or came back, because the old one may have been wrong. Raises `Problem`
+    `order_state`."""
+    order = draft.order
+    if order.state not in (OrderState.PENDING_PAYMENT, OrderState.CONFIRMED):
+        raise Problem("order_state", f"The address of an order that is {order.state} cannot change")
+    is_sent = draft.has_address and any(line.shipped for line in order.lines)
+    failed = any(one.state in _FAILED for one in draft.shipments.values()) and any(line.open for line in order.lines)
+    if not order.is_under_way or (is_sent and not failed):
+        raise Problem("order_state", "The address cannot change: part of the order is shipped")
+    if _is_too_late(draft):
+        raise Problem("order_state", _what_to_do_next(draft))
+    draft.change_address(ship_to)
+
+
+def _is_too_late(draft: Draft) -> bool:
+    """Return whether the customer's account is erased, and the address had to be deleted by now."""
+    return 0 < draft.order.forget_by_ms <= draft.now_ms
+
+
+def _what_to_do_next(draft: Draft) -> str:
+    """Return what staff can do with an order that has no address."""
+    if _is_too_late(draft):
+        return "The customer's account and the order's address are erased: cancel the lines that are not shipped"
+    return f"Set the address with POST /v1/orders/{draft.order.id}/ship-to, then ship the order"
+
+
+def deliver(draft: Draft, number: int) -> Shipment:
+    """A parcel arrived, perhaps one that was recorded as lost. Raises `Problem`: `not_found`, `order_state`."""
+    before = draft.find(Shipment, number)
+    shipment = draft.move(before, ShipmentEvent.DELIVER, reason=before.reason if before.missing else "")
+    if before.state is ShipmentState.LOST:
+        _find(draft, shipment)
+    arrived = _lines_of(draft, shipment.goods)
+    draft.set_lines(replace(line, delivered=line.delivered + quantity) for line, quantity in arrived)
+    settle(draft)
+    return shipment
+
+
+def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: str) -> Shipment:
+    """A parcel is lost (`lost` is None), or only some pieces of it. Staff can ship other pieces from the stock on hand,
+    or cancel the lines. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`."""
+    shipment = draft.find(Shipment, number)
+    state = _ended(shipment, ShipmentEvent.LOSE)
+    goods = {one.sku: one.quantity for one in shipment.goods}
+    if lost is None:
+        lost = shipment.goods
+    gone = checked(draft, lost, lambda line: goods.get(line.sku, 0), "are in this shipment")
+    missing = shipment.missing
+    if {line.sku: quantity for line, quantity in gone} != goods:
+        state = SHIPMENT.next(shipment.state, ShipmentEvent.LOSE_PART)
+        missing = added(missing, lost)
+        draft.add_event("order.lines_lost", lines=[msgspec.to_builtins(one) for one in lost], reason=reason)
+    _reopen(draft, shipment, lost)
+    return draft.put(shipment, state=state, missing=missing, reason=reason)
+
+
+def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason: str) -> Shipment:
+    """A parcel came back undelivered, perhaps one that was recorded as lost. `restocked` are the pieces that can be
+    sold again. They are allocated to this order if it waits for them, and otherwise they are on hand. The other pieces
+    are scrapped. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`."""
+    shipment = draft.find(Shipment, number)
+    state = _ended(shipment, ShipmentEvent.COME_BACK)
+    if shipment.state is ShipmentState.SHIPPED:
+        _reopen(draft, shipment, shipment.goods)
+    goods = {one.sku: one.quantity for one in shipment.goods}
+    changed = []
+    for line, quantity in checked(
+        draft, restocked, lambda line: goods.get(line.sku, 0), "are in this shipment", "restocked"
+    ):
+        held = min(quantity, line.unheld) if draft.order.state is OrderState.CONFIRMED else 0
+        if held:
+            draft.hold_again(line.sku, held)
+            changed.append(replace(line, unheld=line.unheld - held))
+        draft.restock(line.sku, quantity - held)
+    draft.set_lines(changed)
+    return draft.put(shipment, state=state, reason=reason, restocked=restocked)
+
+
+def _ended(shipment: Shipment, event: ShipmentEvent) -> ShipmentState:
+    """Return the next state of a shipment that did not arrive. Raises `Problem` `order_state`."""
+    if shipment.state is ShipmentState.DELIVERED:
+        detail = "This shipment is delivered: refund missing goods, or receive goods that came back with a return"
+        raise Problem("order_state", detail)
+    return SHIPMENT.next(shipment.state, event)
+
+
+def _lines_of(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine, int]]:
+    """Return the order's lines of these goods, each with its quantity."""
+    lines = {line.sku: line for line in draft.order.lines}
+    return [(lines[one.sku], one.quantity) for one in goods]
+
+
+def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> None:
+    """Record that shipped pieces are lost: others have to be shipped, and no stock is held for them. Pieces that
+    were refunded since the parcel left are the first lost ones, unless the refund was for a return. Raises `Problem`
+    `order_state` if a return needs these pieces."""
+    refunded = Refunded(draft)
+    since = refunded.pieces_since(shipment.created_ms)
+    changed = []
+    for line, quantity in _lines_of(draft, lost):
+        if quantity > line.returnable:
+            raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
+        paid_back = min(quantity, since[line.sku], max(0, refunded.pieces(line) - line.returned))
+        changed.append(
+            replace(
+                line,
+                shipped=line.shipped - quantity,
+                unheld=line.unheld + quantity,
+                missed=line.missed + quantity,
+                refunded_open=refunded.open_pieces(line) + paid_back,
+            )
+        )
+    draft.set_lines(changed)
+
+
+def _find(draft: Draft, shipment: Shipment) -> None:
+    """A lost parcel was found, so its goods need not be shipped again. Raises `Problem` `order_state` if other pieces
+    were shipped instead, or if the lines were cancelled."""
+    changed = []
+    for line, quantity in _lines_of(draft, shipment.goods):
+        if draft.order.state is not OrderState.CONFIRMED or line.unheld < quantity:
+            detail = (
+                f"{line.sku} was shipped again or cancelled meanwhile: take the shipment back if the customer sends it"
+            )
+            raise Problem("order_state", detail)
+        unheld = line.unheld - quantity
+        # The refunded pieces are the last to be found.
+        refunded_open = max(line.refunded_open - quantity, min(line.refunded_open, unheld))
+        shipped, missed = line.shipped + quantity, max(0, line.missed - quantity)
+        changed.append(replace(line, shipped=shipped, unheld=unheld, missed=missed, refunded_open=refunded_open))
+    draft.set_lines(changed)
+
+
+def request_return(draft: Draft, items: tuple[LineItem, ...], reason: str) -> Return:
+    """The customer asks to return goods. Raises `Problem`: `order_state`, `not_in_order`, `invalid_body`."""
+    order = draft.order
+    if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        raise Problem("order_state", f"Nothing of an order that is {order.state} can be returned")
+    if order.returns >= RETURNS_MAX:
+        raise Problem("order_state", f"An order may have at most {RETURNS_MAX} returns: staff can refund without one")
+    if sum(one.state is ReturnState.REQUESTED for one in draft.returns.values()) >= OPEN_RETURNS_MAX:
+        raise Problem("order_state", f"{OPEN_RETURNS_MAX} returns wait for a decision: ask again after that")
+    state = RETURN.next(None, ReturnEvent.REQUEST)
+    goods = checked(draft, items, lambda line: line.returnable, "can be returned")
+    draft.set_lines(replace(line, returning=line.returning + quantity) for line, quantity in goods)
+    number = order.returns + 1
+    draft.set(returns=number)
+    return draft.put(Return(order.id, number, state, items, reason, draft.now_ms, draft.now_ms))
+
+
+def approve_return(draft: Draft, number: int, note: str) -> Return:
+    """Allow the customer to send the goods. Raises `Problem`: `not_found`, `order_state`."""
+    return draft.move(draft.find(Return, number), ReturnEvent.APPROVE, note=note)
+
+
+def reject_return(draft: Draft, number: int, note: str) -> Return:
+    """Refuse a requested return. Raises `Problem`: `not_found`, `order_state`."""
+    rejected = draft.move(draft.find(Return, number), ReturnEvent.REJECT, note=note)
+    _take_out(draft, rejected.lines)
+    return rejected
+
+
+def close_return(draft: Draft, number: int, note: str) -> Return:
+    """End an approved return though pieces of it never arrived. The customer may request another return of them. Raises
+    `Problem`: `not_found`, `order_state`."""
+    closed = draft.move(draft.find(Return, number), ReturnEvent.CLOSE, note=note)
+    _take_out(draft, closed.to_come)
+    return closed
+
+
+def receive_return(
+    draft: Draft,
+    number: int,
+    received: tuple[LineItem, ...] | None,
+    restocked: tuple[LineItem, ...],
+    refund_amount: int | None,
+    note: str,
+) -> Return:
+    """Receive pieces of an approved return.
+
+    `received` are the pieces that arrived, or None if all arrived. `restocked` are those that can be sold again; the
+    others are scrapped. `refund_amount` is the amount to refund. If it is None, the price of the pieces is refunded,
+    less earlier refunds for them (`refund_parts.py`). Any further money is goodwill. The return stays open while some
+    pieces have not arrived. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`,
+    `amount_too_large`, `too_many_refunds`."""
+    approved = draft.find(Return, number)
+    state = RETURN.next(approved.state, ReturnEvent.RECEIVE)
+    to_come = {one.sku: one.quantity for one in approved.to_come}
+    if received is None:
+        received = approved.to_come
+    arrived = {
+        line.sku: quantity
+        for line, quantity in checked(
+            draft,
+            received,
+            lambda line: to_come.get(line.sku, 0),
+            "are still to come with this return",
+            "received",
+        )
+    }
+    if arrived != to_come:
+        state = RETURN.next(approved.state, ReturnEvent.RECEIVE_PART)
+    for line, quantity in checked(draft, restocked, lambda line: arrived.get(line.sku, 0), "arrived", "restocked"):
+        draft.restock(line.sku, quantity)
+    _deliver_for(draft, received)
+    overpaid_before = overpaid(draft)
+    _take_out(draft, received, are_returned=True)
+    due = payment_rules.refund_due(draft, overpaid_before)
+    amount = due if refund_amount is None else refund_amount
+    refund_number = approved.refund_number
+    if amount:
+        payment_rules.check_refund_count(draft)
+        refunded = Refunded(draft)
+        pieces = [
+            RefundLine(line.sku, max(0, min(quantity, line.returned - refunded.pieces(line))), 0)
+            for line, quantity in _lines_of(draft, received)
+        ]
+        refund_number = payment_rules.give_back(
+            draft, amount, f"return {number}", refunded.unpaid(pieces), number
+        ).number
+    if state is approved.state:  # an event is needed for each parcel, also without a new state
+        draft.add_event(f"return.{state}", number=number)
+    return draft.put(
+        approved,
+        state=state,
+        note=note,
+        received=added(approved.received, received),
+        restocked=added(approved.restocked, restocked),
+        refund_number=refund_number,
+    )
+
+
+def _deliver_for(draft: Draft, received: tuple[LineItem, ...]) -> None:
+    """Goods that come back have arrived before. Mark as many parcels as delivered as this proves, the oldest first.
+    Raises `Problem` `order_state` if they are too large for one transaction."""
+    size_bytes = 0
+    for number, shipment in sorted(draft.shipments.items()):
+        lacking = {line.sku for line, count in _lines_of(draft, received) if line.returned + count > line.delivered}
+        if shipment.state is ShipmentState.SHIPPED and any(one.sku in lacking for one in shipment.goods):
+            size_bytes += len(encode(shipment))
+            if size_bytes > _DELIVERED_BYTES_MAX:
+                raise Problem("order_state", f"The parcels are very large: mark shipment {number} as delivered first")
+            deliver(draft, number)
+
+
+def _take_out(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool = False) -> None:
+    """Take pieces out of an open return, because they were received (`are_returned`), or because the customer keeps
+    them."""
+    draft.set_lines(
+        replace(line, returning=line.returning - quantity, returned=line.returned + (quantity if are_returned else 0))
+        for line, quantity in _lines_of(draft, items)
+    )

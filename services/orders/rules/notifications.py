@@ -1,0 +1,157 @@
+"""Decides who is told of a change of an order.
+
+There is one rule. An order has *notices* for its customer and for the shop: each turn of theirs (`waiting_for.py`), and each
+outcome that concerns them. A change tells of the notices that the order did not have before. So no other rule has to
+think of emails. If an email is late, and the order has lost its notice by then, it is not sent.
+
+The change's transaction writes a job for each email to the customer, so none is lost. The shop's notices go into the
+log of events, from which `emails/owner.py` makes summaries. The customer's notices never depend on attention codes or
+holds, so no email tells of a suspicion. A job has no personal data in clear.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import StrEnum
+from typing import Any, Final, NamedTuple
+
+import kvstore
+from services.contracts.orders import HoldReason, Party, PaymentFlow, Step
+from services.contracts.states import OrderState, RefundState, ShipmentState
+from services.orders.records.orders import Order
+from services.orders.rules.waiting_for import WithParts, turns_of
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+
+CANCELLED: Final = "cancelled"  # a notice for the shop. The others are steps and attention codes
+_GIVEN_BACK: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
+_CANCELLED: Final = (OrderState.CANCELLING, OrderState.CANCELLED)
+
+
+class OrderMail(StrEnum):
+    """The kinds of mails. Each is the name of a template."""
+
+    RECEIVED = "order-received"
+    PAYMENT_DUE = "order-payment-due"
+    PAY_AGAIN = "order-pay-again"
+    PAID = "order-paid"
+    SHIPPED = "order-shipped"
+    PARCEL_FAILED = "order-parcel-failed"
+    LINES_CANCELLED = "order-lines-cancelled"
+    CANCELLED = "order-cancelled"
+    EXPIRED = "order-expired"
+    NEW_LINK = "order-new-link"
+    RETURN = "order-return"
+    INVOICE_REISSUED = "order-invoice-reissued"
+    REFUNDED = "order-refunded"
+    REFUND_FAILED = "order-refund-failed"
+
+
+# These are the customer's receipts. They ask for nothing, so they are sent however late.
+_RECEIPTS: Final = (OrderMail.RECEIVED, OrderMail.PAID, OrderMail.SHIPPED, OrderMail.LINES_CANCELLED)
+
+
+class Notice(NamedTuple):
+    """Something that the customer has to know. `number` is that of the part that it is about, or 0. If `detail`
+    changes, the customer is told again."""
+
+    kind: OrderMail
+    number: int = 0
+    detail: str = ""
+
+
+def news_for_customer(before: WithParts | None, after: WithParts) -> list[Notice]:
+    """Return the customer's notices that a change has added. `before` is None for a new order."""
+    known = set(_of_customer(before)) if before else set()
+    return [
+        notice
+        for notice in _of_customer(after)
+        if notice not in known
+        # A failure corrects our earlier email. Without one, staff have to find out first whether the money is owed.
+        and (notice.kind is not OrderMail.REFUND_FAILED or Notice(OrderMail.REFUNDED, notice.number) in known)
+    ]
+
+
+def news_for_shop(before: WithParts | None, after: WithParts) -> list[str]:
+    """Return the names of the shop's notices that a change has added. `before` is None for a new order."""
+    known = set(_of_shop(before)) if before else set()
+    return [name for name, number in _of_shop(after) if (name, number) not in known]
+
+
+def is_outdated(now: WithParts, notice: Notice) -> bool:
+    """Return whether an email that is late would say something wrong."""
+    return notice.kind not in _RECEIPTS and notice not in _of_customer(now)
+
+
+def mail_job(order: Order, notice: Notice, message: str | None = None) -> kvstore.Put:
+    """Return the job of an email. `message` is a text of staff for the customer, as it is stored."""
+    kind, number, detail = notice
+    # The subject makes the Message-ID, and mailboxes drop a second mail with the same. A new tracking adds no event.
+    subject = f"{order.id}-{order.events + order.changes}-{kind}-{number}"
+    more: dict[str, Any] = ({"detail": detail} if detail else {}) | ({} if message is None else {"message": message})
+    return jobs.put(Service.ORDERS, jobs.MAIL_JOB, subject, order=order.id, mail=kind, number=number, **more)
+
+
+def _of_customer(found: WithParts) -> Iterator[Notice]:
+    order = found.order
+    if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
+        # This may be the address of a stranger's victim. It gets one email, with the link that proves the mailbox.
+        if not order.with_payment or (_is_past_checkout(found) and not order.is_first_paying):
+            yield Notice(OrderMail.RECEIVED)
+        return
+    for turn in turns_of(found):
+        if turn.step is Step.TRANSFER:
+            yield Notice(OrderMail.PAYMENT_DUE, turn.number)
+        elif turn.step is Step.COLLECT_CASH:
+            yield Notice(OrderMail.RECEIVED, order.live_payment)
+        elif turn.step is Step.PAY and not turn.number:
+            yield Notice(OrderMail.RECEIVED)
+        elif turn.step is Step.PAY and found.payments[turn.number].authorised:  # else the customer is at the checkout
+            yield Notice(OrderMail.PAY_AGAIN, turn.number)
+    if not order.total:
+        yield Notice(OrderMail.RECEIVED)
+    if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        payment = found.payments.get(order.live_payment)
+        if payment is not None and (payment.captured or payment.flow is not PaymentFlow.ON_DELIVERY):
+            yield Notice(OrderMail.PAID)
+    elif order.is_written_off:
+        pass  # the customer has the goods and still owes their price, so "do not pay" would be wrong
+    elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(found)):
+        yield Notice(OrderMail.CANCELLED if order.state in _CANCELLED else OrderMail.EXPIRED)
+    if order.withdrawn_links:
+        yield Notice(OrderMail.NEW_LINK, 0, str(order.withdrawn_links))
+    if cancelled := sum(line.cancelled for line in order.lines):
+        yield Notice(OrderMail.LINES_CANCELLED, 0, str(cancelled))
+    if order.edition:
+        yield Notice(OrderMail.INVOICE_REISSUED, 0, str(order.edition))
+    for number, parcel in found.shipments.items():
+        if parcel.state is ShipmentState.SHIPPED:
+            yield Notice(OrderMail.SHIPPED, number, parcel.tracking)
+        if parcel.state in (ShipmentState.LOST, ShipmentState.RETURNED_TO_SENDER):
+            yield Notice(OrderMail.PARCEL_FAILED, number)
+        elif parcel.missing:
+            yield Notice(OrderMail.PARCEL_FAILED, number, str(sum(line.quantity for line in parcel.missing)))
+    for number, one in found.returns.items():
+        yield Notice(OrderMail.RETURN, number, f"{one.state} {sum(line.quantity for line in one.received)}")
+    for number, refund in found.refunds.items():
+        if refund.is_for_customer and refund.state is not RefundState.PENDING:
+            yield Notice(OrderMail.REFUNDED if refund.state in _GIVEN_BACK else OrderMail.REFUND_FAILED, number)
+
+
+def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
+    order = found.order
+    for turn in turns_of(found):
+        # Only staff see a transfer arrive. And no email can ask for an address, because the contact is a part of it.
+        is_for_shop = turn.step.party is Party.SHOP or turn.step in (Step.TRANSFER, Step.GIVE_ADDRESS)
+        if is_for_shop and not (turn.step is Step.SHIP and order.holds):
+            yield turn.step, turn.number
+    if order.state in _CANCELLED and _is_past_checkout(found):
+        yield CANCELLED, 0
+    for code in order.attention_codes:
+        # Each dispute has its own deadline. So a further one is news, also while the hold of the first is there.
+        yield code, order.disputes.taken + order.disputes.won if code == HoldReason.CHARGED_BACK else 0
+
+
+def _is_past_checkout(found: WithParts) -> bool:
+    """Return whether the order is more than a checkout that somebody has left. Nobody is told of the end of those."""
+    return not found.order.total or any(one.authorised or one.flow.is_by_hand for one in found.payments.values())

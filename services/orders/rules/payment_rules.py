@@ -1,0 +1,742 @@
+"""The rules of payments and refunds: how a command, or an answer of the provider, changes an order.
+
+`draft.py` explains what a rule is.
+
+- refunded ≤ captured ≤ authorised. This holds for each payment, and for the sums of an order.
+- An order has at most one live payment. So it is never paid twice.
+- A payment may be *unwanted*: the order was cancelled while the payment was in progress, for example. Then its money
+  goes back: an authorised amount is voided, a captured one is refunded.
+- A request's key is stored before the provider is called. The rule writes the key and a job; the job's handler calls
+  the provider (`job_handlers.py`).
+- A payment that has had a job counts as *possibly sent*: a worker may send it at any moment, also one that has lost
+  the job. So only an answer of the provider ends it. After that answer, a late copy of the request has no effect.
+- A bank transfer and cash on delivery have no provider that tells of money. Staff do: `mark_paid`, `settle_outside`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from services.contracts.currencies import amount_text
+from services.contracts.orders import CaptureMode, HoldReason, PaymentFlow, RefundLine, RefundOrigin, is_guest
+from services.contracts.states import (
+    IN_FLIGHT,
+    PAYMENT,
+    REFUND,
+    OrderEvent,
+    OrderState,
+    PaymentEvent,
+    PaymentState,
+    RefundEvent,
+    RefundState,
+)
+from services.orders.providers.provider import (
+    Charge,
+    DeclineCode,
+    Method,
+    Operation,
+    RequiresAction,
+    next_request_key,
+    request_key,
+)
+from services.orders.records.orders import Order, Payment, Refund, StockHeld
+from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
+from services.orders.rules.refund_parts import NO_PURPOSE, Purpose, Refunded, may_mean_missed_pieces, overpaid
+from services.shared.problems import Problem, field_problem
+
+# A customer who looks for the right card does not need twenty attempts. Each read of an order reads all its parts, so
+# their number is limited.
+PAYMENTS_MAX: Final = 20
+REFUNDS_MAX: Final = 50
+# A webhook tells when the customer has confirmed a payment. The provider is also asked this often, in case the webhook
+# is lost. Later the pause is a tenth of the payment's age: a page that nobody pays costs 36 requests in half an hour.
+ACTION_POLL_MS: Final = 15_000
+# After a payment page or a QR code was voided, the provider is asked once more. A customer may have been paying.
+LATE_POLL_MS: Final = 3_600_000
+
+REASON_CANCELLED: Final = "order_cancelled"
+_SEND_IT_BACK: Final = "mark the payment as paid, and send the money back"
+# The provider is working on the payment, and the customer can only wait.
+_SENDING: Final = frozenset({PaymentState.CREATED, PaymentState.AUTHORISING, PaymentState.UNKNOWN})
+# A customer may try another card while a payment is in one of these.
+_GIVES_WAY: Final = _SENDING | {PaymentState.REQUIRES_ACTION, PaymentState.VOIDING}
+LATE_CAPTURE: Final = "late_capture"
+REFUND_FAILED: Final = "refund_failed"
+CAPTURE_REFUSED: Final = "capture_refused"
+PARTLY_PAID: Final = "partly_paid"
+REFUND_BY_HAND: Final = "refund_by_hand"
+PAID_TWICE: Final = "paid_twice"
+HOLD_LOST: Final = "hold_lost"
+# How long the customer may pay again after an authorisation has lapsed. The goods stay reserved in this time. Staff
+# have to write to the customer, and a weekend may pass before the customer reads it.
+PAY_AGAIN_MS: Final = 3 * 24 * 3600 * 1000
+
+_NO_ACTION: Final = {"action_url": "", "action_qr": "", "instructions": ""}
+
+
+# --- commands of customers and staff ----------------------------------------------------------------------------------
+
+
+def pay(draft: Draft, method: Method, token: str, capture: CaptureMode, return_url: str = "") -> Payment:
+    """Begin an attempt to pay the order. If another attempt is in progress, it is voided, and the new one is sent after
+    that. So the provider never holds money for both. If the other one has taken the money by then, it pays the order,
+    and the new one is not sent. Raises `Problem`: `order_state`, `payment_in_progress`, `too_many_payments`,
+    `payment_method_unavailable`, `amount_too_small`."""
+    order = draft.order
+    if order.state is not OrderState.PENDING_PAYMENT:
+        raise Problem("order_state", f"An order that is {order.state} cannot be paid")
+    if draft.now_ms >= order.expires_ms:
+        raise Problem("order_state", "The time to pay this order is over")
+    if order.payments >= PAYMENTS_MAX:
+        raise Problem("too_many_payments", f"An order may have at most {PAYMENTS_MAX} attempts to pay it")
+    _make_way(draft, method, token)
+    payment = new_payment(draft.order, draft.now_ms, method, token, capture, return_url)
+    draft.set(payments=payment.attempt)
+    return draft.put(payment) if draft.order.live_payment else _send(draft, payment)
+
+
+def new_payment(
+    order: Order, now_ms: int, method: Method, token: str, capture: CaptureMode, return_url: str
+) -> Payment:
+    """Return the next attempt to pay an order. In `return_url`, the order's id takes the place of `{order_id}`. Raises
+    `Problem`: `amount_too_small`, `payment_method_unavailable`, `payment_needs_account`, `email_not_verified`."""
+    if is_guest(order.user_id) and method.flow.needs_account:
+        raise Problem("payment_needs_account", f"{method.title} needs an account: sign in, or pay in another way")
+    if method.flow is PaymentFlow.ON_DELIVERY and not order.is_proved:
+        raise Problem("email_not_verified", f"{method.title} needs the verified email of your account as the contact")
+    amount, amounts = order.owed, method.amounts(order.currency)
+    if amount not in amounts:
+        raise _not_payable(order, method, amounts)
+    attempt = order.payments + 1
+    return Payment(
+        order_id=order.id,
+        attempt=attempt,
+        user_id=order.user_id,
+        state=PAYMENT.next(None, PaymentEvent.QUEUE if order.live_payment else PaymentEvent.CREATE),
+        amount=amount,
+        currency=order.currency,
+        token=token,
+        capture=capture,
+        request_key=request_key(order.id, attempt, Operation.AUTHORISE),
+        created_ms=now_ms,
+        updated_ms=now_ms,
+        return_url=return_url.replace("{order_id}", str(order.id)),
+        provider=method.name,
+        flow=method.flow,
+        expires_ms=0
+        if method.flow is PaymentFlow.TOKEN
+        else max(order.expires_ms, order.created_ms + method.pay_within_ms),
+    )
+
+
+def prove(draft: Draft) -> None:
+    """Record that the customer reads the order's emails. A bank transfer gets its days now. Raises `Problem`
+    `order_state`."""
+    if draft.order.is_proved:
+        return
+    if draft.order.state is not OrderState.PENDING_PAYMENT or draft.now_ms >= draft.order.expires_ms:
+        raise Problem("order_state", "This order no longer waits for payment")
+    draft.set(is_proved=True)
+    draft.add_event("order.email_confirmed")
+    if (payment := draft.live_payment) is not None and payment.state is PaymentState.REQUIRES_ACTION:
+        _extend(draft, payment)
+
+
+def _not_payable(order: Order, method: Method, amounts: range) -> Problem:
+    if amounts and order.owed < amounts.start:
+        least = amount_text(amounts.start, order.currency)
+        return Problem("amount_too_small", f"{method.title} takes at least {least}: order more, or pay in another way")
+    limit = f"at most {amount_text(amounts[-1], order.currency)}" if amounts else f"no {order.currency}"
+    return Problem("payment_method_unavailable", f"{method.title} takes {limit}: pay in another way")
+
+
+def _make_way(draft: Draft, method: Method, token: str) -> None:
+    """End the payments in progress, because the customer tries another card. Raises `Problem` `payment_in_progress` if
+    the same card is being charged (a form was sent twice), or if money was taken."""
+    live, waiting = draft.live_payment, draft.waiting_payment
+    for payment in (live, waiting):
+        if payment is None or (payment.provider, payment.token) != (method.name, token):
+            continue
+        if payment.state in _SENDING and not payment.is_unwanted:
+            raise Problem("payment_in_progress", f"Payment {payment.attempt} is charging the same card: wait for it")
+    if live is not None and live.state not in _GIVES_WAY:
+        raise Problem("payment_in_progress", f"The money of payment {live.attempt} is being refunded: wait for it")
+    for payment in (waiting, live):
+        if payment is not None:
+            withdraw(draft, payment)
+
+
+def capture(draft: Draft, attempt: int) -> Payment:
+    """Capture all that is owed. The provider releases the rest of the authorised amount. Version 1.0.0 could capture a
+    part and have the rest held: such a rest can still be captured. Raises `Problem`: `order_state`, `not_found`."""
+    order, payment = draft.order, draft.find(Payment, attempt)
+    state = PAYMENT.next(payment.state, PaymentEvent.CAPTURE)
+    if order.state is not OrderState.CONFIRMED:
+        raise Problem("order_state", f"A payment of an order that is {order.state} cannot be captured")
+    if payment.flow.is_by_hand:
+        raise Problem("order_state", "This payment cannot be captured: mark it as paid when the money has come")
+    amount = min(payment.authorised, order.owed) - payment.captured
+    if amount <= 0:
+        raise Problem("order_state", "All that is owed is captured already")
+    if payment.captured and not payment.captures:
+        raise Problem("order_state", "Somebody captured a part at the provider: cancel the goods that are not paid")
+    number = payment.captures + 1
+    key = request_key(order.id, attempt, Operation.CAPTURE, number)
+    return _send(draft, payment, state=state, captures=number, capture_amount=amount, request_key=key)
+
+
+def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) -> Payment:
+    """Record that the money of a bank transfer, or the cash, has come. `amount` is what staff have got, in minor units:
+    it must be what is due. If the order has ended meanwhile, the money has to be refunded. Raises `Problem`:
+    `not_found`, `order_state`, `amount_not_due`."""
+    payment = draft.find(Payment, attempt)
+    # The carrier may hand the cash over after the goods were returned and the order was cancelled.
+    is_collected = payment.flow is PaymentFlow.ON_DELIVERY and any(line.delivered for line in draft.order.lines)
+    is_late = (payment.flow.may_arrive_late or is_collected) and payment.state is PaymentState.VOIDED
+    if not payment.flow.is_by_hand:
+        raise Problem("order_state", "Only a bank transfer or cash on delivery can be marked as paid")
+    if draft.order.is_written_off:  # late money would be refunded, though the customer has the goods
+        raise Problem("order_state", "This order was written off: book the money outside the shop")
+    if not (is_late or payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED)):
+        raise Problem("order_state", f"A payment that is {payment.state} cannot be marked as paid")
+    if is_late and draft.live_payment is not None:
+        other = f"payment {draft.order.live_payment}"
+        raise Problem("order_state", f"The customer has chosen {other} since: mark that one, or send the money back")
+    is_cash = is_collected or payment.state is PaymentState.AUTHORISED
+    due = min(payment.amount, draft.order.owed) if is_cash else payment.amount
+    if amount is not None and amount != due:
+        advice = "send {} back" if amount > due else "wait for the missing {}"
+        advice = advice.format(amount_text(abs(amount - due), payment.currency))
+        detail = f"{amount_text(due, payment.currency)} are due: {advice}, and then mark the amount that is due"
+        raise field_problem("/amount", "amount_not_due", detail, problem="amount_not_due")
+    charge = Charge(payment.charge, payment.currency, payment.amount, due, 0)
+    if is_late:
+        arrived_late(draft, attempt, charge)
+    else:
+        if payment.state is PaymentState.AUTHORISED:
+            draft.move(payment, PaymentEvent.CAPTURE, capture_amount=due)
+        captured(draft, attempt, charge)
+    return draft.put(draft.payments[attempt], reference=reference)
+
+
+def accept_late(draft: Draft, attempt: int, amount: int | None, reference: str, coupon_max: int = 0) -> Payment:
+    """Reopen an order that has expired, or that the shop has cancelled, and mark its bank transfer as paid. The store
+    refuses the change if the goods or the coupon are gone. `coupon_max` is the coupon's present limit. Raises `Problem`
+    as `mark_paid` does, and `customer_erased`."""
+    order = draft.order
+    draft.advance(OrderEvent.REOPEN)
+    if draft.find(Payment, attempt).flow is not PaymentFlow.TRANSFER:
+        raise Problem("order_state", "Only a bank transfer can be accepted late")
+    if order.state is OrderState.CANCELLED and not order.is_cancelled_by_shop:
+        raise Problem("order_state", f"The customer has cancelled this order: {_SEND_IT_BACK}")
+    if order.shipments or any(line.unheld for line in order.lines):
+        raise Problem("order_state", f"Goods of this order were shipped or written off: {_SEND_IT_BACK}")
+    if order.forget_by_ms:
+        raise Problem("customer_erased", f"The customer's data is erased: {_SEND_IT_BACK}")
+    draft.set(cancel_reason="", is_cancelled_by_shop=False, coupon_max=coupon_max)
+    draft.hold_stock_as(StockHeld.ALLOCATED)
+    return mark_paid(draft, attempt, amount, reference)
+
+
+def refund(
+    draft: Draft, amount: int | None, reason: str, lines: Sequence[RefundLine] = (), shipping: int = 0
+) -> Refund:
+    """Refund `lines` and an amount of `shipping`, or `amount` as goodwill, or without any of them all that is left.
+    Each line has a number of shipped pieces, or an amount. Raises `Problem`: `order_state`, `not_in_order`,
+    `invalid_body`, `amount_too_large`, `too_many_refunds`."""
+    check_refund_count(draft)
+    order, purpose = draft.order, NO_PURPOSE
+    if order.captured < order.owed and (lines or shipping or order.state is OrderState.CONFIRMED):
+        # The tax of such a refund would be a guess: it is not known yet which goods are paid.
+        raise Problem("order_state", "The order is not paid in full: cancel the goods that are not paid, or the order")
+    if lines or shipping:
+        if amount is not None:
+            raise field_problem("/amount", "invalid_value", "Leave it out: the lines and shipping have their amounts")
+        purpose = _named(draft, lines, shipping)
+        # After goodwill, less may be left than the pieces cost. An amount that staff have typed is never changed.
+        is_typed = shipping or any(line.amount for line in lines)
+        amount = purpose.amount if is_typed else min(purpose.amount, order.refundable)
+    elif amount is None:
+        purpose = Refunded(draft).everything(is_cancelled=False)
+    return give_back(draft, amount, reason, purpose)
+
+
+def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
+    """Return what staff want to refund, with the price of the pieces. Raises `Problem` as `refund` does."""
+    order, refunded = draft.order, Refunded(draft)
+
+    def check(pointer: str, amount: int, left: int, what: str) -> None:
+        if not 0 < amount <= left:
+            detail = f"At most {amount_text(left, order.currency)} may still be refunded for {what}"
+            raise field_problem(pointer, "amount_too_large", detail, problem="amount_too_large")
+
+    named: dict[str, RefundLine] = {}
+    for position, one in enumerate(lines):
+        line, at = draft.line(one.sku), f"/lines/{position}"
+        if line is None:
+            detail = f"The order does not have the product {one.sku}"
+            raise field_problem(f"{at}/sku", "unknown_product", detail, problem="not_in_order")
+        if line.sku in named:
+            raise field_problem(f"{at}/sku", "duplicate", f"{one.sku} is named twice")
+        if bool(one.quantity) == bool(one.amount):
+            raise field_problem(at, "invalid_value", "Give either a quantity or an amount")
+        if one.quantity and line.missed:
+            detail = f"Pieces of {one.sku} did not arrive: cancel them, which refunds them, or ship them again first"
+            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
+        if one.quantity > (most := line.shipped - refunded.pieces(line)):
+            detail = f"{one.sku}: the number of shipped pieces that can be refunded is {most}. Cancel unshipped ones"
+            raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
+        amount = one.amount or refunded.price_of(line, one.quantity)
+        if one.amount:
+            check(f"{at}/amount", amount, refunded.left(line), line.sku)
+        named[line.sku] = RefundLine(line.sku, one.quantity, amount)
+    if shipping:
+        check("/shipping", shipping, refunded.shipping_left, "shipping")
+    return Purpose(tuple(named.values()), shipping)
+
+
+def to_credit(draft: Draft, new: Refund) -> Refund:
+    """Give a refund as store credit. It must have been made in this draft. Raises `Problem`: `customer_erased`,
+    `payment_method_unavailable`."""
+    if is_guest(draft.order.user_id):
+        raise Problem("payment_method_unavailable", "A guest has no account for store credit: refund the payment")
+    if draft.order.forget_by_ms:
+        raise Problem("customer_erased", "Nobody could spend this store credit: refund the payment instead")
+    return draft.put(new, to_credit=True)
+
+
+def check_refund_count(draft: Draft) -> None:
+    """Raise `Problem` `too_many_refunds` if staff may not add another refund."""
+    if draft.order.refunds >= REFUNDS_MAX:
+        raise Problem("too_many_refunds", f"An order may have at most {REFUNDS_MAX} refunds")
+
+
+def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, return_number: int = 0) -> Refund:
+    """Refund `amount`, or all that is left, from the newest payment that has enough. Raises `Problem`: `order_state`,
+    `amount_too_large`.
+
+    This does not limit the number of refunds. A refund that follows from an answer of the provider or from a
+    cancellation cannot be refused. There is at most one for the capture and for each line, and one for the
+    cancellation of the order."""
+    order = draft.order
+    rests = {one.attempt: min(one.captured - one.refunded, order.refundable) for one in draft.payments.values()}
+    attempt = max((attempt for attempt, rest in rests.items() if rest >= (amount or 1)), default=0)
+    if not attempt:
+        if not order.captured:
+            raise Problem("order_state", "Nothing was captured for this order")
+        why = ": the customer's bank has taken money back in a dispute" if order.disputes.taken else ""
+        raise _too_large(f"At most {amount_text(max(rests.values()), order.currency)} may be refunded{why}")
+    amount = rests[attempt] if amount is None else amount
+    if not amount:
+        raise _too_large("Nothing is left to refund for these pieces")
+    draft.set(refunds_pending=order.refunds_pending + amount)
+    draft.schedule(REFUND_JOB, payment_subject(order.id, order.refunds + 1))
+    return add_refund(draft, RefundEvent.REQUEST, attempt, amount, reason, purpose, return_number=return_number)
+
+
+def add_refund(
+    draft: Draft, event: RefundEvent, attempt: int, amount: int, reason: str, purpose: Purpose = NO_PURPOSE, **more: Any
+) -> Refund:
+    """Add a refund of a payment to the order. `event` creates it. It names as much of `purpose` as `amount` pays for.
+    `more` are further fields."""
+    order = draft.order
+    number = order.refunds + 1
+    purpose = purpose.up_to(amount)
+    shipping, by_rate = Refunded(draft).split(amount, purpose)
+    draft.set(refunds=number)
+    count_refunded(draft, attempt, amount)
+    refund = Refund(
+        order_id=order.id,
+        number=number,
+        attempt=attempt,
+        state=REFUND.next(None, event),
+        amount=amount,
+        currency=order.currency,
+        reason=reason,
+        request_key=request_key(order.id, attempt, Operation.REFUND, number),
+        created_ms=draft.now_ms,
+        updated_ms=draft.now_ms,
+        lines=purpose.lines,
+        shipping=shipping,
+        by_rate=by_rate,
+        **more,
+    )
+    return draft.put(refund)
+
+
+def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
+    """Add `amount` to the refunded money of a payment and of the order. If the money came back, it is negative."""
+    payment = draft.payments[attempt]
+    draft.put(payment, refunded=payment.refunded + amount)
+    draft.set(refunded=draft.order.refunded + amount)
+
+
+def refund_due(draft: Draft, overpaid_before: int) -> int:
+    """Return the amount to refund for pieces that were just cancelled or returned, in minor units: their price, less
+    earlier refunds that count for them. `overpaid_before` is the result of `overpaid` before the change."""
+    return min(overpaid(draft) - overpaid_before, draft.order.refundable)
+
+
+def withdraw(draft: Draft, payment: Payment) -> None:
+    """End a payment that is not wanted any more. If it waits for another one, it fails. If it is authorised, it is
+    voided. If money was taken, it is refunded. If the result is still open, the payment is marked as unwanted, and gets
+    a new job. The old one may be parked, or have a copy of the order with which a worker would still charge it."""
+    if payment.state is PaymentState.CREATED:
+        draft.move(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
+    elif payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED):
+        _void(draft, payment, is_unwanted=True)
+    elif payment.state in IN_FLIGHT:
+        if payment.state is PaymentState.AUTHORISING:
+            draft.unschedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt), payment.created_ms)
+        _send(draft, payment, is_unwanted=True)
+    elif rest := min(payment.captured - payment.refunded, draft.order.refundable):
+        give_back(draft, rest, REASON_CANCELLED, Refunded(draft).everything(is_cancelled=True))
+
+
+def give_up_pending(draft: Draft, attempt: int, charge: str) -> None:
+    """Void an unwanted payment for which the provider has no result yet, instead of waiting for the result."""
+    _void(draft, draft.find(Payment, attempt), charge=charge)
+
+
+def void_refused(draft: Draft, attempt: int) -> None:
+    """The provider refused to void the payment. Store a new key, because the next request needs one."""
+    payment = draft.find(Payment, attempt)
+    draft.put(payment, request_key=next_request_key(payment.request_key))
+
+
+def release(draft: Draft) -> None:
+    """Void the authorised payment if the order costs nothing any more, because all lines with a price are cancelled."""
+    payment = draft.live_payment
+    if payment is not None and payment.state is PaymentState.AUTHORISED and draft.order.owed == 0:
+        withdraw(draft, payment)
+
+
+def waits_for_staff(draft: Draft, refund: Refund) -> bool:
+    """Return whether staff have to send the money of a pending refund, because no provider does."""
+    is_by_hand = draft.payments[refund.attempt].flow.is_by_hand and not refund.to_credit
+    return refund.state is RefundState.PENDING and is_by_hand
+
+
+def leave_to_staff(draft: Draft, number: int) -> None:
+    """Ask staff to send the money of a refund, unless they have done that already."""
+    if waits_for_staff(draft, draft.find(Refund, number)):
+        draft.want_attention(REFUND_BY_HAND)
+
+
+def attend(draft: Draft, *codes: str) -> None:
+    """Remove the codes that staff have dealt with, or all codes if none is given. A hold stays until it is released,
+    and the reminder of a refund until staff have sent its money. Raises `Problem` `order_state` if `codes` has one."""
+    if any(code in draft.order.holds for code in codes):
+        raise Problem("order_state", "This is the reason of a hold: release the order if it may be shipped")
+    is_owed = any(waits_for_staff(draft, one) for one in draft.refunds.values())
+    if is_owed and REFUND_BY_HAND in codes:
+        raise Problem("order_state", "The customer still waits for a refund: send it, and mark the refund as paid")
+    kept = (*draft.order.holds, REFUND_BY_HAND) if is_owed else draft.order.holds
+    draft.mark_attended(*(codes or [code for code in draft.order.attention_codes if code not in kept]))
+
+
+def settle_outside(draft: Draft, number: int, note: str) -> Refund:
+    """Staff gave the money of a refund back by other means: by transfer, or in cash. The refund has failed, or belongs
+    to a payment that staff marked as paid. Raises `Problem`: `not_found`, `order_state`."""
+    failed = draft.find(Refund, number)
+    if waits_for_staff(draft, failed):
+        refund_succeeded(draft, number, "")
+        if not any(waits_for_staff(draft, one) for one in draft.refunds.values()):
+            draft.mark_attended(REFUND_BY_HAND)
+        return draft.put(draft.refunds[number], note=note)
+    state = REFUND.next(failed.state, RefundEvent.SETTLE_OUTSIDE)
+    if failed.origin is not RefundOrigin.SHOP:
+        raise Problem("order_state", "The money of this refund came back to the shop: there is nothing to give back")
+    payment = draft.payments[failed.attempt]
+    rest = draft.order.refundable
+    if failed.amount > rest:
+        left = amount_text(rest, failed.currency)
+        raise Problem("order_state", f"Only {left} of the payment are left: a refund or a dispute gave the rest back")
+    refunded, purpose = Refunded(draft), Purpose(failed.lines, sum(part.gross for part in failed.shipping))
+    if not refunded.allows(purpose):
+        raise Problem("order_state", "Another refund has given the money for the same goods back")
+    if may_mean_missed_pieces(draft, failed):
+        detail = "Pieces of this refund did not arrive: cancel them, which refunds them. Refund other pieces anew"
+        raise Problem("order_state", detail)
+    shipping, by_rate = refunded.split(failed.amount, purpose)  # other refunds may have changed what is left
+    count_refunded(draft, payment.attempt, failed.amount)
+    settled = draft.put(failed, state=state, note=note, shipping=shipping, by_rate=by_rate)
+    settle(draft)
+    return settled
+
+
+def mark_failed(draft: Draft, number: int, note: str) -> Refund:
+    """Record that the money of a refund came back after staff had sent it. The customer is owed it again. Raises
+    `Problem`: `not_found`, `order_state`."""
+    sent = draft.find(Refund, number)
+    is_by_hand = draft.payments[sent.attempt].flow.is_by_hand and not sent.to_credit
+    if not (sent.state is RefundState.SETTLED_OUTSIDE or (sent.state is RefundState.SUCCEEDED and is_by_hand)):
+        raise Problem("order_state", "Only a refund that staff have marked as paid can be marked as failed")
+    refund_failed(draft, number, DeclineCode.REFUND_FAILED)
+    return draft.put(draft.refunds[number], note=note)
+
+
+# --- results from the provider ----------------------------------------------------------------------------------------
+
+
+def lost(draft: Draft, attempt: int) -> None:
+    """The provider gave no usable answer to the authorisation."""
+    payment = draft.find(Payment, attempt)
+    if payment.state is PaymentState.AUTHORISING:
+        draft.move(payment, PaymentEvent.GET_NO_ANSWER)
+
+
+def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
+    """The customer has to act: on a page of the provider, with a QR code, or by instructions."""
+    payment = draft.find(Payment, attempt)
+    draft.move(
+        payment,
+        PaymentEvent.REQUIRE_ACTION,
+        charge=action.charge_id,
+        action_url=action.url,
+        action_qr=action.qr,
+        instructions=action.instructions,
+    )
+    _extend(draft, payment)
+    wait_for_customer(draft, attempt)
+
+
+def _extend(draft: Draft, payment: Payment) -> None:
+    """Give the order the time that its payment may take. The job for expiry finds the new time, and comes again."""
+    order = draft.order
+    if payment.expires_ms > order.expires_ms > draft.now_ms and not (
+        payment.is_unwanted or order.waits_for_confirmation
+    ):
+        draft.set(expires_ms=payment.expires_ms)
+
+
+def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
+    """The customer has not confirmed the payment yet, and may never do it. Ask the provider again later, until the time
+    to pay is over. There is only one such job at a time, even if webhooks ask in between. `asked_ms` is the due time
+    of the job that asked now."""
+    order, payment = draft.order, draft.find(Payment, attempt)
+    if payment.is_unwanted or draft.now_ms >= order.expires_ms:
+        withdraw(draft, payment)
+    elif payment.poll_ms <= max(draft.now_ms, asked_ms):
+        poll_ms = draft.now_ms + max(ACTION_POLL_MS, (draft.now_ms - payment.created_ms) // 10)
+        if payment.flow.is_by_hand:  # there is nobody to ask
+            poll_ms = order.expires_ms
+        draft.put(payment, poll_ms=poll_ms)
+        draft.schedule(PAYMENT_JOB, payment_subject(order.id, attempt), at_ms=poll_ms)
+
+
+def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
+    """The provider holds the amount, so the order is confirmed. If the payment is not wanted any more, or the amount is
+    too small, the payment is voided. The provider may have captured the amount at once. Or somebody has voided,
+    captured or refunded the charge at the provider already. That counts as well."""
+    if charge.is_voided:
+        declined(draft, attempt, DeclineCode.VOIDED, "somebody voided it at the provider", charge.id)
+        return
+    if charge.refunded or charge.charged_back:
+        _reconcile_soon(draft, attempt)
+    if 0 < charge.captured == charge.authorised:
+        captured(draft, attempt, charge)
+        return
+    payment = draft.find(Payment, attempt)
+    if charge.is_risky:
+        draft.hold(HoldReason.PAYMENT_RISKY)
+    payment = draft.move(payment, PaymentEvent.AUTHORISE, charge=charge.id, authorised=charge.authorised, **_NO_ACTION)
+    order = draft.order
+    draft.set(authorised=charge.authorised)
+    is_wanted = not payment.is_unwanted and order.state is OrderState.PENDING_PAYMENT
+    is_wanted = is_wanted and charge.authorised >= order.owed
+    if is_wanted:
+        confirm(draft)
+    if charge.captured:
+        draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured)
+        captured(draft, attempt, charge)
+    elif not is_wanted:
+        withdraw(draft, payment)
+    elif payment.capture is CaptureMode.AUTOMATIC and not payment.flow.is_by_hand:
+        capture(draft, attempt)
+
+
+def confirm(draft: Draft) -> None:
+    """Confirm the order: it is paid, or there is nothing to pay. A waiting payment with another card is not sent."""
+    waiting = draft.waiting_payment
+    if waiting is not None:
+        withdraw(draft, waiting)
+    draft.hold_stock_as(StockHeld.ALLOCATED)
+    draft.advance(OrderEvent.PAY)
+
+
+def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "") -> None:
+    """The provider declined the payment, and this is final."""
+    payment = draft.find(Payment, attempt)
+    charge = charge or payment.charge
+    draft.move(payment, PaymentEvent.DECLINE, failure=code, detail=detail, **_NO_ACTION, charge=charge)
+    settle(draft)
+
+
+def captured(draft: Draft, attempt: int, charge: Charge) -> None:
+    """Money was captured, by the shop or by somebody at the provider. If the order still waits for payment, it is paid,
+    and no other card is charged. If the order has ended, the money is refunded."""
+    payment = draft.find(Payment, attempt)
+    if charge.is_risky and not payment.authorised:  # otherwise `authorised` has held the order already
+        draft.hold(HoldReason.PAYMENT_RISKY)
+    is_all = charge.captured >= charge.authorised
+    overpaid_before = overpaid(draft)
+    event = PaymentEvent.CAPTURE_ALL if is_all else PaymentEvent.CAPTURE_PART
+    taken = draft.order.captured + charge.captured - payment.captured
+    draft.set(authorised=charge.authorised, captured=taken)
+    _charge_cancelled(draft)
+    payment = draft.move(
+        payment, event, charge=charge.id, authorised=charge.authorised, captured=charge.captured, **_NO_ACTION
+    )
+    if draft.order.state is OrderState.PENDING_PAYMENT and charge.captured >= draft.order.owed:
+        confirm(draft)
+    if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        if draft.order.state is not OrderState.CANCELLING:
+            draft.want_attention(LATE_CAPTURE)
+        withdraw(draft, payment)
+    elif draft.order.captured < draft.order.owed:
+        draft.want_attention(PARTLY_PAID)
+    else:
+        excess = refund_due(draft, overpaid_before)
+        if excess > 0:  # lines were cancelled during the capture
+            give_back(draft, excess, REASON_CANCELLED, Refunded(draft).unpaid())
+    settle(draft)
+
+
+def _charge_cancelled(draft: Draft) -> None:
+    """Lower `uncharged` of the lines if a capture has taken money for pieces that were cancelled meanwhile."""
+    order = draft.order
+    taken = order.captured + sum(line.uncharged for line in order.lines) - order.total
+    if taken > 0:
+        changed = []
+        for line in order.lines:
+            share = min(taken, line.uncharged)
+            taken -= share
+            changed.append(replace(line, uncharged=line.uncharged - share))
+        draft.set_lines(changed)
+
+
+def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
+    """Money has come for a payment that was voided or has failed. It counts as any capture does: it pays an order that
+    still waits, and is refunded if the order has ended. But an order has only one live payment. If there is another
+    one, staff have to refund the money at the provider, unless that payment ends without money."""
+    if charge.captured <= charge.refunded:
+        return
+    if draft.live_payment is not None:
+        draft.want_attention(PAID_TWICE)
+        return
+    draft.mark_attended(PAID_TWICE)
+    draft.move(draft.find(Payment, attempt), PaymentEvent.ARRIVE_LATE, capture_amount=charge.captured, failure="")
+    if charge.refunded or charge.charged_back:
+        _reconcile_soon(draft, attempt)
+    captured(draft, attempt, charge)
+
+
+def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) -> None:
+    """The provider refused the capture of an authorised amount. Staff have to look at the order, and may try again,
+    unless it has ended. `charge` is the present state: somebody may have captured the money at the provider, or the
+    authorisation may have lapsed."""
+    payment = draft.find(Payment, attempt)
+    if charge is not None and charge.captured > payment.captured:
+        captured(draft, attempt, charge)
+        return
+    if charge is not None and charge.is_voided and not payment.captured:
+        hold_lost(draft, attempt)
+        return
+    event = PaymentEvent.CAPTURE_PART if payment.captured else PaymentEvent.REFUSE
+    payment = draft.move(payment, event, capture_amount=0)
+    order = draft.order
+    if order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        withdraw(draft, payment)
+    elif order.captured < order.owed:
+        draft.want_attention(CAPTURE_REFUSED)
+    else:
+        release(draft)
+    settle(draft)
+
+
+def hold_lost(draft: Draft, attempt: int) -> None:
+    """The authorisation has lapsed, or somebody voided it at the provider. If the order needs the money, it waits for
+    payment again, for `PAY_AGAIN_MS`, and its goods stay reserved. (Nothing of it is shipped yet: goods are shipped
+    only after the capture.)"""
+    payment = draft.find(Payment, attempt)
+    draft.move(payment, PaymentEvent.LAPSE, capture_amount=0, failure=HOLD_LOST)
+    draft.set(authorised=0)
+    if draft.order.state is OrderState.CONFIRMED and draft.order.owed:
+        draft.hold_stock_as(StockHeld.RESERVED)
+        draft.set(expires_ms=draft.now_ms + PAY_AGAIN_MS)
+        draft.advance(OrderEvent.LOSE_PAYMENT)
+        draft.want_attention(HOLD_LOST)
+    settle(draft)
+
+
+def voided(draft: Draft, attempt: int, charge: str = "") -> None:
+    """The void has succeeded: the provider no longer holds the amount. `charge` is the provider's id of it. That may be
+    a new one, if the customer has paid on the provider's page meanwhile."""
+    payment = draft.find(Payment, attempt)
+    draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION, charge=payment.charge and (charge or payment.charge))
+    if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_by_hand:
+        draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, attempt), at_ms=draft.now_ms + LATE_POLL_MS)
+    draft.set(authorised=0)
+    settle(draft)
+
+
+def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
+    """The customer has the money back. `provider_id` is the provider's id of the refund."""
+    pending = draft.find(Refund, number)
+    draft.move(pending, RefundEvent.SUCCEED, provider_id=provider_id)
+    draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
+    hold_if_given_twice(draft)
+    _reconcile_soon(draft, pending.attempt)
+    settle(draft)
+
+
+def hold_if_given_twice(draft: Draft) -> None:
+    """Tell staff if the customer's bank has taken back money that was also refunded."""
+    order = draft.order
+    if order.refunded - order.refunds_pending + order.disputes.taken > order.captured:
+        draft.hold(HoldReason.GIVEN_TWICE)
+
+
+def refund_failed(draft: Draft, number: int, code: str) -> None:
+    """The customer's bank did not accept the refund, perhaps days after the provider said that it had succeeded. The
+    shop has the money, and staff have to give it back in another way."""
+    before = draft.find(Refund, number)
+    draft.move(before, RefundEvent.FAIL, failure=code)
+    count_refunded(draft, before.attempt, -before.amount)
+    if before.state is RefundState.PENDING:
+        draft.set(refunds_pending=draft.order.refunds_pending - before.amount)
+    draft.want_attention(REFUND_FAILED)
+    _reconcile_soon(draft, before.attempt)
+    settle(draft)
+
+
+def _reconcile_soon(draft: Draft, attempt: int) -> None:
+    """Have a worker compare the charge with the payment's record (`reconciliation_rules.py`). While a refund is
+    pending, a refund by somebody else cannot be told from it. And a refund may have failed because somebody else gave
+    the money back."""
+    draft.schedule(PAYMENT_JOB, payment_subject(draft.order.id, attempt), once=True)
+
+
+# --- helpers ----------------------------------------------------------------------------------------------------------
+
+
+def _void(draft: Draft, payment: Payment, **changes: Any) -> None:
+    """Have a worker void the payment, and change fields of it."""
+    key = request_key(payment.order_id, payment.attempt, Operation.VOID)
+    _send(draft, payment, state=PAYMENT.next(payment.state, PaymentEvent.VOID), request_key=key, **changes)
+
+
+def _send(draft: Draft, payment: Payment, **changes: Any) -> Payment:
+    """Store the payment with these changes, and the job that sends its next request."""
+    draft.schedule(PAYMENT_JOB, payment_subject(payment.order_id, payment.attempt))
+    if "request_key" in changes:
+        changes["requested_ms"] = draft.now_ms
+    return draft.put(payment, **changes)
+
+
+def _too_large(detail: str) -> Problem:
+    return field_problem("/amount", "amount_too_large", detail, problem="amount_too_large")

@@ -1,0 +1,162 @@
+"""The rules of reconciliation: money moved at the provider without a request of the shop.
+
+Somebody refunds, voids or captures a charge at the provider's own desk, or the customer's bank takes money back (a
+chargeback). A worker compares the provider's charge with the payment's record: after a webhook, after each refund, and
+at regular times (`reconciliation_rounds.py`). `reconcile` records the differences.
+
+A refund at the provider becomes a refund with another `RefundOrigin`. A chargeback is not a refund: it counts in the
+order's `disputes`, and the shop cannot refund that money while the bank has it. Both put the order on hold.
+
+While a refund of the shop is pending, nobody knows whether the charge includes it already. So only the amount that
+others have certainly given back is recorded. The end of the refund causes another comparison.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from services.contracts.orders import Disputes, HoldReason, RefundOrigin
+from services.contracts.states import LIVE, PAYMENT, OrderState, PaymentEvent, PaymentState, RefundEvent, RefundState
+from services.orders.providers.provider import Charge
+from services.orders.records.orders import Payment, Refund
+from services.orders.rules import payment_rules
+from services.orders.rules.draft import Draft, settle
+from services.orders.rules.refund_parts import Refunded, overpaid
+
+MONEY_CAME_BACK: Final = "money_came_back"  # an attention code. docs/orders.md says what staff can do
+
+
+def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:
+    """Record the differences between the provider's charge and the payment. The payment must not be in progress.
+    The draft must be made from the order as it was before the provider was asked."""
+    payment = draft.find(Payment, attempt)
+    if payment.state not in LIVE:
+        payment_rules.arrived_late(draft, attempt, charge)
+        return
+    if charge.is_voided and payment.state is PaymentState.AUTHORISED:
+        payment_rules.hold_lost(draft, attempt)
+        return
+    if charge.captured > payment.captured and PAYMENT.allows(payment.state, PaymentEvent.CAPTURE):
+        draft.move(payment, PaymentEvent.CAPTURE, capture_amount=charge.captured - payment.captured)
+        payment_rules.captured(draft, attempt, charge)
+    ours = [one for one in _of_charge(draft.refunds.values(), attempt) if one.origin is RefundOrigin.SHOP]
+    sure = sum(one.amount for one in ours if one.state is RefundState.SUCCEEDED)
+    pending = sum(one.amount for one in ours if one.state is RefundState.PENDING)
+    by_others = charge.refunded - sure
+    _convert_chargebacks(draft, charge)
+    before, overpaid_before = draft.order, overpaid(draft)
+    _compare_refunds(draft, attempt, by_others - pending, by_others)
+    _compare_disputes(draft, charge)
+    if not pending:
+        _count_twice(draft, attempt, charge)
+    if draft.order.refunded > before.refunded or draft.order.disputes.taken > before.disputes.taken:
+        payment_rules.hold_if_given_twice(draft)
+    if (draft.order.refunded, draft.order.refundable) != (before.refunded, before.refundable):
+        _pass_on(draft, attempt, overpaid_before)
+    settle(draft)
+
+
+def doubtful_refunds(refunds: Iterable[Refund], attempt: int, charge: Charge, named: int) -> list[Refund]:
+    """Return the refunds of the shop that have succeeded, and may have failed since. If the charge has another sum of
+    refunds than the records, these are all. Otherwise it is only the one with the number `named`. Ask the provider
+    about them before `reconcile`, which would take the difference for a change by somebody else."""
+    known = [one for one in _of_charge(refunds, attempt) if one.state is RefundState.SUCCEEDED]
+    differs = charge.refunded != sum(one.amount for one in known if one.origin is not RefundOrigin.CHARGEBACK)
+    return [one for one in known if one.origin is RefundOrigin.SHOP and (differs or one.number == named)]
+
+
+def _of_charge(refunds: Iterable[Refund], attempt: int) -> list[Refund]:
+    """Return the refunds of a payment that concern its provider. Store credit comes from the user service."""
+    return [one for one in refunds if one.attempt == attempt and not one.to_credit]
+
+
+def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
+    """Refund money that the shop has, but that belongs to the customer."""
+    if draft.order.state not in (OrderState.CONFIRMED, OrderState.COMPLETED):
+        # The order has ended without goods, so all money belongs to the customer. A refund of the shop may have failed,
+        # because others had refunded a part already.
+        payment_rules.withdraw(draft, draft.payments[attempt])
+        return
+    # Goods may have been returned or cancelled while the bank had the money. Then nothing could be refunded for them.
+    excess = payment_rules.refund_due(draft, overpaid_before)
+    if excess > 0:
+        payment_rules.give_back(draft, excess, MONEY_CAME_BACK, Refunded(draft).unpaid())
+
+
+def _compare_disputes(draft: Draft, charge: Charge) -> None:
+    """Record the disputes that were opened, won or lost, and tell staff."""
+    news = _set_disputes(draft, charge.charged_back, charge.lost)
+    if "dispute_opened" in news:
+        draft.hold(HoldReason.CHARGED_BACK)
+    if "dispute_won" in news:
+        draft.want_attention("dispute_won")
+        if not charge.charged_back and not draft.order.is_under_way:  # otherwise a person decides on the shipment
+            draft.mark_attended(HoldReason.CHARGED_BACK)
+    if "dispute_lost" in news:
+        draft.want_attention("dispute_lost")
+
+
+def _set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
+    """Record that the bank has `taken` minor units, and keeps `lost` of them. Return the names of the news."""
+    before = draft.order.disputes
+    after = Disputes(taken - lost, before.won + max(0, before.taken - taken), lost)
+    if after != before:
+        draft.set(disputes=after)
+    news = dict(after.news_since(before))
+    for name, amount in news.items():
+        draft.add_event(f"order.{name}", amount=amount)
+    return list(news)
+
+
+def _convert_chargebacks(draft: Draft, charge: Charge) -> None:
+    """Make a dispute of each refund that version 1.0.0 recorded for a chargeback. So a correction cancels its credit
+    note. Staff know of it already, and the order's money stays the same."""
+    for one in list(draft.refunds.values()):
+        if one.origin is RefundOrigin.CHARGEBACK and one.state is RefundState.SUCCEEDED:
+            _reverse(draft, one, "now_a_dispute")
+            taken = draft.order.disputes.taken + one.amount
+            _set_disputes(draft, taken, min(taken, charge.lost))
+
+
+def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
+    """Record refunds that somebody made at the provider. By the charge, they are `least` to `most` minor units."""
+    origin, reason = RefundOrigin.PROVIDER, HoldReason.REFUNDED_AT_PROVIDER
+    known = [
+        one
+        for one in draft.refunds.values()
+        if one.attempt == attempt and one.origin is origin and one.state is RefundState.SUCCEEDED
+    ]
+    total = sum(one.amount for one in known)
+    while total > most and known:
+        newest = known.pop()
+        total -= newest.amount
+        _reverse(draft, newest, MONEY_CAME_BACK)
+        draft.want_attention(MONEY_CAME_BACK)
+    payment = draft.payments[attempt]
+    # At most the amount that is left. The shop may have refunded the same money: `_count_twice` records that.
+    amount = min(least - total, payment.captured - payment.refunded)
+    if least > total and (amount > 0 or draft.order.refunds_pending):
+        draft.hold(reason)
+    if amount > 0:
+        payment_rules.add_refund(draft, RefundEvent.FIND, attempt, amount, reason.value, origin=origin)
+
+
+def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
+    """Record the money that the customer got back twice: the shop refunded it, and so did somebody at the provider.
+    Tell staff only when the amount changes."""
+    payment = draft.payments[attempt]
+    known = (one for one in _of_charge(draft.refunds.values(), attempt) if one.state is RefundState.SUCCEEDED)
+    twice = max(0, charge.refunded - sum(one.amount for one in known))
+    if twice > payment.given_twice:
+        draft.hold(HoldReason.GIVEN_TWICE)
+    elif twice < payment.given_twice and not charge.charged_back:  # version 1.0.0 counted chargebacks here too
+        draft.want_attention(MONEY_CAME_BACK)
+    if twice != payment.given_twice:
+        draft.put(payment, given_twice=twice)
+
+
+def _reverse(draft: Draft, refund: Refund, failure: str) -> None:
+    """Record that a refund by others does not count any more."""
+    draft.move(refund, RefundEvent.REVERSE, failure=failure)
+    payment_rules.count_refunded(draft, refund.attempt, -refund.amount)

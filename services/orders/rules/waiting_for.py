@@ -1,0 +1,54 @@
+"""Says what an order waits for, and whose turn it is. The pages show this, and `notifications.py` tells of each change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Protocol
+
+from services.contracts.orders import PaymentFlow, Step, Turn
+from services.contracts.states import AT_THE_PROVIDER, OrderState, RefundState, ShipmentState
+from services.orders.records.orders import Order, Payment, Refund, Return, ReturnWait, Shipment
+
+
+class WithParts(Protocol):
+    """An order with its parts, before or after a change."""
+
+    @property
+    def order(self) -> Order: ...
+    @property
+    def payments(self) -> Mapping[int, Payment]: ...
+    @property
+    def refunds(self) -> Mapping[int, Refund]: ...
+    @property
+    def shipments(self) -> Mapping[int, Shipment]: ...
+    @property
+    def returns(self) -> Mapping[int, Return]: ...
+    @property
+    def has_address(self) -> bool: ...
+
+
+def turns_of(found: WithParts) -> Iterator[Turn]:
+    """Yield all that an order waits for."""
+    order, payment = found.order, found.payments.get(found.order.payments)
+    if payment is not None and payment.state in AT_THE_PROVIDER:
+        yield Turn(Step.PROCESS_PAYMENT, payment.attempt)
+    elif order.state is OrderState.PENDING_PAYMENT:
+        is_transfer = payment is not None and payment.flow is PaymentFlow.TRANSFER and payment.instructions
+        yield Turn(Step.TRANSFER if is_transfer else Step.PAY, order.payments)
+    elif order.state is OrderState.CONFIRMED:
+        if order.captured < order.total and order.captured < order.owed and not order.is_due_on_delivery:
+            yield Turn(Step.CAPTURE)
+        elif any(line.open for line in order.lines):
+            yield Turn(Step.SHIP if found.has_address else Step.GIVE_ADDRESS)
+    if order.is_due_on_delivery:
+        yield Turn(Step.COLLECT_CASH)
+    for number, shipment in found.shipments.items():
+        if shipment.state is ShipmentState.SHIPPED:
+            yield Turn(Step.DELIVER, number)
+    for number, one in found.returns.items():
+        if one.waits_for is not None:
+            yield Turn(Step.DECIDE_RETURN if one.waits_for is ReturnWait.DECISION else Step.SEND_GOODS_BACK, number)
+    for number, refund in found.refunds.items():
+        if refund.state is RefundState.PENDING:
+            is_by_hand = found.payments[refund.attempt].flow.is_by_hand and not refund.to_credit
+            yield Turn(Step.SEND_REFUND if is_by_hand else Step.PROCESS_REFUND, number)

@@ -1,0 +1,201 @@
+"""Calls the user service and the order service for a visitor.
+
+The pages have no rights of their own there. Each call has the visitor's token, so the service decides what is allowed.
+No redirect is followed. Otherwise one service could make the pages send requests to the other, or to any address.
+
+Either service may be away, or hang. Then only the pages that need it fail. A page that can do without an answer asks
+with `Visit.optional`. And only `_VISITS_MAX` visits wait for one service, so the process keeps room for the others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, Final, Literal, TypeVar
+
+import aiohttp
+import msgspec
+import structlog
+from msgspec import Struct
+
+from services.shared.api.paging import Page
+from services.shared.http.in_flight import IN_FLIGHT_MAX
+from services.shared.problems import FieldError, ProblemBody
+
+T = TypeVar("T")
+ServiceName = Literal["users", "orders"]
+Parameters = Mapping[str, str | int | None]
+
+_TIMEOUT: Final = aiohttp.ClientTimeout(total=15.0)  # a service waits 5 s for the store, and may do that twice
+_LARGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=55.0)  # proxies usually wait for 60 s
+_STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
+# A search may answer with few items, though more follow. Then a list asks again, at most this often for one page.
+_ROUNDS_MAX: Final = 4
+_VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for answers that need neither
+# With these codes, a service says that it can do nothing at the moment, and that nothing has changed.
+_AWAY_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
+
+log = structlog.get_logger("services.pages")
+
+
+class Refusal(Exception):
+    """A service or a page has refused a request. `code` is one of `services/shared/problems.py`, or of `wording.py`. If
+    `is_passing` is true, the same request may succeed later."""
+
+    def __init__(
+        self,
+        code: str,
+        status: int = 422,
+        detail: str = "",
+        errors: tuple[FieldError, ...] = (),
+        *,
+        is_passing: bool = False,
+    ) -> None:
+        super().__init__(f"{detail} [{code}]")
+        self.code = code
+        self.status = status
+        self.detail = detail
+        self.errors = errors
+        self.is_passing = is_passing
+
+
+def pointer_to(name: str) -> str:
+    """Return the JSON pointer to a field of a form. Its name may have a SKU, and so a slash."""
+    return "/" + name.replace("~", "~0").replace("/", "~1")
+
+
+def wrong_field(name: str, code: str) -> Refusal:
+    """Return the refusal of one field of a form."""
+    return Refusal("invalid_body", errors=(FieldError(pointer_to(name), code, ""),))
+
+
+class Reply(Struct, frozen=True):
+    """A service's answer with a status below 400."""
+
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+    def decoded(self, kind: type[T]) -> T:
+        return msgspec.json.decode(self.body, type=kind)
+
+
+class Backend:
+    """One service, for all visitors. Make one per process, and set `session` before the first call."""
+
+    session: aiohttp.ClientSession
+
+    def __init__(self, name: ServiceName, url: str) -> None:
+        self.name: ServiceName = name
+        self.url = url
+        self._calls: dict[object, int] = {}  # under way, by visit
+
+    def away(self) -> Refusal:
+        """Return the refusal that says that this service is away."""
+        return Refusal(f"{self.name}_away", 503, is_passing=True)
+
+    @contextmanager
+    def calling(self, visit: object) -> Iterator[None]:
+        """Count a call of a visit. Raises `Refusal` if too many other visits wait for the service."""
+        if visit not in self._calls and len(self._calls) >= _VISITS_MAX:
+            raise self.away()
+        self._calls[visit] = self._calls.get(visit, 0) + 1
+        try:
+            yield
+        finally:
+            if others := self._calls.pop(visit) - 1:
+                self._calls[visit] = others
+
+
+class Service:
+    """One service, for one visitor. `headers` returns those for a call to a path. All methods raise `Refusal`."""
+
+    def __init__(self, backend: Backend, headers: Callable[[str], Mapping[str, str]]) -> None:
+        self.name = backend.name
+        self._backend = backend
+        self._headers = headers
+
+    async def get(self, path: str, kind: type[T], **parameters: str | int | None) -> T:
+        """Return the body of the answer. Parameters that are empty or None are not sent."""
+        return (await self.send("GET", path, parameters=parameters)).decoded(kind)
+
+    async def find(self, path: str, kind: type[T], **parameters: str) -> T | None:
+        """Return the body of the answer, or None if there is no such thing."""
+        try:
+            return await self.get(path, kind, **parameters)
+        except Refusal as refusal:
+            if refusal.code != "not_found":
+                raise
+            return None
+
+    async def page(self, path: str, kind: type[Page[T]], limit: int, **parameters: str | int | None) -> Page[T]:
+        """Return a page of a list. It is full if a few requests can find enough items."""
+        items: list[T] = []
+        for _ in range(_ROUNDS_MAX):
+            page = await self.get(path, kind, limit=limit - len(items), **parameters)
+            items += page.data
+            if len(items) >= limit or not page.has_more:
+                break
+            parameters["starting_after"] = page.next_cursor
+        return page.showing(items)
+
+    async def send(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        *,
+        parameters: Parameters | None = None,
+        headers: Mapping[str, str] | None = None,
+        is_large: bool = False,
+    ) -> Reply:
+        """Send a request. A `body` of bytes is sent as it is, and any other as JSON. With `is_large`, the service
+        gets more time, for a file of the whole catalogue."""
+        all_headers = {**self._headers(path), **(headers or {})}
+        if body is not None and not isinstance(body, bytes):
+            body, all_headers["Content-Type"] = msgspec.json.encode(body), "application/json"
+        given = {name: value for name, value in (parameters or {}).items() if value is not None and value != ""}
+        try:
+            with self._backend.calling(self):
+                async with self._backend.session.request(
+                    method,
+                    self._backend.url + path,
+                    params=given,
+                    data=body,
+                    headers=all_headers,
+                    timeout=_LARGE_TIMEOUT if is_large else _TIMEOUT,
+                    allow_redirects=False,
+                ) as answer:
+                    await self._check(answer)
+                    return Reply(answer.status, answer.headers, await answer.read())
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise self._away(error) from None
+
+    async def changes(self, path: str) -> AsyncGenerator[None, None]:
+        """Read a stream of server-sent events. Yield once for all events that have arrived together."""
+        try:
+            async with self._backend.session.get(
+                self._backend.url + path, headers=self._headers(path), timeout=_STREAM_TIMEOUT, allow_redirects=False
+            ) as answer:
+                await self._check(answer)
+                async for arrived in answer.content.iter_any():
+                    if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
+                        yield
+        except (aiohttp.ClientError, TimeoutError) as error:
+            raise self._away(error) from None
+
+    def _away(self, error: Exception) -> Refusal:
+        log.warning("a service does not answer", url=self._backend.url, error=str(error) or type(error).__name__)
+        return self._backend.away()
+
+    async def _check(self, answer: aiohttp.ClientResponse) -> None:
+        if answer.status < 400:
+            return
+        try:
+            problem = msgspec.json.decode(await answer.read(), type=ProblemBody)
+        except msgspec.DecodeError:  # the answer is from a proxy between the pages and the service
+            raise aiohttp.ClientError(f"status {answer.status}, without a problem body") from None
+        if problem.code in _AWAY_CODES:
+            raise self._backend.away()
+        is_passing = problem.retryable and problem.status == 503
+        raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_passing=is_passing)

@@ -1,0 +1,559 @@
+"""Declares endpoints. One declaration gives the route, the checks of the request, and the endpoint's part of the API
+document (`openapi.py`):
+
+    class Orders:
+        @post("/v1/orders", {201: OrderBody}, access=Access.SIGNED_IN, idempotent=True, problems=("unknown_product",))
+        async def place(self, call: Call, body: OrderInput) -> web.Response:
+            "Place an order. The docstring is the description."
+
+    api = Api("orders", "…", tokens, commands)
+    api.add(Orders(…), tag="Orders")
+    app.add_routes(api.routes())
+
+The arguments of a handler say what it needs. `body` is a `RequestBody`, `query` is a `Query`, and any other argument is
+the part of the path with that name. A handler returns a response, or the `Answer` to a command. For bodies that are
+not JSON, see `uploads.py`.
+
+A request with a wrong body or query never reaches the handler, and neither does a body or query that the endpoint does
+not take. The answer names the wrong field. If a part of the path cannot name anything, the answer is 404; if the
+request would create something with that name, it is 400.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+import time
+from collections.abc import Awaitable, Callable
+from enum import StrEnum
+from functools import cache, partial
+from typing import Any, Final, TypeVar, get_type_hints
+from urllib.parse import quote
+
+import msgspec
+import structlog
+from aiohttp import web
+from aiohttp.hdrs import AUTHORIZATION
+from msgspec import Meta, Struct
+
+import kvstore
+from services.shared.api.etags import check_match, require_match
+from services.shared.api.uploads import Upload, UploadReader
+from services.shared.auth.tokens import GUEST_TOKEN_START, Caller, Role, Tokens
+from services.shared.http.bodies import BodyReader, RequestBody, field_error
+from services.shared.http.client_addresses import client_address, counted_client, origin_of
+from services.shared.http.limits import Allowance, Limit
+from services.shared.http.responses import NOTES, command_response
+from services.shared.problems import PROBLEMS, Problem, parameter_problem
+from services.shared.store.audit_log import StaffRequest
+from services.shared.store.idempotency import Answer, Idempotency, IdempotentRequest
+from services.shared.store.ids import Id, parse_id
+from services.shared.store.leases import forget_lost
+from services.shared.store.sealing import SEALED_TEXT
+
+log = structlog.get_logger("services")
+
+Handler = Callable[..., Awaitable[web.StreamResponse | Answer]]
+H = TypeVar("H", bound=Handler)
+# The type of the answer's body by status: a struct, a tuple of structs if it may be any of them, a `Media`, or None for
+# no body.
+Answers = dict[int, Any]
+# Returns the guest that a token names, and the id of the one order that it is for. Raises `Problem`.
+VerifyGuest = Callable[[str], Awaitable[tuple[Caller, int]]]
+
+
+class Access(StrEnum):
+    """The callers that an endpoint accepts. Handlers still check whether the record belongs to the caller."""
+
+    ANYONE = "anyone"
+    SIGNED_IN = "signed in"
+    STAFF = "staff"
+    ADMIN = "admin"
+
+
+class Condition(StrEnum):
+    """Whether a write checks `If-Match`: never, if the client sends it, or always (428 without it)."""
+
+    NONE = "none"
+    OFFERED = "offered"
+    REQUIRED = "required"
+
+
+class EventStream:
+    """Stands for the type of a body in `Answers`, if the answer is a stream of server-sent events."""
+
+
+class Query(Struct, frozen=True, forbid_unknown_fields=True):
+    """Base class of query strings. Each field is a parameter."""
+
+
+class Endpoint(Struct, frozen=True, kw_only=True):
+    """One declaration.
+
+    - `problems`: the codes that the handler itself may raise.
+    - `reads_token`: if it is false, an Authorization header is ignored. That is for requests such as a sign-in, where
+      clients may still send an expired token.
+    - `checks_token`: the endpoint needs a bearer token that may be of another kind. The handler checks it.
+    - `signed`: the request has a signature over its body instead of a token. The handler reads the body and checks the
+      signature. Such requests have no rate limit, but each one that the handler refuses counts for its address.
+    - `upload`: the body is a file, and not JSON. The handler's argument `body` gets its bytes.
+    """
+
+    method: str
+    path: str
+    answers: Answers
+    handler: Handler
+    access: Access = Access.ANYONE
+    reads_token: bool = True
+    checks_token: bool = False
+    signed: bool = False
+    idempotent: bool = False
+    condition: Condition = Condition.NONE
+    problems: tuple[str, ...] = ()
+    upload: Upload | None = None
+    # Filled from the handler's signature.
+    parameters: dict[str, Any] = {}
+    query: type[Query] | None = None
+    body: type[RequestBody] | None = None
+
+    def __post_init__(self) -> None:
+        path, is_open = self.path, self.access is Access.ANYONE
+        unknown = [code for code in self.problems if code not in PROBLEMS]
+        assert not unknown, f"{self.method} {path} declares problems that do not exist: {unknown}"
+        assert self.reads_token or is_open, f"{path} needs a token to know its caller"
+        assert not self.signed or (is_open and not self.reads_token), f"{path} cannot have a signature and a token"
+        assert not (self.idempotent and is_open and self.reads_token), "keys count for one user, or for all strangers"
+        assert self.upload is None or self.access in _ROLES, f"{path} would let strangers fill the memory"
+        assert self.upload is None or not self.idempotent, f"{path}: the fingerprint of a command is made from JSON"
+
+    @property
+    def creates(self) -> bool:
+        """Whether the endpoint may create the record that its path names."""
+        return self.method == "PUT" and 201 in self.answers
+
+    @property
+    def takes_guests(self) -> bool:
+        """Whether the token of a guest's order is enough, if the path names that order."""
+        return self.access is Access.SIGNED_IN and f"{self.path}/".startswith("/v1/orders/{id}/")
+
+    @property
+    def all_problems(self) -> frozenset[str]:
+        """All codes that the endpoint may answer with: those of the handler, and those of the checks before it."""
+        codes = {*self.problems, *_EVERYWHERE}
+        if self.reads_token:
+            codes |= _WITH_TOKEN
+        if self.access is not Access.ANYONE:
+            codes.add("authentication_required")
+        if self.access in (Access.STAFF, Access.ADMIN):
+            codes.add("forbidden")
+        if self.parameters:
+            codes.add("not_found")
+        if self.query is not None or self.creates:
+            codes.add("invalid_parameter")
+        if self.body is not None:
+            codes |= _WITH_BODY
+        if self.upload is not None:
+            codes |= _WITH_UPLOAD
+        if self.idempotent:
+            codes |= _IDEMPOTENT
+        if self.condition is not Condition.NONE:
+            codes |= {"malformed_request", "precondition_failed"}
+        if self.condition is Condition.REQUIRED:
+            codes.add("precondition_required")
+        return frozenset(codes)
+
+
+_EVERYWHERE: Final = frozenset(
+    {"internal", "malformed_request", "overloaded", "rate_limited", "shutting_down", "store_unavailable",
+     "store_full", "outcome_unknown", "contended"}
+)  # fmt: skip
+_WITH_TOKEN: Final = frozenset({"invalid_token", "token_expired", "keys_unavailable"})  # also if it needs no token
+_WITH_UPLOAD: Final = frozenset({"unsupported_media_type", "body_too_large", "body_timeout"})
+_WITH_BODY: Final = _WITH_UPLOAD | {"malformed_json", "invalid_body"}
+_IDEMPOTENT: Final = frozenset({"idempotency_key_required", "invalid_idempotency_key", "idempotency_key_reused"})
+
+
+class Call:
+    """One request to an endpoint, checked."""
+
+    __slots__ = ("_allowance", "_caller", "_command", "_counted", "is_repeated", "request", "staff_if_any")
+
+    def __init__(self, request: web.Request, allowance: Allowance | None = None) -> None:
+        self.request = request
+        self._allowance = allowance
+        self._counted = 0  # the customer whose allowance this request uses
+        self._caller: Caller | None = None
+        self._command: IdempotentRequest | None = None
+        self.staff_if_any: StaffRequest | None = None
+        """The request as one of staff, or None if the caller is a customer or nobody."""
+        self.is_repeated = False  # a handler runs again, once, if its lease was gone
+
+    @property
+    def caller(self) -> Caller:
+        """The signed-in user. Not for endpoints with `Access.ANYONE`."""
+        assert self._caller is not None
+        return self._caller
+
+    @property
+    def caller_if_any(self) -> Caller | None:
+        """The signed-in user, or None if the request has no token."""
+        return self._caller
+
+    @property
+    def staff(self) -> StaffRequest:
+        """The request as one of staff. Only for endpoints with `Access.STAFF` or `Access.ADMIN`."""
+        assert self.staff_if_any is not None
+        return self.staff_if_any
+
+    @property
+    def command(self) -> IdempotentRequest:
+        """The request as an idempotent command. Only for endpoints that are declared `idempotent`."""
+        assert self._command is not None
+        return self._command
+
+    def count_change(self, user_id: int, role: Role) -> None:
+        """Count something that the service stores for this user. Raises `Problem` `rate_limited` if it is a customer
+        whose allowance of the day is used up.
+
+        This is done before each request of a signed-in user, except for GET and DELETE. Other requests that store
+        something lasting have to call it."""
+        if self._allowance is not None and role is Role.CUSTOMER:
+            self._allowance.take(user_id, client_address(self.request))
+            self._counted = user_id
+
+    def count_bytes(self, size_bytes: int) -> None:
+        """Count the size of a change that may be large. This is done for the answer to each command."""
+        if self._allowance is not None and self._counted:
+            self._allowance.add(self._counted, client_address(self.request), size_bytes)
+
+
+# --- declaring --------------------------------------------------------------------------------------------------------
+
+_DECLARED: Final = "__endpoint__"
+
+
+def endpoint(method: str, path: str, answers: Answers, **more: Any) -> Callable[[H], H]:
+    """Declare the decorated method as an endpoint. `more` are fields of `Endpoint`."""
+
+    def declare(handler: H) -> H:
+        setattr(handler, _DECLARED, Endpoint(method=method, path=path, answers=answers, handler=handler, **more))
+        return handler
+
+    return declare
+
+
+get = partial(endpoint, "GET")
+post = partial(endpoint, "POST")
+put = partial(endpoint, "PUT")
+patch = partial(endpoint, "PATCH")
+delete = partial(endpoint, "DELETE")
+
+
+# --- serving ----------------------------------------------------------------------------------------------------------
+
+
+class Bound(Struct, frozen=True):
+    """An endpoint and the object whose method handles it."""
+
+    endpoint: Endpoint
+    handler: Handler
+    tag: str
+
+
+class Api:
+    """All endpoints of a service, as its application serves them."""
+
+    def __init__(
+        self,
+        title: str,
+        description: str,
+        tokens: Tokens,
+        commands: Idempotency,
+        limit: Limit | None = None,
+        allowance: Allowance | None = None,
+        verify_guest: VerifyGuest | None = None,
+        open_texts: Callable[[bytes], Awaitable[bytes]] | None = None,
+    ) -> None:
+        """`limit` applies to each signed-in user, and to each address without a user. `allowance` limits how much a
+        customer has the service store. `open_texts` decrypts the encrypted texts in an answer in JSON."""
+        self._open_texts = open_texts
+        self.title = title
+        self.description = description
+        self.endpoints: list[Bound] = []
+        self.audience = tokens.audience
+        self._tokens = tokens
+        self._commands = commands
+        self._limit = limit
+        self._verify_guest = verify_guest
+        self._allowance = allowance
+
+    def add(self, owner: object, *, tag: str) -> None:
+        """Add all endpoints that the methods of `owner` declare, in the order of the source."""
+        for name, function in vars(type(owner)).items():
+            declared: Endpoint | None = getattr(function, _DECLARED, None)
+            if declared is not None:
+                self.endpoints.append(Bound(_with_signature(declared), getattr(owner, name), tag))
+
+    def routes(self) -> list[web.RouteDef]:
+        """Return the routes of all endpoints."""
+        paths = frozenset(bound.endpoint.path for bound in self.endpoints)
+        routes: list[web.RouteDef] = []
+        for bound in self.endpoints:
+            method, path = bound.endpoint.method, _route(bound.endpoint.path, paths)
+            # A stream has no HEAD: aiohttp would run the handler, and a stream never ends.
+            streams = EventStream in bound.endpoint.answers.values()
+            more = {"allow_head": not streams} if method == "GET" else {}
+            routes.append(web.route(method, path, self._serving(bound), **more))
+        return routes
+
+    def _serving(self, bound: Bound) -> Callable[[web.Request], Awaitable[web.StreamResponse]]:
+        """Return the handler that aiohttp calls. Everything that does not depend on the request is prepared here."""
+        declared, handler, limit, commands = bound.endpoint, bound.handler, self._limit, self._commands
+        anyone = declared.access is Access.ANYONE
+        roles = _ROLES.get(declared.access)
+        path_readers = [
+            (name, _path_reader(name, kind, creates=declared.creates)) for name, kind in declared.parameters.items()
+        ]
+        read_query = _query_reader(declared.query) if declared.query is not None else None
+        body_reader = BodyReader(declared.body) if declared.body is not None else None
+        uploads = UploadReader(declared.upload) if declared.upload is not None else None
+        all_problems = declared.all_problems
+        allowance, needs_match = self._allowance, declared.condition is Condition.REQUIRED
+        has_condition = declared.condition is not Condition.NONE
+        adds = allowance is not None and declared.method not in ("GET", "DELETE")
+        target = _target_of(declared.path)
+
+        async def answer(request: web.Request) -> web.StreamResponse:
+            call = Call(request, allowance)
+            if not anyone or (declared.reads_token and "Authorization" in request.headers):
+                known = self._tokens.known(request.headers.get(AUTHORIZATION))
+                call._caller = known or await self._caller(request, declared)
+                request[NOTES].caller_id = call._caller.user_id
+            if limit is not None and not declared.signed:
+                client = counted_client(request) if call._caller is None else call._caller.user_id
+                request[NOTES].limit_headers = limit.headers(limit.take(client))
+            if roles is not None and call.caller.role not in roles:
+                raise Problem("forbidden", f"This is for {declared.access}")
+            arguments = {name: read(request.match_info[name]) for name, read in path_readers} if path_readers else {}
+            if read_query is not None:
+                arguments["query"] = read_query(request)
+            elif request.query_string:
+                raise _unknown_parameters(request)
+            if call._caller is not None and call._caller.is_staff:
+                call.staff_if_any = StaffRequest(
+                    self._tokens.ended.service,
+                    call._caller.user_id,
+                    call._caller.session_id,
+                    int(call._caller.issued_s),
+                    declared.handler.__name__,
+                    _filled(target, arguments),
+                    origin_of(request),
+                )
+            if body_reader is not None:
+                body = arguments["body"] = await body_reader.read(request)
+            else:
+                body = None
+                if uploads is not None:
+                    arguments["body"] = await uploads.read(request)
+                elif request.can_read_body and not declared.signed:
+                    raise Problem("malformed_request", "This request takes no body; send it without one")
+            if needs_match:
+                require_match(request)
+            if adds and call._caller is not None:
+                call.count_change(call._caller.user_id, call._caller.role)
+            while True:
+                began_s = time.monotonic()
+                try:
+                    if declared.idempotent:
+                        canonical = _filled(declared.path, arguments) if path_readers else declared.path
+                        user_id = 0 if anyone else call.caller.user_id
+                        scope = f"{user_id} {request.method} {canonical} {_key_of(request, is_shared=anyone)}"
+                        call._command = await commands.new(
+                            scope, body, request.path, request[NOTES].request_id, call.staff_if_any
+                        )
+                        if has_condition:
+                            call._command.check_match = partial(check_match, request)
+                    answered = await handler(call, **arguments)
+                    if not isinstance(answered, Answer):
+                        return answered
+                    if allowance is not None and not answered.is_repeated:
+                        call.count_bytes(len(answered.body))
+                    return command_response(answered)
+                except kvstore.Refused as refusal:
+                    if call.is_repeated or not forget_lost(refusal, began_s):
+                        raise
+                call.is_repeated = True
+
+        async def watched(request: web.Request) -> web.StreamResponse:
+            try:
+                response = await answer(request)
+                body = getattr(response, "body", None)
+                if isinstance(body, bytes) and SEALED_TEXT in body:
+                    await self._decrypt(response, body, declared)
+                return response
+            except Problem as problem:
+                if problem.code not in all_problems:  # then the API document is wrong
+                    log.error("undeclared problem", code=problem.code, method=declared.method, path=declared.path)
+                if declared.signed and limit is not None:  # so that nobody can guess signatures without limit
+                    limit.take(counted_client(request))
+                raise
+
+        return watched if uploads is None else uploads.around(watched)
+
+    async def _decrypt(self, response: web.StreamResponse, body: bytes, declared: Endpoint) -> None:
+        """Decrypt the texts in an answer. Raises `KvError`, or `Problem` `outcome_unknown` after a command."""
+        if self._open_texts is not None and isinstance(response, web.Response) and "json" in response.content_type:
+            try:
+                response.body = await self._open_texts(body)
+            except kvstore.KvError:
+                if not declared.idempotent:
+                    raise
+                # The usual answer to a failed read would say that nothing has changed.
+                raise Problem("outcome_unknown", "Send the request again, with the same Idempotency-Key") from None
+
+    async def _caller(self, request: web.Request, declared: Endpoint) -> Caller:
+        header = request.headers.get(AUTHORIZATION)
+        scheme, _, token = (header or "").partition(" ")
+        is_guest = scheme.lower() == "bearer" and token.startswith(GUEST_TOKEN_START)
+        try:
+            if not (is_guest and declared.takes_guests and self._verify_guest is not None):
+                return await self._tokens.verify(header)
+            guest, order_id = await self._verify_guest(token)
+            if request.match_info["id"] != str(order_id):
+                raise _nothing_there()
+            return guest
+        except Problem:
+            if self._limit is not None:  # so that nobody can guess tokens without limit
+                self._limit.take(counted_client(request))
+            raise
+
+
+def _key_of(request: web.Request, *, is_shared: bool) -> str:
+    """Return the request's idempotency key. It contains no space, and neither does a path. So two different scopes
+    never give the same text. `is_shared`: the keys of all strangers count together. Raises `Problem`."""
+    key = request.headers.get("Idempotency-Key")
+    if key is None:
+        detail = "Send an Idempotency-Key header: a new random value for each new request"
+        raise Problem("idempotency_key_required", detail)
+    if not _KEY.match(key):
+        raise Problem("invalid_idempotency_key", "An Idempotency-Key is 1 to 255 visible ASCII characters")
+    if is_shared and len(key) < SHARED_KEY_CHARS_MIN:
+        detail = f"Without an account, an Idempotency-Key needs at least {SHARED_KEY_CHARS_MIN} random characters"
+        raise Problem("invalid_idempotency_key", detail)
+    return key
+
+
+_KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # other APIs also allow 255 characters
+SHARED_KEY_CHARS_MIN: Final = 16  # whoever guesses the key and the body gets the answer
+_ROLES: Final = {Access.STAFF: (Role.STAFF, Role.ADMIN), Access.ADMIN: (Role.ADMIN,)}
+_IN_PATH: Final = re.compile(r"\{([a-z_]+)\}")
+_TARGET: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")
+
+
+def _target_of(path: str) -> str:
+    """Return the part of a declared path that names the thing: `orders/{id}` for `/v1/orders/{id}/refunds`. It is empty
+    if the path names none."""
+    found = _TARGET.match(path)
+    return found[1] if found is not None else ""
+
+
+def _filled(path: str, arguments: dict[str, Any]) -> str:
+    """Return a declared path with its parameters. A blank or a slash in a parameter is percent-encoded."""
+    return path.format(**{name: quote(one, safe="") if type(one) is str else one for name, one in arguments.items()})
+
+
+def _with_signature(declared: Endpoint) -> Endpoint:
+    """Fill in what the handler's arguments say: path parameters, query and body."""
+    hints, names = _signature(declared.handler)
+    in_path = _IN_PATH.findall(declared.path)
+    assert set(names) - {"body", "query"} == set(in_path), f"{declared.path} does not fit {names}"
+    assert inspect.getdoc(declared.handler), f"{declared.method} {declared.path} has no description"
+    assert (hints.get("body") is bytes) == (declared.upload is not None), f"{declared.path}: an upload is `body: bytes`"
+    return msgspec.structs.replace(
+        declared,
+        parameters={name: hints[name] for name in in_path},
+        query=hints.get("query"),
+        body=hints.get("body") if declared.upload is None else None,
+    )
+
+
+@cache
+def _signature(handler: Handler) -> tuple[dict[str, Any], list[str]]:
+    """Return the types of a handler's arguments, and their names without `self` and `call`."""
+    return get_type_hints(handler, include_extras=True), list(inspect.signature(handler).parameters)[2:]
+
+
+@cache
+def _route(path: str, paths: frozenset[str]) -> str:
+    """Return the path in the router's form. A parameter does not match a word that another path has in its place:
+    `/things/{id}` must not answer for `/things/recent`."""
+    parts = path.split("/")
+    spelt: dict[int, set[str]] = {}
+    for other in paths:
+        others = other.split("/")
+        differ = [at for at, part in enumerate(parts) if len(others) == len(parts) and part != others[at]]
+        if len(differ) == 1 and _IN_PATH.fullmatch(parts[differ[0]]) and not _IN_PATH.fullmatch(others[differ[0]]):
+            spelt.setdefault(differ[0], set()).add(re.escape(others[differ[0]]))
+    for at, words in spelt.items():
+        parts[at] = f"{{{parts[at][1:-1]}:(?!(?:{'|'.join(sorted(words))})(?:/|$))[^/]+}}"
+    # Without a pattern of its own, a parameter would match no braces. Names that a shop chooses may have some.
+    return "/".join(f"{part[:-1]}:[^/]+}}" if part in ("{sku}", "{handle}") else part for part in parts)
+
+
+def _rule_of(kind: Any) -> str:
+    """Return the description of a parameter's type, or an empty text."""
+    described = (one.description for one in getattr(kind, "__metadata__", ()) if isinstance(one, Meta))
+    return next(filter(None, described), "")
+
+
+def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]:
+    """Return a function that reads a part of a path. A name in the wrong form gives 404, because nothing has that name.
+    Only a request that would create it (`creates`) gets 400 and the rule for names."""
+    rule = _rule_of(kind)
+    if kind == Id:
+
+        def read_id(text: str) -> int:
+            value = parse_id(text)
+            if value is None:
+                raise _nothing_there()
+            return value
+
+        return read_id
+
+    def read(text: str) -> Any:
+        try:
+            return msgspec.convert(text, kind, strict=False)
+        except msgspec.ValidationError:
+            if not creates:
+                raise _nothing_there(rule) from None
+            raise parameter_problem(name, "invalid_value", rule or "This cannot be a name", "path") from None
+
+    return read
+
+
+def _nothing_there(rule: str = "") -> Problem:
+    return Problem("not_found", f"There is nothing with this name, or you may not read it. {rule}".rstrip())
+
+
+@cache
+def _query_reader(kind: type[Query]) -> Callable[[web.Request], Query]:
+    has_default = not any(field.required for field in msgspec.structs.fields(kind))
+
+    def read(request: web.Request) -> Query:
+        if has_default and not request.query_string:
+            return kind()
+        given = request.query
+        if len(given) != len(set(given)):
+            raise Problem("invalid_parameter", "Each parameter may be sent once")
+        try:
+            return msgspec.convert(dict(given), kind, strict=False)
+        except msgspec.ValidationError as error:
+            field = field_error(str(error), "query")
+            raise Problem("invalid_parameter", f"{field.pointer}: {field.message}", errors=(field,)) from None
+
+    return read
+
+
+def _unknown_parameters(request: web.Request) -> Problem:
+    name = next(iter(request.query), "")
+    return Problem("malformed_request", f"There is no parameter {name[:100]} here")

@@ -1,0 +1,357 @@
+"""Makes the OpenAPI 3.1 document of a service from the declarations of its endpoints.
+
+The document also says what follows from a declaration: the headers of requests and answers, the problem codes of each
+status, and links from an answer to other endpoints (`openapi_links.py`). Tests and the fuzzer check that the services
+keep to the document.
+"""
+
+from __future__ import annotations
+
+import inspect
+from importlib.metadata import version
+from typing import Any, Final
+
+import msgspec
+
+from services.shared.api.endpoints import SHARED_KEY_CHARS_MIN, Access, Api, Bound, Condition, Endpoint, EventStream
+from services.shared.api.etags import IF_MATCH_PATTERN
+from services.shared.api.openapi_links import links_of
+from services.shared.api.uploads import ANY_BYTES, Media
+from services.shared.auth.tokens import Audience
+from services.shared.problems import PROBLEMS, ProblemBody
+
+_REF: Final = "#/components/schemas/{name}"
+_JSON: Final = "application/json"
+_PROBLEM: Final = "application/problem+json"
+
+# The introduction of the page at /docs, for people who have read nothing else.
+_ABOUT: Final = """
+
+**Sign in.** `POST /v1/sessions` of the user service gives you two tokens for ten minutes, and a refresh token. The
+`account_token` is for the user service, and the `access_token` is for all others. Send the token as
+`Authorization: Bearer …`. To use it on this page, press *Authorize* and paste it.
+
+**Errors** are `application/problem+json` (RFC 9457). `code` is for programs, and never changes. `detail` is for people.
+`errors` names the wrong fields of the body or the query. If `retryable` is true, the same request may succeed later.
+When you ask for help, quote `request_id`: the log has it as well.
+
+**Retries.** Some requests need an `Idempotency-Key`. Send a new random value with each new request. If you get no
+answer, send the same request again with the same key. The service carries it out only once, and repeats its answer with
+`Idempotent-Replayed: true`.
+
+**Changes.** When you read a record, the answer has an `ETag`. Send it as `If-Match` when you change the record. If
+somebody else has changed it meanwhile, your request is refused with 412.
+
+**Lists** come in pages. To get the next page, send `next_cursor` as `starting_after`.
+
+**Money** is an integer in the smallest unit of its currency. 1250 means 12.50 EUR, 1.250 KWD or 1250 JPY.
+
+**Tracing.** You can send a `traceparent` header (W3C Trace Context). It appears in the log, and payment providers get
+it as well.
+"""
+
+
+_encoded: Final[dict[Any, bytes]] = {}
+
+
+def encoded_document(api: Api) -> bytes:
+    """Return the document of `api` as JSON. It takes about 0.1 s to make, so equal APIs of a process share it."""
+    declared = tuple((bound.endpoint.handler, bound.tag) for bound in api.endpoints)
+    key = (api.title, api.description, declared)
+    if key not in _encoded:
+        _encoded[key] = msgspec.json.encode(document(api))
+    return _encoded[key]
+
+
+def document(api: Api) -> dict[str, Any]:
+    """Return the document of `api`, as a value for `msgspec.json.encode`."""
+    schemas = _Schemas(api)
+    token = "account_token" if api.audience is Audience.USERS else "access_token"
+    paths: dict[str, dict[str, Any]] = {}
+    for bound in api.endpoints:
+        paths.setdefault(bound.endpoint.path, {})[bound.endpoint.method.lower()] = _operation(bound, api, schemas)
+    tags = list(dict.fromkeys(bound.tag for bound in api.endpoints))
+    codes = sorted({code for bound in api.endpoints for code in bound.endpoint.all_problems})
+    return {
+        "openapi": "3.1.0",
+        "info": {"title": api.title, "description": api.description + _ABOUT, "version": version("kvstore")},
+        "tags": [{"name": tag} for tag in tags],
+        "paths": paths,
+        "components": {
+            "schemas": schemas.components,
+            "headers": _HEADERS,
+            "examples": {code: _example(code) for code in codes},
+            "securitySchemes": {
+                "token": {
+                    "type": "http",
+                    "scheme": "bearer",
+                    "bearerFormat": "JWT",
+                    "description": f"The `{token}` of `POST /v1/sessions` of the user service.",
+                }
+            },
+        },
+    }
+
+
+# --- schemas ----------------------------------------------------------------------------------------------------------
+
+
+class _Schemas:
+    """The schemas of all types in the endpoints. They are made together, so that each type has one name."""
+
+    def __init__(self, api: Api) -> None:
+        types: list[Any] = [ProblemBody]
+        for bound in api.endpoints:
+            declared = bound.endpoint
+            types += [kind for answer in declared.answers.values() for kind in _kinds(answer)]
+            types += [kind for kind in (declared.query, declared.body) if kind is not None]
+            types += declared.parameters.values()
+        unique = list(dict.fromkeys(types))
+        found, components = msgspec.json.schema_components(unique, ref_template=_REF)
+        self._of = dict(zip(unique, (_portable(schema) for schema in found), strict=True))
+        queries = {bound.endpoint.query.__name__ for bound in api.endpoints if bound.endpoint.query is not None}
+        self._all = {name: _portable(schema) for name, schema in components.items()}
+        for bound in api.endpoints:
+            if bound.endpoint.body is not None:
+                self._all[bound.endpoint.body.__name__].update(bound.endpoint.body.schema_adds)
+        self.components = {name: schema for name, schema in self._all.items() if name not in queries}
+
+    def of(self, kind: Any) -> Any:
+        return self._of[kind]
+
+    def fields(self, kind: type) -> tuple[dict[str, Any], frozenset[str]]:
+        """Return the fields of a struct, and the names of the required ones."""
+        schema = self._all[kind.__name__]
+        return schema["properties"], frozenset(schema.get("required", ()))
+
+
+def _kinds(answer: Any) -> tuple[Any, ...]:
+    """Return the types that the answer's body may have, if it is JSON."""
+    if answer in (None, EventStream) or isinstance(answer, Media):
+        return ()
+    return answer if isinstance(answer, tuple) else (answer,)
+
+
+def _portable(schema: Any) -> Any:
+    """Make a schema portable: patterns without Python's `\\A` and `\\Z`, and docstrings without their indentation."""
+    if isinstance(schema, list):
+        return [_portable(value) for value in schema]
+    if not isinstance(schema, dict):
+        return schema
+    portable = {key: _portable(value) for key, value in schema.items()}
+    for key, of_text in (("pattern", _ecma), ("description", inspect.cleandoc)):
+        if isinstance(portable.get(key), str):  # otherwise it is a field of this name
+            portable[key] = of_text(portable[key])
+    return portable
+
+
+def _ecma(pattern: str) -> str:
+    return pattern.replace(r"\A", "^").replace(r"\Z", "$")
+
+
+# --- operations -------------------------------------------------------------------------------------------------------
+
+
+def _operation(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
+    declared = bound.endpoint
+    summary, _, description = inspect.cleandoc(declared.handler.__doc__ or "").partition("\n\n")
+    operation: dict[str, Any] = {
+        "operationId": declared.handler.__name__,
+        "tags": [bound.tag],
+        "summary": " ".join(summary.split()),
+        "parameters": _parameters(declared, schemas),
+        "responses": _responses(bound, api, schemas),
+        "security": _security(declared),
+    }
+    who = "" if declared.access in (Access.ANYONE, Access.SIGNED_IN) else f"For {declared.access}."
+    text = "\n\n".join(part for part in (" ".join(description.split()), who) if part)
+    if text:
+        operation["description"] = text
+    if declared.body is not None:
+        operation["requestBody"] = {"required": True, "content": {_JSON: {"schema": schemas.of(declared.body)}}}
+    elif declared.upload is not None:
+        operation["requestBody"] = {
+            "required": True,
+            "description": f"The file itself, with at most {declared.upload.bytes_max} bytes.",
+            "content": {name: {"schema": _FILE} for name in (*declared.upload.media_types, ANY_BYTES)},
+        }
+    return operation
+
+
+def _security(declared: Endpoint) -> list[dict[str, list[str]]]:
+    if declared.access is not Access.ANYONE or declared.checks_token:
+        return [{"token": []}]
+    return [{}, {"token": []}] if declared.reads_token else []
+
+
+def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
+    parameters: list[dict[str, Any]] = [
+        {"name": name, "in": "path", "required": True, "schema": schemas.of(kind)}
+        for name, kind in declared.parameters.items()
+    ]
+    if declared.query is not None:
+        fields, required = schemas.fields(declared.query)
+        parameters += [
+            {"name": name, "in": "query", "required": name in required, "schema": schema, **_described(schema)}
+            for name, schema in fields.items()
+        ]
+    if declared.idempotent:
+        least = SHARED_KEY_CHARS_MIN if declared.access is Access.ANYONE else 1
+        parameters.append(
+            {
+                "name": "Idempotency-Key",
+                "in": "header",
+                "required": True,
+                "description": "A random value of your choice. Use a new one for each new request. If you repeat a "
+                "request, use the same one.",
+                "schema": {
+                    "type": "string",
+                    "minLength": least,
+                    "maxLength": 255,
+                    "pattern": f"^[!-~]{{{least},255}}$",
+                },
+            }
+        )
+    if declared.condition is not Condition.NONE:
+        parameters.append(
+            {
+                "name": "If-Match",
+                "in": "header",
+                "required": declared.condition is Condition.REQUIRED,
+                "description": "The ETag that you got when you read the record. Several ETags allow any of them, `*` "
+                "allows any version. To write only if there is no record yet, send `If-None-Match: *` instead.",
+                "schema": {"type": "string", "pattern": IF_MATCH_PATTERN},
+            }
+        )
+    if 304 in declared.answers:
+        parameters.append(
+            {
+                "name": "If-None-Match",
+                "in": "header",
+                "required": False,
+                "description": "The ETag of the version that you have. If it is the newest, the answer is 304.",
+                "schema": _TEXT,  # any text is allowed: it just matches no version
+            }
+        )
+    return parameters
+
+
+def _described(schema: dict[str, Any]) -> dict[str, str]:
+    """Copy the description of a parameter's schema to the parameter itself, because Swagger UI shows it there."""
+    options = [schema, *schema.get("anyOf", ())]
+    return next(({"description": one["description"]} for one in options if "description" in one), {})
+
+
+# --- responses --------------------------------------------------------------------------------------------------------
+
+
+def _responses(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
+    declared = bound.endpoint
+    responses: dict[str, Any] = {}
+    for status, kind in declared.answers.items():
+        response: dict[str, Any] = {
+            "description": _STATUS.get(status, "Success"),
+            "headers": _references(_answer_headers(declared, status)),
+        }
+        bodies = [schemas.of(one) for one in _kinds(kind)]
+        if bodies:
+            response["content"] = {_JSON: {"schema": bodies[0] if len(bodies) == 1 else {"anyOf": bodies}}}
+            links = links_of(bound, kind, api)
+            if links:
+                response["links"] = links
+        elif kind is EventStream:
+            response["content"] = {"text/event-stream": {"schema": _EVENTS}}
+        elif isinstance(kind, Media):
+            response["content"] = {kind.media_type: {"schema": _FILE}}
+        responses[str(status)] = response
+    by_status: dict[int, list[str]] = {}
+    for code in sorted(declared.all_problems):
+        by_status.setdefault(PROBLEMS[code].status, []).append(code)
+    for status, codes in sorted(by_status.items()):
+        responses[str(status)] = _problem(declared, status, codes, schemas)
+    return responses
+
+
+def _problem(declared: Endpoint, status: int, codes: list[str], schemas: _Schemas) -> dict[str, Any]:
+    names = ["X-Request-Id", "RateLimit-Policy", "RateLimit", *_WITH_STATUS.get(status, ())]
+    if declared.idempotent and status < 500:
+        names.append("Idempotent-Replayed")
+    narrowed = {"type": "object", "properties": {"status": {"const": status}, "code": {"enum": codes}}}
+    return {
+        "description": "; ".join(f"`{code}`: {PROBLEMS[code].title}" for code in codes),
+        "headers": _references(names),
+        "content": {
+            _PROBLEM: {
+                "schema": {"allOf": [schemas.of(ProblemBody), narrowed]},
+                "examples": {code: {"$ref": f"#/components/examples/{code}"} for code in codes},
+            }
+        },
+    }
+
+
+def _answer_headers(declared: Endpoint, status: int) -> list[str]:
+    names = ["X-Request-Id", "RateLimit-Policy", "RateLimit"]
+    if 304 in declared.answers:
+        names.append("ETag")
+    elif declared.condition is not Condition.NONE and status != 204 and not declared.idempotent:
+        names.append("ETagOfChange")
+    if status == 201:
+        names.append("Location")
+    if declared.idempotent:
+        names.append("Idempotent-Replayed")
+    return names
+
+
+def _references(names: list[str]) -> dict[str, Any]:
+    return {_NAMES.get(name, name): {"$ref": f"#/components/headers/{name}"} for name in names}
+
+
+def _header(description: str, schema: dict[str, Any], *, required: bool = False) -> dict[str, Any]:
+    return {"description": description, "required": required, "schema": schema}
+
+
+_TEXT: Final[dict[str, Any]] = {"type": "string"}
+_FILE: Final = {"type": "string", "format": "binary"}  # with this, Swagger UI offers to choose a file
+# Tools disagree whether this schema is for the whole stream or for one event. So it only has a description.
+_EVENTS: Final = {"description": "Server-sent events, until the client leaves. The endpoint's description has details."}
+_SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
+# One revision or, if the answer is made from several records, up to four. 0 stands for a missing record.
+_ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,3}"$'}
+# Tests check that answers have the headers that are required here.
+_HEADERS: Final = {
+    "X-Request-Id": _header("The id of this request in the log.", _TEXT, required=True),
+    "RateLimit-Policy": _header("The limit, if there is one: `q` requests in `w` seconds.", _TEXT),
+    "RateLimit": _header("`r` requests are left. All are available again in `t` seconds.", _TEXT),
+    "ETag": _header("The version of the record.", _ETAG, required=True),
+    "ETagOfChange": _header("The new version of the record.", _ETAG),
+    "Location": _header("The path of the new record.", _TEXT),
+    "Idempotent-Replayed": _header("`true` if this answer repeats an earlier one.", {"const": "true"}),
+    "Retry-After": _header("Seconds to wait before the next attempt.", _SECONDS, required=True),
+    "WWW-Authenticate": _header("The reason why the token was refused.", _TEXT, required=True),
+    "Allow": _header("The methods that this path allows.", _TEXT, required=True),
+}
+_NAMES: Final = {"ETagOfChange": "ETag"}
+_WITH_STATUS: Final = {
+    401: ("WWW-Authenticate",),
+    405: ("Allow",),
+    429: ("Retry-After",),
+    503: ("Retry-After",),
+}
+
+
+def _example(code: str) -> dict[str, Any]:
+    kind = PROBLEMS[code]
+    body = ProblemBody(
+        f"/problems/{code}",
+        kind.title,
+        kind.status,
+        kind.title,
+        "/v1/…",
+        code,
+        "f0e1d2c3b4a5968778695a4b",
+        kind.retryable,
+    )
+    return {"summary": kind.title, "value": msgspec.to_builtins(body)}
+
+
+_STATUS: Final = {200: "Success", 201: "Created", 202: "Accepted", 204: "Success, without a body", 304: "Not modified"}

@@ -1,0 +1,209 @@
+"""Access tokens: JWTs that are valid for ten minutes. `public_keys.py` has the keys that verify them.
+
+A session has two tokens, which differ only in their audience. The account token is for the user service. The access
+token is for all other services. So whoever takes one of these over, and sees its tokens, gets no account by them.
+
+Rules
+1. A token must have the expected type, algorithm, audience and issuer. The `kid` in its header only selects one of the
+   known keys.
+2. A token that lives longer than ours is refused, and so is one from the future. Only a thief of a key makes these.
+3. Tokens of an ended session are refused. `ended_sessions.py` says how soon.
+4. A token is verified once, and then remembered until it expires. The cache has a limit, its key is the whole token
+   with the signature, and it is cleared when a key is removed.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import math
+import time
+from collections.abc import Callable
+from enum import StrEnum
+from functools import lru_cache
+from typing import Any, Final, NamedTuple
+
+import jwt
+import msgspec
+from msgspec import Struct
+
+from services.shared.auth.ended_sessions import EndedSessions
+from services.shared.auth.public_keys import ALGORITHM, PublicKeys
+from services.shared.problems import Problem
+from services.shared.store.ids import parse_id
+from services.shared.store.owners import Service
+
+TOKEN_TTL_S: Final = 600
+ISSUER: Final = "users"
+GUEST_TOKEN_START: Final = "guest-"  # noqa: S105  # of the token for one order, which the order service itself signs
+_TYPE: Final = "JWT"
+_WRONG_AUDIENCE: Final = "Send the account_token to the user service, and the access_token to other services"
+_CLOCK_SKEW_S: Final = 5  # how much the clocks of two machines may differ
+# A token may come from this far in the future. If the clock of the process that signs is wrong by more than the above,
+# the shop still works.
+_AHEAD_MAX_S: Final = 60
+# After this time, no process accepts a token any more, whatever its clock says.
+TOKEN_GONE_AFTER_S: Final = TOKEN_TTL_S + 2 * _CLOCK_SKEW_S
+# Some 25 MiB. With more users in ten minutes, tokens are verified again, which costs as much as a small request.
+VERIFIED_MAX: Final = 32_768
+_TOKEN_CHARS_MAX: Final = 4096  # our tokens have some 400
+
+
+class Audience(StrEnum):
+    """The services that accept a token."""
+
+    USERS = "users"
+    SERVICES = "services"
+
+
+class Role(StrEnum):
+    CUSTOMER = "customer"
+    STAFF = "staff"
+    ADMIN = "admin"
+
+
+class Caller(NamedTuple):
+    """The signed-in user who sent a request."""
+
+    user_id: int
+    role: Role
+    session_id: str = ""  # empty for a service's own token
+    good_until_s: float = math.inf  # by the clock of the process that verified the token
+    issued_s: float = math.inf
+    mailbox: str = ""  # the `mailbox_hash` of the account's email
+    is_email_verified: bool = False
+
+    @property
+    def is_staff(self) -> bool:
+        return self.role is not Role.CUSTOMER
+
+    def has_mailbox(self, inbox: str) -> bool:
+        """Return whether the account's email reaches this mailbox, which is a result of `emails.inbox_of`."""
+        return self.mailbox == mailbox_hash(inbox)
+
+
+def mailbox_hash(inbox: str) -> str:
+    """Return the claim by which a service recognises a user's mailbox. The token does not show the address."""
+    return hashlib.blake2b(inbox.encode(), digest_size=12).hexdigest()
+
+
+class _Claims(Struct, frozen=True):
+    """The claims of our tokens. `iss` and `aud` have been checked. If a claim is missing or has another type, the token
+    is refused."""
+
+    iss: str
+    aud: str
+    sub: str
+    role: Role
+    iat: int
+    exp: int
+    sid: str = ""
+    mailbox: str = ""
+    email_verified: bool = False
+
+
+class Tokens:
+    """Verifies the tokens of one audience. Make one per process."""
+
+    def __init__(
+        self, keys: PublicKeys, audience: Audience = Audience.SERVICES, clock_s: Callable[[], float] = time.time
+    ) -> None:
+        self.audience = audience
+        self._keys = keys
+        self._clock_s = clock_s
+        service = Service.USERS if audience is Audience.USERS else Service.ORDERS
+        self.ended = EndedSessions(keys.store, service, TOKEN_GONE_AFTER_S)
+        self._verified: dict[str, Caller] = {}
+        self._generation = 0
+
+    def known(self, header: str | None) -> Caller | None:
+        """Return the user that an Authorization header names, if memory alone proves that its token is still valid.
+        Otherwise return None, and `verify` decides."""
+        caller = self._verified.get(header or "")
+        if caller is None or self._generation != self._keys.generation or self._keys.is_due:
+            return None
+        is_valid = self._clock_s() < caller.good_until_s and caller.issued_s >= self.ended.issued_since_s
+        return caller if is_valid and self.ended.surely_lacks(caller.session_id) else None
+
+    async def verify(self, header: str | None) -> Caller:
+        """Return the user that an Authorization header names. Raises `Problem`: status 401, or `keys_unavailable`."""
+        if header is None:
+            raise token_problem("authentication_required", "Send an access token: Authorization: Bearer …")
+        scheme, _, token = header.partition(" ")
+        if scheme.lower() != "bearer" or not token or not token.isascii() or len(token) > _TOKEN_CHARS_MAX:
+            raise token_problem("invalid_token", "The Authorization header holds no bearer token")
+        await self._keys.renew()
+        if self._generation != self._keys.generation:
+            self._verified.clear()
+            self._generation = self._keys.generation
+        caller = self._verified.get(header)
+        if caller is None:
+            caller = await self._verify(token)
+            if len(self._verified) >= VERIFIED_MAX:
+                self._verified.clear()  # simpler than removing the oldest, and rarely needed
+            self._verified[header] = caller
+        elif self._clock_s() >= caller.good_until_s:
+            del self._verified[header]
+            raise token_problem("token_expired", "Refresh your session, or sign in again")
+        if await self._has_ended(caller):
+            raise token_problem("invalid_token", "The session of this token has ended; sign in again")
+        return caller
+
+    async def is_still_good(self, caller: Caller) -> bool:
+        """Return whether the caller's token is still valid. A stream asks this from time to time."""
+        return self._clock_s() < caller.good_until_s and not await self._has_ended(caller)
+
+    async def _has_ended(self, caller: Caller) -> bool:
+        if caller.session_id and await self.ended.has(caller.session_id):
+            return True
+        return caller.issued_s < self.ended.issued_since_s
+
+    async def _verify(self, token: str) -> Caller:
+        header = _header_of(token.partition(".")[0])
+        kid = header.get("kid")
+        if not isinstance(kid, str):
+            raise token_problem("invalid_token", "This is not a token of the user service. Sign in to get one")
+        key = await self._keys.find(kid)
+        if key is None:
+            raise token_problem("invalid_token", "The key that signed this token is not in use")
+        try:
+            decoded = jwt.decode(
+                token,
+                key,
+                algorithms=[ALGORITHM],
+                audience=self.audience.value,
+                issuer=ISSUER,
+                # The code below checks the times, with this object's clock.
+                options={"verify_exp": False, "verify_iat": False},
+            )
+            claims = msgspec.convert(decoded, _Claims)
+        except jwt.InvalidAudienceError:
+            raise token_problem("invalid_token", _WRONG_AUDIENCE) from None
+        except (jwt.InvalidTokenError, msgspec.ValidationError):
+            raise token_problem("invalid_token", "The token's signature or claims are not right") from None
+        user_id = parse_id(claims.sub)
+        if user_id is None or header.get("typ") != _TYPE:
+            raise token_problem("invalid_token", "This is not an access token of a user")
+        now_s = self._clock_s()
+        if not 0 < claims.exp - claims.iat <= TOKEN_TTL_S or claims.iat > now_s + _AHEAD_MAX_S:
+            raise token_problem("invalid_token", "The token lives too long, or comes from the future")
+        good_until_s = claims.exp + _CLOCK_SKEW_S
+        if now_s >= good_until_s:
+            raise token_problem("token_expired", "Refresh your session, or sign in again")
+        return Caller(user_id, claims.role, claims.sid, good_until_s, claims.iat, claims.mailbox, claims.email_verified)
+
+
+@lru_cache(maxsize=16)  # all tokens of one signing key have the same header
+def _header_of(first_part: str) -> dict[str, Any]:
+    """Return the header of a token, which nobody has verified. It is empty if it cannot be read."""
+    try:
+        return jwt.get_unverified_header(f"{first_part}..")
+    except jwt.InvalidTokenError:
+        return {}
+
+
+def token_problem(code: str, detail: str) -> Problem:
+    """Return a problem of status 401, with its challenge."""
+    challenge = (
+        "Bearer" if code == "authentication_required" else f'Bearer error="invalid_token", error_description="{detail}"'
+    )
+    return Problem(code, detail, headers={"WWW-Authenticate": challenge})

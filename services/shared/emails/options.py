@@ -1,0 +1,61 @@
+"""The options with which a service sends mails."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from services.shared.command_line import F
+from services.shared.emails.mailers import FileMailer, Mailer
+from services.shared.private_files import variable
+from services.shared.serving.serve import CannotServe
+
+if TYPE_CHECKING:
+    from services.shared.emails.writing import Templates
+
+
+def mail_options(directory: str) -> Callable[[F], F]:
+    """Return the options. `directory` is the default for mails that are files, or empty for no mails."""
+
+    def decorate(command: F) -> F:
+        command = click.option(
+            "--mail-templates", envvar="MAIL_TEMPLATES", type=click.Path(exists=True, file_okay=False, path_type=Path),
+            help="Directory with your own templates for mails.",
+        )(command)  # fmt: skip
+        command = click.option(
+            "--mail-directory", default=directory, show_default=bool(directory),
+            help="Without MAIL_URL, write mails as files into this directory. This is for development.",
+        )(command)  # fmt: skip
+        return click.option(
+            "--shop-url", envvar="SHOP_URL", default="",
+            help="The address of the shop's pages, for the links in mails, and for the way back from a payment.",
+        )(command)  # fmt: skip
+
+    return decorate
+
+
+def open_mail(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]]) -> tuple[Mailer | None, Templates]:
+    """Take the values of `mail_options` out of `options`. Return the mailer, or None if mails are off, and the
+    templates, which are tried with `examples`. Raises `CannotServe`."""
+    from services.shared.emails.writing import SHOP_NAME, SHOP_URL, Templates
+
+    shop_url, directory, own = (options.pop(name) for name in ("shop_url", "mail_directory", "mail_templates"))
+    mailer: Mailer | None = FileMailer(directory) if directory else None
+    name = SHOP_NAME
+    if url := variable("MAIL_URL"):
+        from services.shared.emails.smtp import SmtpMailer
+
+        mailer = SmtpMailer(url)
+        name = mailer.name
+        if not shop_url:
+            raise CannotServe("startup_failed", "mails have links to the shop: set SHOP_URL, or give --shop-url")
+    if shop_url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", shop_url):
+        raise CannotServe("startup_failed", f"SHOP_URL must be like https://shop.example, not {shop_url!r}")
+    templates = Templates(name, shop_url or SHOP_URL, own)
+    if own is not None:  # a test tries ours
+        templates.check(examples)
+    return mailer, templates

@@ -1,0 +1,216 @@
+"""Sends mails to the SMTP server that `MAIL_URL` names.
+
+    smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>
+
+`smtp` is port 587 and demands STARTTLS. `smtps` is port 465, with TLS from the start. Both check the certificate. A
+password is never sent without TLS. Without one, `smtp` uses no TLS for a server on this machine, or with `tls=off`.
+
+A connection takes one mail after the other, and is closed when it has been idle for some seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import binascii
+import email.policy
+import hashlib
+import re
+import time
+from collections import deque
+from contextlib import closing, suppress
+from email.header import Header
+from email.headerregistry import Address
+from email.utils import formatdate, parseaddr
+from functools import lru_cache
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+import aiosmtplib
+import idna
+
+from services.shared.authorities import trusting_context
+from services.shared.emails.mailers import MAIL_REFUSED, MAILER_FAILED, Attachment, Mail, NotSent
+from services.shared.serving.serve import CannotServe, is_loopback
+
+_SEND_TIMEOUT_S: Final = 30.0  # a mail server that takes longer is down
+CONNECTIONS_MAX: Final = 16  # of each process. A mail server accepts only some dozen from one sender
+_IDLE_S: Final = 2.0  # an idle connection takes a place at the server, so it ends after one or two such times
+_PORTS: Final = {"smtp": 587, "smtps": 465}
+# One mailbox, and nothing that could begin another one or a header. Mail libraries would decode `=?…?=`.
+_BARE: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
+# These codes of RFC 3463 refuse all mails of the shop until somebody acts: it may not relay, or its quota is used up.
+_OF_THE_SENDER: Final = re.compile(r"5\.7\.[0-9]{1,3}\b|5\.4\.5\b")
+_LINE_CHARS: Final = 78
+# The `email` package needs 2 ms to make such a message: more than all the rest of a sale. Quoted-printable has seven
+# bits, which every server takes, and it never has the `=_` of the boundary.
+_PART: Final = b"Content-Type: text/%b; charset=utf-8\r\nContent-Transfer-Encoding: quoted-printable\r\n\r\n%b"
+_BOTH: Final = (
+    b'Content-Type: multipart/alternative; boundary="=_part"\r\n\r\n--=_part\r\n%b\r\n--=_part\r\n%b\r\n--=_part--\r\n'
+)
+_MIXED: Final = b'Content-Type: multipart/mixed; boundary="=_file"\r\n\r\n--=_file\r\n%b\r\n%b--=_file--\r\n'
+_FILE: Final = b'--=_file\r\nContent-Disposition: attachment; filename="%b"\r\n%b\r\n'
+
+
+class SmtpMailer:
+    """Sends mails on at most `CONNECTIONS_MAX` connections. Further mails wait for their turn.
+
+    `name` is the sender's name. `route` names the server and the sender, and has no secret. Raises
+    `CannotServe` `bad_mail_url`."""
+
+    def __init__(self, url: str) -> None:
+        try:
+            parts = urlsplit(url)
+            self._port = parts.port or _PORTS[parts.scheme]
+        except (ValueError, KeyError):
+            raise _bad_url("it must begin with smtp:// or smtps://, and a port must be a number") from None
+        # Not `parse_qsl`: it would turn the + of an address into a space.
+        options = {name: unquote(value) for name, _, value in (one.partition("=") for one in parts.query.split("&"))}
+        self.name, address = parseaddr(options.pop("from", ""))
+        sender, is_tls_off = _ascii_domain(address), options.pop("tls", None)
+        if sender is None or not self.name or not self.name.isprintable():
+            raise _bad_url("`from` needs the name and the address of the shop")
+        if parts.scheme not in _PORTS or not parts.hostname or parts.path.strip("/") or parts.fragment:
+            raise _bad_url("it needs smtp:// or smtps:// and a host. In a password, write / ? # as %2F %3F %23")
+        if options or is_tls_off not in (None, "off") or (is_tls_off and parts.scheme == "smtps"):
+            raise _bad_url("its only options are `from`, and with smtp:// `tls=off`")
+        if is_tls_off and parts.username:
+            raise _bad_url("with `tls=off`, the password would be sent in clear")
+        self._sender, self._host = sender, parts.hostname
+        self.route = f"{sender} through {parts.scheme}://{self._host}:{self._port}"
+        self._user = unquote(parts.username) if parts.username else None
+        self._password = unquote(parts.password or "") if parts.username else None
+        self._begins_with_tls = parts.scheme == "smtps"
+        is_plain = bool(is_tls_off) or (is_loopback(self._host) and not self._user)
+        self._starts_tls = not (self._begins_with_tls or is_plain)
+        self._tls = trusting_context() if self._begins_with_tls or self._starts_tls else None
+        local, _, self._domain = sender.rpartition("@")
+        policy = email.policy.SMTP.clone(utf8=not sender.isascii())
+        self._from = policy.header_factory("From", Address(self.name, local, self._domain)).fold(policy=policy)
+        self._places = asyncio.Semaphore(CONNECTIONS_MAX)
+        self._idle: deque[tuple[float, aiosmtplib.SMTP]] = deque()  # each with the time of its last mail
+        self._closing: asyncio.Task[None] | None = None
+
+    async def send(self, mail: Mail) -> None:
+        """Raises `NotSent`: `mail_refused` if the server refuses this mail for good, otherwise `mailer_failed`."""
+        to = _ascii_domain(mail.to)
+        if to is None:
+            raise NotSent(MAIL_REFUSED, "the receiver is not one bare address")
+        try:
+            async with self._places, asyncio.timeout(_SEND_TIMEOUT_S):
+                await self._deliver(to, self._message(mail, to))
+        # The server's own words about a mail may quote its receiver, so only their number is passed on.
+        except aiosmtplib.SMTPRecipientRefused as refused:
+            raise _refusal("the receiver", refused) from None
+        except aiosmtplib.SMTPDataError as refused:
+            raise _refusal("the mail", refused) from None
+        except aiosmtplib.SMTPNotSupported as error:
+            raise NotSent(MAILER_FAILED if to.isascii() else MAIL_REFUSED, str(error)) from None
+        except (aiosmtplib.SMTPException, OSError) as error:
+            raise NotSent(MAILER_FAILED, f"{type(error).__name__}: {error}") from None
+
+    async def _deliver(self, to: str, message: bytes) -> None:
+        """Send a message on an idle connection, or on a new one. After any failure, the connection is closed."""
+        encoding = "ascii" if (to + self._sender).isascii() else "utf-8"
+        connection = self._idle.pop()[1] if self._idle else self._new_connection()
+        try:
+            if connection.is_connected:
+                try:
+                    await self._begin(connection, encoding)
+                except aiosmtplib.SMTPException:  # the server has closed it, or takes only some mails on each
+                    connection.close()
+            if not connection.is_connected:
+                connection = self._new_connection()
+                await connection.connect()
+                await self._begin(connection, encoding)
+            await connection.rcpt(to, encoding=encoding)
+            await connection.data(message)
+        except BaseException:
+            connection.close()
+            raise
+        self._idle.append((time.monotonic(), connection))
+        if self._closing is None or self._closing.done():
+            self._closing = asyncio.create_task(self._close_idle())
+
+    def _new_connection(self) -> aiosmtplib.SMTP:
+        return aiosmtplib.SMTP(
+            hostname=self._host,
+            port=self._port,
+            local_hostname=self._domain,
+            username=self._user,
+            password=self._password,
+            use_tls=self._begins_with_tls,
+            start_tls=self._starts_tls,
+            tls_context=self._tls,
+            timeout=None,  # `send` has one limit for all commands
+        )
+
+    async def _begin(self, connection: aiosmtplib.SMTP, encoding: str) -> None:
+        if encoding != "ascii":
+            if connection.is_ehlo_or_helo_needed:
+                await connection.ehlo()
+            if not connection.supports_extension("smtputf8"):
+                raise aiosmtplib.SMTPNotSupported("the server takes only addresses in ASCII")
+        await connection.mail(self._sender, options=[] if encoding == "ascii" else ["SMTPUTF8"], encoding=encoding)
+
+    async def _close_idle(self) -> None:
+        """Close the connections that stay idle, and all idle ones when the loop ends."""
+        try:
+            while self._idle:
+                await asyncio.sleep(_IDLE_S)
+                while self._idle and self._idle[0][0] < time.monotonic() - _IDLE_S:
+                    # Its mails have arrived, so it does not matter how it ends.
+                    with closing(self._idle.popleft()[1]) as one, suppress(aiosmtplib.SMTPException):
+                        await one.quit(timeout=_IDLE_S)
+        finally:
+            while self._idle:
+                self._idle.pop()[1].close()
+
+    def _message(self, mail: Mail, to: str) -> bytes:
+        # A line break, also an encoded one, would begin another header.
+        subject = " ".join(mail.subject.replace("=?", "= ?").split())
+        if not (subject.isascii() and subject.isprintable() and len(f"Subject: {subject}") <= _LINE_CHARS):
+            subject = Header(subject, "utf-8", header_name="Subject").encode(linesep="\r\n")
+        head = (
+            f"{self._from}To: {to}\r\nSubject: {subject}\r\nDate: {formatdate(usegmt=True)}\r\n"
+            f"Message-ID: <{hashlib.sha256(mail.id.encode()).hexdigest()[:32]}@{self._domain}>\r\n"
+            "Auto-Submitted: auto-generated\r\n"  # no "out of office" comes back
+            "MIME-Version: 1.0\r\n"
+        )
+        text = _part(b"plain", mail.text)
+        body = _BOTH % (text, _part(b"html", mail.html)) if mail.html else text
+        return head.encode() + (_MIXED % (body, _files(mail.attachments)) if mail.attachments else body)
+
+
+@lru_cache(8)  # all confirmations in one language have the same files
+def _files(attachments: tuple[Attachment, ...]) -> bytes:
+    return b"".join(_FILE % (one.name.encode(), _part(b"plain", one.text)) for one in attachments)
+
+
+def _part(subtype: bytes, content: str) -> bytes:
+    return _PART % (subtype, binascii.b2a_qp(b"\r\n".join([*content.encode().splitlines(), b""])))
+
+
+def _ascii_domain(address: str) -> str | None:
+    """Return the address with its domain as name servers know it, or None if it is not one bare address."""
+    found = _BARE.fullmatch(address) if address.isprintable() else None
+    try:
+        return f"{found[1]}@{_encoded(found[2])}" if found else None
+    except idna.IDNAError:
+        return None
+
+
+@lru_cache(1024)  # most customers are at a few providers
+def _encoded(domain: str) -> str:
+    return idna.encode(domain, uts46=True).decode()
+
+
+def _refusal(what: str, answer: aiosmtplib.SMTPResponseException) -> NotSent:
+    found = _OF_THE_SENDER.match(answer.message)
+    is_final = answer.code >= 500 and answer.code != aiosmtplib.SMTPStatus.access_denied and not found
+    why = f"the server refuses {what} with {answer.code} {found[0] if found else ''}".strip()
+    return NotSent(MAIL_REFUSED if is_final else MAILER_FAILED, why)
+
+
+def _bad_url(why: str) -> CannotServe:
+    example = "smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>"
+    return CannotServe("bad_mail_url", f"MAIL_URL cannot be used: {why}. An example: {example}")

@@ -1,0 +1,120 @@
+"""Streams of server-sent events (WHATWG): their limits, their heartbeat, and their end.
+
+A stream ends when its client leaves, may no longer read it, or does not read for `STALLED_S`. It also ends when the
+process stops or the store is away. The client then comes again with the header `Last-Event-ID`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
+from typing import Final
+
+import structlog
+from aiohttp import web
+
+import kvstore
+from services.shared.http.connections import connections_max
+from services.shared.http.in_flight import STATE, began_to_stream
+from services.shared.http.responses import add_headers
+from services.shared.problems import Problem
+
+# Many proxies close a silent connection after a minute.
+HEARTBEAT_S: Final = 15.0
+# How often a stream checks whether the process is stopping, and whether the client may still read. A stopping process
+# has ten seconds.
+POLL_EVERY_S: Final = 1.0
+STALLED_S: Final = 10.0
+STREAMS_MAX: Final = 2_000  # per process; each needs a connection, a watch and some 50 KB
+STREAMS_EACH_MAX: Final = 10  # of one client, per process: a few windows on two devices
+_RETRY_AFTER_S: Final = 10
+RETRY_MS: Final = 1_000
+
+Frames = AsyncGenerator[bytes, None]
+MayGoOn = Callable[[], Awaitable[bool]]
+
+log = structlog.get_logger("services")
+
+
+class Streams:
+    """Serves streams. One per process."""
+
+    def __init__(self) -> None:
+        self._open: dict[str, list[web.Request]] = {}  # by client; a client without streams is not in it
+        self._streams = 0
+        # If the process may have few connections, half of them stay free for other requests.
+        self._streams_max = min(STREAMS_MAX, connections_max() // 2)
+
+    async def serve(self, request: web.Request, client: str, frames: Frames, may_go_on: MayGoOn) -> web.StreamResponse:
+        """Send the bytes of `frames`, which never ends. It must yield its first ones without waiting for an event:
+        until then, its errors become the answer. Raises `Problem`: `overloaded`, `too_many_streams`."""
+        if self._streams >= self._streams_max:
+            raise Problem("overloaded", f"This process has {self._streams_max} open streams: try again in a moment")
+        theirs = self._open.get(client, [])
+        # Do not count streams whose client has left. They end within a second.
+        if sum(not has_left(other) for other in theirs) >= STREAMS_EACH_MAX:
+            detail = f"You have {STREAMS_EACH_MAX} open streams: close one first"
+            raise Problem("too_many_streams", detail, headers={"Retry-After": str(_RETRY_AFTER_S)})
+        self._streams += 1
+        self._open[client] = [*theirs, request]
+        try:
+            async with aclosing(frames):
+                return await _serve(request, frames, may_go_on)
+        finally:
+            self._streams -= 1
+            others = [other for other in self._open[client] if other is not request]
+            if others:
+                self._open[client] = others
+            else:
+                del self._open[client]
+
+
+async def _serve(request: web.Request, frames: Frames, may_go_on: MayGoOn) -> web.StreamResponse:
+    first = await anext(frames)
+    response = web.StreamResponse(headers={"Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
+    add_headers(response, request)
+    try:
+        await response.prepare(request)
+        began_to_stream(request)
+        await write_event(response, b"retry: %d\n\n%b" % (RETRY_MS, first))
+        await _follow(request, response, frames, may_go_on)
+    except (ConnectionError, TimeoutError, kvstore.KvError, Problem) as error:
+        # If the reason lasts, the client is told it when it comes again.
+        log.info("stream ended", path=request.path, reason=type(error).__name__)
+        response.force_close()
+    return response
+
+
+async def _follow(request: web.Request, response: web.StreamResponse, frames: Frames, may_go_on: MayGoOn) -> None:
+    state, silent_s = request.app[STATE], 0.0
+    following = asyncio.ensure_future(anext(frames))
+    try:
+        while not (state.stopping or has_left(request)) and await may_go_on():
+            done, _ = await asyncio.wait((following,), timeout=POLL_EVERY_S)
+            if done:
+                await write_event(response, following.result())
+                following, silent_s = asyncio.ensure_future(anext(frames)), 0.0
+            elif (silent_s := silent_s + POLL_EVERY_S) >= HEARTBEAT_S:
+                silent_s = 0.0
+                await write_event(response, b":\n\n")
+    finally:
+        following.cancel()
+        await asyncio.gather(following, return_exceptions=True)  # a generator cannot be closed while it runs
+
+
+def event_frame(event_id: int | str, type_: str, data: bytes) -> bytes:
+    """Return one event as it is sent. `data` must be a single line, as JSON is."""
+    return f"id: {event_id}\nevent: {type_}\ndata: ".encode() + data + b"\n\n"
+
+
+def has_left(request: web.Request) -> bool:
+    """Return whether the client has closed the connection. Without this, a stream would notice it only at its next
+    heartbeat."""
+    return request.transport is None or request.transport.is_closing()
+
+
+async def write_event(response: web.StreamResponse, data: bytes) -> None:
+    """Send data. Raises ConnectionError, and TimeoutError if the client does not read."""
+    async with asyncio.timeout(STALLED_S):
+        await response.write(data)

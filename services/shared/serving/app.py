@@ -1,0 +1,283 @@
+"""The aiohttp applications of a service: one for its clients, and one for its operators.
+
+Clients get the endpoints, their API document, and health checks that say yes or no. Operators get the reasons as well,
+and the metrics. They have a port of their own, which strangers must not reach.
+
+For each request, the middleware (`_frame`)
+- gives it an id, which is in the answer, in the log and in problems. A valid `X-Request-Id` of the client is kept
+- finds the trace that it belongs to (`tracing.py`)
+- refuses it if too many requests are in flight (`in_flight.py`). Probes are always answered
+- turns every error into a problem body. An unexpected error is logged with its traceback, which the client does not see
+- turns errors of the store into 503: `outcome_unknown` if something may have changed, otherwise `store_unavailable`,
+  `store_full` or `contended`
+- writes a line of the access log, and measures the request
+
+This is one middleware and not six, because each would cost another coroutine.
+
+Endpoints are declared (`endpoints.py`). Their API document is at `/openapi.json`, and a page to read it and to try the
+API is at `/docs`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import msgspec
+import structlog
+from aiohttp import web
+from aiohttp.typedefs import Middleware
+
+import kvstore
+from services.shared.api import docs_page
+from services.shared.api.endpoints import Api
+from services.shared.api.openapi import encoded_document
+from services.shared.http.bodies import BODY_BYTES_MAX
+from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.http.in_flight import STATE, State
+from services.shared.http.responses import (
+    NOTES,
+    REQUEST_ID_HEADER,
+    Notes,
+    add_headers,
+    json_response,
+    new_request_id,
+    problem_response,
+)
+from services.shared.problems import PROBLEMS, Problem, ProblemType
+from services.shared.store.refusals import full_store, problem_of
+from services.shared.telemetry import tracing
+from services.shared.telemetry.logs import AccessLog
+from services.shared.telemetry.metrics import CONTENT_TYPE as METRICS_TYPE
+from services.shared.telemetry.metrics import Metrics
+
+READY_TIMEOUT_S: Final = 1.0  # if the store needs longer than this, the service is not ready
+READY_KEY: Final = b"ready"  # no such record exists, but reading it proves that the store has a quorum
+# Anybody may ask whether a service is ready, as often as they like. So the store is asked at most once in this time.
+READY_AGE_S: Final = 0.5
+
+_SANE_REQUEST_ID: Final = re.compile(r"\A[A-Za-z0-9._:-]{8,128}\Z")
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+log = structlog.get_logger("services")
+
+# Problem codes for aiohttp's own errors, by status.
+_HTTP_PROBLEMS: Final = {404: "not_found", 405: "method_not_allowed", 413: "body_too_large"}
+
+METRICS: Final = web.AppKey("metrics", Metrics)
+NEEDED_STORE: Final[web.AppKey[kvstore.Client | None]] = web.AppKey("needed_store")
+
+# The defaults of aiohttp: 128 headers of 8 KiB. If an application allows larger ones, it gets fewer.
+_HEADER_BYTES_MAX: Final = 8190
+_ALL_HEADERS_BYTES_MAX: Final = 128 * _HEADER_BYTES_MAX
+
+
+def plain_app(
+    store: kvstore.Client | None, access_log: AccessLog | None = None, header_bytes_max: int = _HEADER_BYTES_MAX
+) -> web.Application:
+    """Make an application for clients that has only the health checks. `store` is the one without which it is not
+    ready, or None. `header_bytes_max` is the size of one header. The caller closes the store and the log."""
+    app = _framed_app(State(), Metrics(), access_log, header_bytes_max)
+    app[PROXIES], app[NEEDED_STORE] = Proxies(), store
+    app.add_routes([web.get("/readyz", Health(store, app[STATE]).answer_stranger)])
+    return app
+
+
+def new_app(store: kvstore.Client, api: Api, access_log: AccessLog | None = None) -> web.Application:
+    """Make the application for the clients of a service. The caller closes the store and the log."""
+    tracing.trace_store(store)
+    app = plain_app(store, access_log)
+    openapi = encoded_document(api)
+
+    async def read_openapi(request: web.Request) -> web.Response:
+        return json_response(openapi)
+
+    app.add_routes([web.get("/openapi.json", read_openapi), *docs_page.routes(api.title), *api.routes()])
+    return app
+
+
+def operators_app(
+    store: kvstore.Client | None,
+    state: State | None = None,
+    metrics: Metrics | None = None,
+    why_not_ready: Callable[[], str] = lambda: "",
+) -> web.Application:
+    """Make the application for the operators of a process. Strangers must not reach it.
+
+    `state` and `metrics` are those of the process's other application, if it has one. `why_not_ready` returns a reason
+    if the process cannot work, otherwise an empty text."""
+    app = _framed_app(state or State(), metrics or Metrics(), None)
+
+    async def read_metrics(request: web.Request) -> web.Response:
+        return web.Response(body=app[METRICS].text(), headers={"Content-Type": METRICS_TYPE})
+
+    health = Health(store, app[STATE], why_not_ready)
+    app.add_routes([web.get("/metrics", read_metrics), web.get("/readyz", health.answer_operator)])
+    return app
+
+
+def _framed_app(
+    state: State, metrics: Metrics, access_log: AccessLog | None, header_bytes_max: int = _HEADER_BYTES_MAX
+) -> web.Application:
+    middlewares = [*tracing.server_middlewares(), _frame(state, metrics, access_log)]
+    headers = {"max_field_size": header_bytes_max, "max_headers": _ALL_HEADERS_BYTES_MAX // header_bytes_max}
+    app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX, handler_args=headers)
+    app[STATE], app[METRICS] = state, metrics
+    app.add_routes([web.get("/livez", _is_alive), web.get("/problems/{code}", _problem_page)])
+    return app
+
+
+# --- the middleware ---------------------------------------------------------------------------------------------------
+
+
+def _frame(state: State, metrics: Metrics, access_log: AccessLog | None) -> Middleware:
+    has_span = tracing.is_recording()  # then the trace has begun already
+
+    @web.middleware
+    async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
+        started = time.perf_counter()
+        request_id = request.headers.get(REQUEST_ID_HEADER)
+        if request_id is None or not _SANE_REQUEST_ID.match(request_id):
+            request_id = new_request_id()
+        notes = request[NOTES] = Notes(request_id)
+        trace = tracing.traceparent() if has_span else tracing.begin(request.headers.get(tracing.HEADER))
+        state.in_flight += 1
+        metrics.began()
+        response: web.StreamResponse
+        try:
+            if request.path not in tracing.PROBES:  # a busy process is not a dead one
+                state.check_room()
+            response = await handler(request)
+        except Problem as problem:
+            response = problem_response(problem, request.path, request_id)
+        except Exception as error:
+            response = problem_response(_problem_for(error, request, request_id), request.path, request_id)
+        finally:
+            if notes.is_stream:
+                state.streams -= 1
+            else:
+                state.in_flight -= 1
+        add_headers(response, request)
+        resource = request.match_info.route.resource
+        metrics.ended(request.method, None if resource is None else resource.canonical, response.status, started)
+        if access_log is not None:
+            access_log.add(request.method, request.path, response.status, started, request_id, notes.caller_id, trace)
+        return response
+
+    return frame
+
+
+def _problem_for(error: Exception, request: web.Request, request_id: str) -> Problem:
+    if isinstance(error, kvstore.OutcomeUnknown):
+        safe = request.method in ("GET", "HEAD", "PUT") or "Idempotency-Key" in request.headers
+        how = (
+            "send the same request again, with the same Idempotency-Key if it had one"
+            if safe
+            else "read before you send it again"
+        )
+        return Problem("outcome_unknown", f"The store did not answer in time; {how}", retryable=safe)
+    if isinstance(error, kvstore.Unavailable):
+        return Problem("store_unavailable", "The store cannot be reached now. Nothing has changed; try again")
+    passing = problem_of(error) if isinstance(error, kvstore.Refused) else None
+    if passing is not None:
+        return passing
+    if isinstance(error, web.HTTPException):
+        code = _HTTP_PROBLEMS.get(error.status, "malformed_request")
+        headers = {"Allow": error.headers["Allow"]} if "Allow" in error.headers else None
+        if error.status == 404:
+            return Problem(code, "There is no such path. If a name contains a slash, write it as %2F")
+        return Problem(code, error.text or PROBLEMS[code].title, headers=headers)
+    # This includes an unexpected refusal by the store: the mistake is ours, not the client's.
+    log.error("unexpected error", method=request.method, path=request.path, request_id=request_id, exc_info=error)
+    return Problem("internal", "The error is in the log under this request's id")
+
+
+# --- health and problem pages -----------------------------------------------------------------------------------------
+
+
+async def _is_alive(request: web.Request) -> web.Response:
+    """Answer 200 while the process runs."""
+    return json_response(b'{"status":"ok"}')
+
+
+class Health:
+    """Whether a process can do its work, for which it needs its store, if it has one.
+
+    A full store concerns all processes at once, and most requests still succeed. If a load balancer then had no process
+    left, nobody could even read. So it should ask for `/readyz?exclude=writes`, which is 200 while the process can
+    read."""
+
+    def __init__(
+        self, store: kvstore.Client | None, state: State, why_not_working: Callable[[], str] = lambda: ""
+    ) -> None:
+        self._store = store
+        self._state = state
+        self._why_not_working = why_not_working
+        self._asking = asyncio.Lock()
+        self._known: dict[bool, tuple[float, Problem | None]] = {}  # the last answer, and when it was asked for
+
+    async def answer_operator(self, request: web.Request) -> web.Response:
+        """Answer 200, or 503 with the reason."""
+        problem = self._stopping() or await self._problem(_needs_writes(request))
+        if problem is not None:
+            raise problem
+        return json_response(b'{"status":"ok"}')
+
+    async def answer_stranger(self, request: web.Request) -> web.Response:
+        """Answer 200, or 503 without a reason. The store is asked at most once in `READY_AGE_S`."""
+        needs_writes = _needs_writes(request)
+        async with self._asking:  # requests at the same moment share one answer
+            asked_at_s, problem = self._known.get(needs_writes, (float("-inf"), None))
+            if time.monotonic() - asked_at_s >= READY_AGE_S:
+                problem = await self._problem(needs_writes)
+                self._known[needs_writes] = time.monotonic(), problem
+        problem = self._stopping() or problem
+        if problem is not None:
+            raise Problem(problem.code, "Send requests to another process", headers=problem.headers)
+        return json_response(b'{"status":"ok"}')
+
+    def _stopping(self) -> Problem | None:
+        return Problem("shutting_down", "The process has got a signal to stop") if self._state.stopping else None
+
+    async def _problem(self, needs_writes: bool) -> Problem | None:
+        if self._store is None:
+            return None
+        try:
+            await self._store.get(READY_KEY, timeout=READY_TIMEOUT_S)
+            status = await self._store.status(timeout=READY_TIMEOUT_S)
+        except kvstore.KvError as error:  # any error of the store: requests should go to other processes
+            # `kvstore status` would show a healthy cluster: only this process knows that it is the wrong one.
+            advice = error.message if error.code == "wrong_cluster" else "`kvstore status` shows its nodes"
+            return Problem("store_unavailable", f"The store does not answer this process now ({error.code}); {advice}")
+        if "quota" in status.alarms and needs_writes:
+            return full_store(
+                "The store has reached its quota, and takes no new records that last: delete some, then `kvstore "
+                "compact`, or raise the quota"
+            )
+        why_not = self._why_not_working() or await self._why_not_warm()
+        return Problem("store_unavailable", why_not) if why_not else None
+
+    async def _why_not_warm(self) -> str:
+        """It waits a moment, so that a small shop is ready when it is first asked."""
+        if self._state.warmed_up is not None:
+            try:
+                async with asyncio.timeout(READY_TIMEOUT_S):
+                    await self._state.warmed_up.wait()
+            except TimeoutError:
+                return "The process has just started, and is still reading from the store"
+        return ""
+
+
+def _needs_writes(request: web.Request) -> bool:
+    return request.query.get("exclude") != "writes"
+
+
+async def _problem_page(request: web.Request) -> web.Response:
+    code = request.match_info["code"]
+    kind = PROBLEMS.get(code)
+    if kind is None:
+        raise Problem("not_found", "There is no problem with this code")
+    return json_response(msgspec.json.encode(ProblemType(code, kind.title, kind.status, kind.retryable)))

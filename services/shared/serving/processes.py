@@ -1,0 +1,115 @@
+"""Runs several worker processes of a service on one port.
+
+All worker processes listen on the same address with SO_REUSEPORT, and the kernel distributes the connections. They
+share only the store, and the files for their metrics. The parent process starts a worker process again if it dies.
+SIGTERM or SIGINT stops all of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import socket
+import sys
+import tempfile
+import time
+from typing import Final
+
+import structlog
+from prometheus_client.multiprocess import mark_process_dead
+
+from services.shared.serving.runner import GRACE_S
+from services.shared.serving.serve import CannotServe, Serving, cannot_listen
+from services.shared.telemetry.metrics import SHARED_DIRECTORY
+
+# The pause before a new start. Otherwise, a process that dies at once would keep the machine busy.
+_RESTART_S: Final = 1.0
+_KILL_AFTER_S: Final = GRACE_S + 5.0
+
+log = structlog.get_logger("services")
+
+
+def run_workers(count: int, serving: Serving) -> int:
+    """Run this command in `count` processes until a signal. Each gets the same options. Returns the exit code: 0, or
+    that of a process that could not start. Raises `CannotServe`."""
+    serving.check()
+    if serving.port == 0:
+        raise CannotServe("startup_failed", "several workers need the same port: give it with --port")
+    _check_free(serving.host, serving.port)
+    if serving.metrics_port is not None:
+        _check_free(serving.metrics_host, serving.metrics_port)
+    command = [sys.executable, *sys.orig_argv[1:], "--workers=1", "--shared-port"]
+    with tempfile.TemporaryDirectory(prefix="services-metrics-") as directory:
+        return asyncio.run(_Workers(command, count, directory).run())
+
+
+def _check_free(host: str, port: int) -> None:
+    """Check that nobody else uses the port. With SO_REUSEPORT, a second service would silently get a part of the first
+    one's connections."""
+    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        try:
+            probe.bind((host, port))
+        except OSError as error:
+            raise cannot_listen(error, host, port) from None
+
+
+class _Workers:
+    def __init__(self, command: list[str], count: int, directory: str) -> None:
+        self._command = command
+        self._count = count
+        self._environment = {**os.environ, SHARED_DIRECTORY: directory}
+        self._directory = directory
+        self._running: set[asyncio.subprocess.Process] = set()
+        self._stopping = asyncio.Event()
+        self._code = 0
+
+    async def run(self) -> int:
+        loop = asyncio.get_running_loop()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(number, self._stop)
+        keepers = [asyncio.create_task(self._keep()) for _ in range(self._count)]
+        await self._stopping.wait()
+        _, left = await asyncio.wait(keepers, timeout=_KILL_AFTER_S)
+        if left:
+            for process in self._running:
+                process.kill()
+            await asyncio.wait(left)
+        for keeper in keepers:
+            keeper.result()
+        return self._code
+
+    def _stop(self) -> None:
+        self._stopping.set()
+        for process in self._running:
+            process.send_signal(signal.SIGTERM)
+
+    async def _keep(self) -> None:
+        is_first = True
+        while not self._stopping.is_set():
+            began_s = time.monotonic()
+            # In its own session it gets no Ctrl-C from the terminal, only SIGTERM from here. Its standard input is a
+            # pipe, which ends if this process is killed.
+            process = await asyncio.create_subprocess_exec(
+                *self._command, env=self._environment, start_new_session=True, stdin=asyncio.subprocess.PIPE
+            )
+            self._running.add(process)
+            if self._stopping.is_set():
+                process.send_signal(signal.SIGTERM)
+            code = await process.wait()
+            self._running.discard(process)
+            mark_process_dead(process.pid, self._directory)  # type: ignore[no-untyped-call]
+            if self._stopping.is_set():
+                break
+            if is_first and code == 1 and time.monotonic() - began_s < GRACE_S:
+                self._code = code  # the process has said why it cannot start. Another one could not start either
+                self._stop()
+                break
+            is_first = False
+            log.error("worker died", pid=process.pid, code=code)
+            try:
+                async with asyncio.timeout(_RESTART_S):
+                    await self._stopping.wait()
+            except TimeoutError:
+                continue

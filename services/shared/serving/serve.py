@@ -1,0 +1,244 @@
+"""Runs a service in one process, until a signal.
+
+SIGTERM or SIGINT stops it in this order:
+1. `/readyz` answers 503, and the socket accepts no more connections.
+2. Requests in flight have `GRACE_S` to finish.
+3. The parts of the service are closed, and the store's client last.
+
+A second signal ends the process at once.
+
+With a `certificate`, the service speaks https. Without one, it listens on an address that other machines can reach only
+with `insecure`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import gc
+import ipaddress
+import os
+import pkgutil
+import re
+import signal
+from collections.abc import AsyncIterator, Callable
+from functools import partial
+from typing import Any, Final, cast
+
+import structlog
+import uvloop
+from aiohttp import web
+from msgspec import Struct
+
+import kvstore
+from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.http.connections import BoundedRunner, raise_descriptor_limit
+from services.shared.http.in_flight import STATE
+from services.shared.http.limits import Limit
+from services.shared.installed import GC_THRESHOLDS
+from services.shared.serving.app import METRICS, NEEDED_STORE, operators_app
+from services.shared.serving.runner import ServiceRunner
+from services.shared.store.clocks import clock_compared
+from services.shared.store.connecting import connect_service
+from services.shared.telemetry.logs import AccessLog
+
+WORKERS_MAX: Final = 64  # one for each core of a very large machine
+BACKLOG: Final = 1024  # after a change of the store's leader, many clients connect at the same moment
+# uvloop accepts one connection in a turn of the loop for each descriptor of a socket. The turns of a busy service take
+# 20 ms and more, so with one descriptor a full backlog would wait for 20 s. With these it waits for about a second.
+ACCEPTS_PER_TURN: Final = 16
+
+log = structlog.get_logger("services")
+
+BuildApp = Callable[[kvstore.Client, AccessLog | None, Limit | None], web.Application]
+
+
+class CannotServe(Exception):
+    """The process cannot start. `code` never changes, and the message says what to do."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(f"{message} [{code}]")
+        self.code = code
+
+
+def load_function(name: str) -> Callable[..., Any]:
+    """Return the function that an option names as `module:function`. Raises `CannotServe`."""
+    try:
+        found = pkgutil.resolve_name(name)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise CannotServe("no_such_function", f"cannot load {name!r}, which must be module:function: {error}") from None
+    if not callable(found):
+        raise CannotServe("no_such_function", f"{name!r} is not a function: give module:function")
+    return cast(Callable[..., Any], found)
+
+
+class Serving(Struct, frozen=True, kw_only=True):
+    """Options of a service process.
+
+    - `certificate`, `key`: PEM files, for https. Without `key`, the key of `shop.pem` is in `shop.key`.
+    - `insecure`: other machines may also use http.
+    - `shared_port`: a parent process runs several on one port.
+    - `metrics_port`: the port for operators, if there is one.
+    """
+
+    endpoints: str | None
+    host: str
+    port: int
+    certificate: str = ""
+    key: str = ""
+    insecure: bool = False
+    shared_port: bool = False
+    access_log: AccessLog | None = None
+    limit: Limit | None = None
+    trusted_proxies: tuple[str, ...] = ()
+    metrics_host: str = "127.0.0.1"
+    metrics_port: int | None = None
+
+    def check(self) -> None:
+        """Raise `CannotServe` if the service must not use these addresses, and ValueError if a network is not
+        valid."""
+        if self.key and not self.certificate:
+            raise CannotServe("startup_failed", "--key is the key of a certificate: also give --certificate")
+        check_host(self.host, self.insecure or bool(self.certificate))
+        check_host(self.metrics_host, self.insecure or bool(self.certificate))
+        if self.metrics_port == self.port:
+            raise CannotServe("startup_failed", "clients must not read the metrics: choose another --metrics-port")
+        Proxies(self.trusted_proxies)
+
+
+def run_service(service: str, build: BuildApp, serving: Serving) -> None:
+    """Run a service until a signal. Raises `CannotServe`, and ValueError if an address or a network is not valid."""
+    serving.check()
+    raise_descriptor_limit()
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(_serve(service, build, serving))
+
+
+def collect_garbage_seldom() -> None:
+    """Set up the garbage collector for a process that serves many requests. Call it when the process has started."""
+    gc.set_threshold(*GC_THRESHOLDS)
+    gc.freeze()  # modules and routes live as long as the process. To look at them took 40 ms each time
+
+
+def check_host(host: str, insecure: bool) -> None:
+    """Check that other machines cannot reach this address, unless `insecure` is true. Raises `CannotServe`."""
+    if not insecure and not is_loopback(host):
+        raise CannotServe(
+            "address_not_loopback",
+            f"other machines can reach {host}, and their requests would not be encrypted: use 127.0.0.1 behind a proxy "
+            "with TLS, or give the services users and orders a --certificate, or pass --insecure",
+        )
+
+
+def check_service_url(option: str, url: str, insecure: bool) -> None:
+    """Check the address of another service. An attacker on the way to it would get tokens. So between machines it
+    has to be https, unless `insecure` is true. Raises `CannotServe`."""
+    parts = re.fullmatch(r"(https?)://(?:\[([^]]+)\]|([^/?#@:\s]+))(?::[0-9]+)?/?", url)
+    if parts is None:
+        raise CannotServe("startup_failed", f"{option} must be like https://shop.example.com, without a path")
+    if parts[1] == "http" and not insecure and not is_loopback(parts[2] or parts[3]):
+        advice = "use https, or pass --insecure if nobody else can reach that network"
+        raise CannotServe("address_not_loopback", f"{option} leads to another machine without encryption: {advice}")
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether only this machine can reach the address."""
+    if host == "localhost":
+        return True
+    with contextlib.suppress(ValueError):
+        return ipaddress.ip_address(host).is_loopback
+    return False
+
+
+def stopped_by_signal() -> asyncio.Event:
+    """Return an event that SIGTERM or SIGINT sets. A second signal ends the process without waiting."""
+    stop = asyncio.Event()
+
+    def on_signal() -> None:
+        if stop.is_set():
+            os._exit(1)
+        stop.set()
+
+    for number in (signal.SIGTERM, signal.SIGINT):
+        asyncio.get_running_loop().add_signal_handler(number, on_signal)
+    return stop
+
+
+async def _serve(service: str, build: BuildApp, serving: Serving) -> None:
+    stop = stopped_by_signal()
+    if serving.shared_port:
+        follow_parent(asyncio.get_running_loop(), stop)
+    async with connect_service(serving.endpoints, service) as store, clock_compared(store):
+        app = build(store, serving.access_log, serving.limit)
+        app[PROXIES] = Proxies(serving.trusted_proxies)
+        collect_garbage_seldom()
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                listen = partial(listening, serving=serving)
+                if serving.metrics_port is not None:
+                    runner = ServiceRunner(operators_app(app[NEEDED_STORE], app[STATE], app[METRICS]))
+                    await stack.enter_async_context(listen(runner, serving.metrics_host, serving.metrics_port))
+                await stack.enter_async_context(listen(ServiceRunner(app), serving.host, serving.port))
+                await stop.wait()
+                log.info("stopping", in_flight=app[STATE].in_flight, streams=app[STATE].streams)
+                app[STATE].stopping = True
+        finally:
+            app[METRICS].publish()
+            if serving.access_log is not None:
+                serving.access_log.flush()
+    log.info("stopped")
+
+
+@contextlib.asynccontextmanager
+async def listening(
+    runner: BoundedRunner, host: str, port: int, *, serving: Serving | None = None
+) -> AsyncIterator[None]:
+    """Serve an application within the `async with` block. At its end, requests in flight have the runner's time to
+    finish.
+
+    `serving` has a certificate, if there is one. On a loopback address, http is then allowed as well. Raises
+    `CannotServe`, and `kvstore.StartupError` if the certificate cannot be used.
+    """
+    await runner.setup()
+    try:
+        scheme, shared_port = "http", serving is not None and serving.shared_port
+        if serving is not None and serving.certificate:
+            scheme = "https"
+            accepts_plain = serving.insecure or is_loopback(host)
+            runner.bounded_server.encrypt(serving.certificate, serving.key, accepts_plain=accepts_plain)
+        site = web.TCPSite(runner, host, port, backlog=BACKLOG, reuse_port=shared_port or None)
+        try:
+            await site.start()
+            for sock in cast(asyncio.Server, site._server).sockets:  # aiohttp has no other way to them
+                for _ in range(ACCEPTS_PER_TURN - 1):
+                    await web.SockSite(runner, sock.dup(), backlog=BACKLOG).start()
+        except OSError as error:
+            raise cannot_listen(error, host, port) from None
+        log.info("listening", url=f"{scheme}://{_bound(runner)}", pid=os.getpid())
+        yield
+    finally:
+        await runner.cleanup()
+
+
+def follow_parent(loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+    """Stop if the parent process is gone. Standard input is a pipe from it, which also ends if the parent is killed."""
+
+    def on_readable() -> None:
+        if not os.read(0, 1024):
+            loop.remove_reader(0)
+            stop.set()
+
+    loop.add_reader(0, on_readable)
+
+
+def cannot_listen(error: OSError, host: str, port: int) -> CannotServe:
+    """Return the exception for a port that cannot be opened."""
+    if error.errno == errno.EADDRINUSE:
+        return CannotServe("address_in_use", f"{host}:{port} is in use: stop what uses it, or choose another port")
+    return CannotServe("startup_failed", f"cannot listen on {host}:{port}: {error.strerror or error}")
+
+
+def _bound(runner: web.AppRunner) -> str:
+    host, port = runner.addresses[0][:2]
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

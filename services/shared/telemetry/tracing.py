@@ -1,0 +1,271 @@
+"""Trace context (https://www.w3.org/TR/trace-context/): marks everything that follows from one request with its trace.
+
+If a request has a valid `traceparent` header, the service keeps it. Otherwise it makes a new one. The value is in every
+line of the log. Durable jobs store it, so the worker that runs a job continues the same trace. Handlers send it along
+when they call a payment provider (`traceparent()`).
+
+Without an OTLP address, the services only pass the trace on. Nothing of OpenTelemetry is imported, and no middleware is
+installed. With one, they also record spans (`otlp.py`):
+
+- `work` is the span of a request, of an attempt at a job, or of a delivery.
+- `call` is a span within it: a request to the store, to another service or to the provider. A call outside of any work,
+  such as a poll, has no span.
+- `join` moves the rest of the work into an earlier trace. So all that happens to an order is in the trace of its sale.
+
+A span has only names, codes and numbers that we have chosen. Never add a path, a key of the store, a header, a body or
+the message of an error: they may have secrets or personal data. Answers do not contain the trace.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import AbstractContextManager, nullcontext
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Final
+
+import aiohttp
+from aiohttp import web
+from aiohttp.typedefs import Handler, Middleware
+
+import kvstore
+from services.shared.private_files import variable
+from services.shared.store.ids import random_bits
+
+if TYPE_CHECKING:
+    from services.shared.telemetry.otlp import Recorded, Recorder
+
+HEADER: Final = "traceparent"
+PROBES: Final = ("/livez", "/readyz", "/metrics")  # machines ask for these every few seconds
+# In one piece of work. A stream may be open for hours, and would otherwise make a trace that no tool can show.
+_SPANS_MAX: Final = 500
+_NO_SPAN: Final = nullcontext()
+
+Attributes = Mapping[str, str | int]
+
+# Version, trace, parent, flags. A later version may append fields, which are ignored. "ff" is not a valid version.
+_VALID: Final = re.compile(
+    r"\A(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?\Z"
+)
+_CHARS_MAX: Final = 256  # the present version has 55
+
+_current: ContextVar[str] = ContextVar("traceparent", default="")
+_work: ContextVar[_Work | None] = ContextVar("work", default=None)
+_recorder: Recorder | None = None
+
+
+def traceparent() -> str:
+    """Return the present trace as a `traceparent` value, or an empty text if there is none."""
+    return _current.get()
+
+
+def begin(header: str | None) -> str:
+    """Continue the trace in `header`, or begin a new one if it is None or not valid. Returns the `traceparent`
+    value."""
+    taken = _taken(header) if header is not None else None
+    if taken is None:
+        ids = random_bits(192).to_bytes(24).hex()
+        # The last field says that nobody has recorded this trace.
+        taken = f"00-{ids[:32]}-{ids[32:]}-00"
+    _current.set(taken)
+    return taken
+
+
+def resume(remembered: str) -> None:
+    """Continue a stored trace. An empty text means that there is none."""
+    _current.set(remembered)
+
+
+def _taken(header: str) -> str | None:
+    match = _VALID.match(header) if len(header) <= _CHARS_MAX else None
+    if match is None or (match[1] == "00" and match[5]):
+        return None
+    # Pass on a later version as the one that we know.
+    return header if match[1] == "00" else f"00-{match[2]}-{match[3]}-{match[4]}"
+
+
+# --- spans ------------------------------------------------------------------------------------------------------------
+
+
+def start_recording(service: str) -> None:
+    """Record spans from now on, if the environment has an OTLP address. Call it before any application is made. Raises
+    `kvstore.StartupError`."""
+    global _recorder
+    address = variable("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") or variable("OTEL_EXPORTER_OTLP_ENDPOINT")
+    if not address or variable("OTEL_SDK_DISABLED").lower() == "true" or variable("OTEL_TRACES_EXPORTER") == "none":
+        return
+    protocol = variable("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or variable("OTEL_EXPORTER_OTLP_PROTOCOL")
+    if protocol not in ("", "http/protobuf") or not address.startswith(("http://", "https://")):
+        raise kvstore.StartupError(
+            "traces are sent by http/protobuf: set OTEL_EXPORTER_OTLP_ENDPOINT to an address like "
+            "http://127.0.0.1:4318, and unset OTEL_EXPORTER_OTLP_PROTOCOL"
+        )
+    try:
+        from services.shared.telemetry.otlp import Recorder
+    except ModuleNotFoundError as error:
+        raise kvstore.StartupError(
+            f"an OTLP address is set, but {error.name} is not installed: run `pip install -e '.[traces]'` in the "
+            "repository, or unset OTEL_EXPORTER_OTLP_ENDPOINT"
+        ) from None
+    _recorder = Recorder(service)
+
+
+def is_recording() -> bool:
+    """Return whether this process records spans."""
+    return _recorder is not None
+
+
+def recorded() -> str:
+    """Return the present trace if it is recorded, otherwise an empty text. Store it to `join` the trace later."""
+    return _current.get() if _recorder is not None and _current.get().endswith("1") else ""
+
+
+class Span:
+    """A span for a `with` block. In the block, it is the present one. An exception marks it as failed."""
+
+    def __init__(self, own: Recorded) -> None:
+        self.own = own
+
+    def __enter__(self) -> Recorded:
+        self._before = _current.set(self.own.traceparent)
+        return self.own
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        _current.reset(self._before)
+        if isinstance(error, Exception):
+            self.own.fail(error.code if isinstance(error, kvstore.KvError) else type(error).__name__)
+        self.own.end()
+
+
+class _Work(Span):
+    def __init__(self, name: str, own: Recorded) -> None:
+        super().__init__(own)
+        self.name = name
+        self.spans_left = _SPANS_MAX
+        self.joined: Recorded | None = None
+        self.has_ended = False
+
+    def __enter__(self) -> Recorded:
+        self._work_before = _work.set(self)
+        return super().__enter__()
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.leave()
+        self.has_ended = True
+        _work.reset(self._work_before)
+        super().__exit__(kind, error, trace)
+
+    def leave(self) -> None:
+        """Go on in the work's own trace."""
+        if self.joined is not None:
+            self.joined.end()
+            self.joined = None
+            _current.set(self.own.traceparent)
+
+
+def work(name: str, kind: str, parent: str | None, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
+    """Return the span of a piece of work. `kind` is SERVER, CONSUMER or CLIENT. If `parent` is not a valid
+    `traceparent`, the span begins a new trace."""
+    if _recorder is None:
+        return _NO_SPAN
+    return _Work(name, _recorder.begin(name, kind, _taken(parent or "") or "", attributes))
+
+
+def call(name: str, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
+    """Return the span of a request that the present work sends."""
+    present = _work.get()
+    if _recorder is None or present is None or present.spans_left <= 0 or not recorded():
+        return _NO_SPAN
+    present.spans_left -= 1
+    return Span(_recorder.begin(name, "CLIENT", _current.get(), attributes))
+
+
+def note(name: str, value: str | int, *, is_failure: bool = False) -> None:
+    """Add an attribute to the span of the present work. With `is_failure`, the value is also the code of its error."""
+    present = _work.get()
+    if present is not None and not present.has_ended:
+        span = present.joined or present.own
+        span.note(name, value)
+        if is_failure:
+            span.fail(str(value))
+
+
+def join(earlier: str) -> None:
+    """Do the rest of the present work in the trace `earlier`, which `recorded` has returned. It gets a second span
+    there, and each of the two has a link to the other. If `earlier` is empty, go on in the work's own trace."""
+    present = _work.get()
+    if _recorder is None or present is None or present.has_ended or earlier[:35] == _current.get()[:35]:
+        return
+    present.leave()
+    if earlier and earlier[:35] != present.own.traceparent[:35] and present.spans_left > 0:
+        present.spans_left -= 1
+        joined = present.joined = _recorder.begin(present.name, "INTERNAL", earlier, {})
+        joined.link(present.own)
+        present.own.link(joined)
+        _current.set(joined.traceparent)
+
+
+# --- spans of HTTP and of the store -----------------------------------------------------------------------------------
+
+
+def server_middlewares() -> list[Middleware]:
+    """Return what gives each request of an application a span. It must come before the other middlewares."""
+    return [_served] if is_recording() else []
+
+
+def client_middlewares() -> list[aiohttp.ClientMiddlewareType]:
+    """Return what gives each request of an HTTP client a span, and sends the trace along."""
+    return [_sent] if is_recording() else []
+
+
+def trace_store(store: kvstore.Client) -> None:
+    """Give each request of this client a span."""
+    if is_recording():
+        store.around_request = _asked
+
+
+@web.middleware
+async def _served(request: web.Request, handler: Handler) -> web.StreamResponse:
+    if request.path in PROBES:
+        begin(request.headers.get(HEADER))
+        return await handler(request)
+    method = request.method if request.method in aiohttp.hdrs.METH_ALL else "_OTHER"
+    resource = request.match_info.route.resource
+    route = "" if resource is None else resource.canonical
+    attributes = {"http.request.method": method, "http.route": route}
+    with work(f"{method} {route}".strip(), "SERVER", request.headers.get(HEADER), attributes) as span:
+        try:
+            response = await handler(request)
+        except web.HTTPException as answer:
+            _note_status(span, answer.status, 500)
+            redirection = answer
+        else:
+            _note_status(span, response.status, 500)
+            return response
+    raise redirection
+
+
+async def _sent(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType) -> aiohttp.ClientResponse:
+    with call(
+        request.method, {"http.request.method": request.method, "server.address": request.url.host or ""}
+    ) as span:
+        if traceparent():
+            request.headers[HEADER] = traceparent()
+        answer = await send(request)
+        _note_status(span, answer.status, 400)
+        return answer
+
+
+def _note_status(span: Recorded | None, status: int, fails_from: int) -> None:
+    if span is not None:
+        span.note("http.response.status_code", status)
+        if status >= fails_from:
+            span.fail(str(status))
+
+
+def _asked(request: object) -> AbstractContextManager[object]:
+    present = _work.get()
+    if present is None or present.has_ended:  # a task that a request has started may poll for ever
+        return _NO_SPAN
+    operation = type(request).__name__
+    return call(f"kvstore {operation}", {"db.system.name": "kvstore", "db.operation.name": operation})

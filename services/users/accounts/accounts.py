@@ -1,0 +1,351 @@
+"""Accounts: registration, sign-in, profile, password and role.
+
+An account has one record and an entry in each of three indexes (`records.py`). One transaction writes all of them, and
+checks that the email is free. So two people cannot register the same email at the same moment, even through different
+processes. Passwords are hashed before a transaction begins. The transaction then checks that the account still has the
+password that was verified.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+import structlog
+
+import kvstore
+from services.contracts.email_addresses import checked_email
+from services.shared.auth.tokens import Caller, Role
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.ids import Ids
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import record_of, write
+from services.users.audit_log import OPERATOR, Action
+from services.users.authentication.credentials import (
+    AccountSnapshot,
+    Checked,
+    Credentials,
+    known_addresses_puts,
+    read_user,
+    snapshot_reads,
+    stored_user,
+    write_user,
+    wrong_password,
+)
+from services.users.authentication.passwords import Passwords
+from services.users.authentication.second_factor import SecondFactors, without_second_factor
+from services.users.authentication.sessions import Granted, Sessions
+from services.users.email_index import email_key, owner_of
+from services.users.email_jobs import NOTICE_PASSWORD, ask_for_mail
+from services.users.public_events import account_created
+from services.users.records import (
+    EVENTS,
+    StoredUser,
+    User,
+    erased_key,
+    newest_key,
+    role_key,
+    roles_of,
+    user_key,
+)
+from services.users.throttle import REGISTRATION, AttemptCounter, Throttle, address_name
+
+# An attempt fails only if two processes drew the same id, or if the account changed meanwhile. Eight in a row never do.
+_ATTEMPTS_MAX: Final = 8
+
+log = structlog.get_logger("services.users")
+
+
+class Accounts:
+    """Creates accounts, signs their owners in, and changes profiles and passwords. Make one per process."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        passwords: Passwords,
+        credentials: Credentials,
+        factors: SecondFactors,
+        sessions: Sessions,
+        throttle: Throttle,
+        audit: AuditLog,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._store = store
+        self._passwords = passwords
+        self._credentials = credentials
+        self._factors = factors
+        self._sessions = sessions
+        self._throttle = throttle
+        self._audit = audit
+        self._clock_ms = clock_ms
+        self._ids = Ids(clock_ms)
+
+    # --- registration and sign-in -------------------------------------------------------------------------------------
+
+    async def register(
+        self,
+        email: str,
+        password: str,
+        name: str,
+        age: int,
+        origin: Origin,
+        role: Role = Role.CUSTOMER,
+        language: str = "en",
+    ) -> User:
+        """Create an account. Only the operator gives another role than customer, and knows who the owner is. Raises
+        `Problem`: `email_taken`, `common_password`, `invalid_body`, `registration_throttled`."""
+        email = checked_email(email)
+        address = await address_name(self._store, origin.address)
+        counters = [AttemptCounter(REGISTRATION, address)] if address else []
+        await self._throttle.count_attempt("registration_throttled", counters)
+        # Hash the password even if the email is taken. So the response time does not tell whether an account exists.
+        password_hash = await self._passwords.hash_new(password, email)
+        details = {} if role is Role.CUSTOMER else {"role": role.value}
+        for _ in range(_ATTEMPTS_MAX):
+            now = self._clock_ms()
+            user = User(
+                self._ids.next(),
+                email,
+                name,
+                age,
+                role,
+                password_hash,
+                now,
+                password_changed_ms=now,
+                is_email_confirmed=role is not Role.CUSTOMER,
+                language=language,
+            )
+            index = await email_key(self._store, email)
+            result = await self._store.txn(
+                compare=account_absent(user, index),
+                success=[
+                    *await account_puts(self._store, user, index),
+                    *await self._audit.puts(Action.REGISTERED, origin, user.id, details),
+                ],
+                failure=[kvstore.Range(index)],
+            )
+            if result.succeeded:
+                return user
+            personal_data(self._store, Service.USERS).forget(user.id)
+            if any(record_of(found) is not None for found in result.ranges):
+                raise Problem("email_taken", "Sign in, or register with another email")
+        raise RuntimeError(f"no free user id after {_ATTEMPTS_MAX} draws")
+
+    async def sign_in(
+        self,
+        email: str,
+        password: str,
+        origin: Origin,
+        count_change: Callable[[int, Role], None],
+        code: str | None = None,
+    ) -> Granted:
+        """Begin a session. `count_change` is called if the password is right, and may raise to refuse: the throttle
+        only limits wrong passwords, but every sign-in leaves entries in the audit log. Raises `Problem`:
+        `wrong_credentials`, `sign_in_throttled`, and if the password is right: `account_blocked`, `code_required`,
+        `wrong_code`."""
+        for _ in range(_ATTEMPTS_MAX):
+            checked = await self._credentials.check(email, password, origin)
+            try:
+                count_change(checked.user.id, checked.user.role)
+                if checked.user.is_blocked:
+                    await self._audit.append(Action.SIGN_IN_BLOCKED, origin, checked.user.id)
+                    raise Problem("account_blocked", "Ask the shop why")
+                await self._factors.check(checked.user, code, origin)
+                # A stored hash may have been made with older parameters.
+                is_outdated = self._passwords.outdated(checked.user.password_hash)
+                renewed = await self._passwords.hash(password) if is_outdated else ""
+                granted = await self._open(checked, renewed, origin)
+            except Problem:
+                await self._credentials.undo_count(checked)
+                raise
+            if granted is not None:
+                return granted
+            await self._credentials.undo_count(checked)
+        raise Problem("contended", "The account kept changing; try again")
+
+    async def _open(self, checked: Checked, renewed_hash: str, origin: Origin) -> Granted | None:
+        """Write all changes of a sign-in with one request. It compares everything that was read before the password was
+        checked. If something has changed since, the same request reads it again for the next attempt. Returns None, and
+        changes nothing, if the account was blocked, or has another password or second factor now."""
+        user_id, seen, raised = checked.user.id, checked.seen, list(checked.raised)
+        for attempt in range(1, _ATTEMPTS_MAX + 1):
+            stored = seen.stored
+            if stored is None or stored.user.is_blocked or stored.user.password_hash != checked.user.password_hash:
+                return None
+            if stored.user.second_factor_ms != checked.user.second_factor_ms:
+                return None
+            opening = await self._sessions.opening(stored.user, seen.sessions.records, origin)
+            details = {"session": opening.granted.session_id}
+            now = self._clock_ms()
+            success: list[kvstore.Operation] = [
+                *opening.operations,
+                *(one.lowered(now) for one in raised),
+                *await known_addresses_puts(self._store, user_id, seen.addresses, origin),
+                *await self._audit.puts(Action.SIGNED_IN, origin, user_id, details),
+            ]
+            if checked.pair is not None:
+                success.append(kvstore.Delete(checked.pair.key))
+            if renewed_hash:
+                renewed = msgspec.structs.replace(stored.user, password_hash=renewed_hash)
+                value = await personal_data(self._store, Service.USERS).encode(renewed, user_id)
+                success.append(kvstore.Put(user_key(user_id), value))
+            result = await self._store.txn(
+                compare=[*seen.unchanged(user_id), *(one.unchanged for one in raised)],
+                success=success,
+                failure=[*snapshot_reads(user_id), *(kvstore.Range(one.counter.key) for one in raised)],
+            )
+            if result.succeeded:
+                self._sessions.forget(opening.ended)
+                if renewed_hash:
+                    log.info("rehashed", user=user_id)
+                return opening.granted
+            found = len(snapshot_reads(user_id))
+            seen = await AccountSnapshot.of(self._store, user_id, result.ranges[:found])
+            again = [one.again(record_of(record)) for one, record in zip(raised, result.ranges[found:], strict=True)]
+            raised = [one for one in again if one is not None]
+            await self._store.wait_for_others(attempt)
+        raise Problem("contended", "The account kept changing; try again")
+
+    # --- the account --------------------------------------------------------------------------------------------------
+
+    async def read(self, user_id: int) -> StoredUser | None:
+        """Return an account, or None if there is no such account."""
+        return await stored_user(self._store, await self._store.get(user_key(user_id)))
+
+    async def change_profile(
+        self,
+        user_id: int,
+        name: str | None,
+        age: int | None,
+        origin: Origin,
+        check: Callable[[int], None],
+        language: str | None = None,
+    ) -> StoredUser:
+        """Change each field that is not None. `check` gets the revision of the record, and may raise. The change
+        replaces that revision only."""
+        given = {"name": name, "age": age, "language": language}
+        changes = {field: value for field, value in given.items() if value is not None}
+
+        async def body(txn: kvstore.Transaction) -> tuple[User, kvstore.Transaction]:
+            stored = await read_user(self._store, txn, user_id)
+            check(stored.revision)
+            changed = msgspec.structs.replace(stored.user, **changes)
+            await write_user(self._store, txn, changed)
+            write(txn, await self._audit.puts(Action.PROFILE_CHANGED, origin, user_id))
+            return changed, txn
+
+        changed, txn = await self._store.run_transaction(body)
+        assert txn.result is not None
+        return StoredUser(changed, txn.result.revision)
+
+    async def change_password(self, caller: Caller, old: str, new: str, origin: Origin) -> Granted:
+        """Set a new password. Returns the session that replaces all others, also the caller's: somebody may have a copy
+        of its tokens. Raises `Problem`: `wrong_password`, `sign_in_throttled`, `common_password`."""
+        checked = await self._credentials.confirm(caller.user_id, old, origin, "/old_password")
+        password_hash = await self._passwords.hash_new(new, checked.user.email, "/new_password")
+
+        async def body(txn: kvstore.Transaction) -> tuple[Granted, list[str]]:
+            stored = await read_user(self._store, txn, caller.user_id)
+            if not self._credentials.still_holds(txn, checked, stored):
+                raise wrong_password("/old_password")  # the password was changed meanwhile
+            granted = await self._sessions.successor(txn, stored.user, caller, origin)
+            action, keep = Action.PASSWORD_CHANGED, granted.session_id
+            return granted, await self.set_password(txn, stored.user, password_hash, action, origin, keep=keep)
+
+        granted, ended = await self._store.run_transaction(body)
+        self._sessions.forget(ended)
+        return granted
+
+    async def set_password(
+        self,
+        txn: kvstore.Transaction,
+        user: User,
+        password_hash: str,
+        action: Action,
+        origin: Origin,
+        *,
+        actor: int | None = None,
+        keep: str = "",
+    ) -> list[str]:
+        """Write a new password within `txn`, and secure the account. The session `keep` goes on. `actor` is the owner,
+        unless it is given. Returns the ids of the ended sessions."""
+        changed = msgspec.structs.replace(user, password_hash=password_hash, password_changed_ms=self._clock_ms())
+        await write_user(self._store, txn, changed)
+        ask_for_mail(txn, NOTICE_PASSWORD, user.id)
+        write(txn, await self._audit.puts(action, origin, user.id, actor=actor))
+        return await self._sessions.secure(txn, user.id, keep)
+
+    # --- for operators ------------------------------------------------------------------------------------------------
+
+    async def ensure(self, email: str, password: str, name: str, age: int, role: Role) -> User:
+        """Create an account, or give the existing one this name, age, password and role, and unblock it."""
+        try:
+            return await self.register(email, password, name, age, OPERATOR, role)
+        except Problem as problem:
+            if problem.code != "email_taken":
+                raise
+        password_hash = await self._passwords.hash(password)
+
+        index = await email_key(self._store, email)
+
+        async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
+            owner = await owner_of(txn, index)
+            if owner is None:
+                raise Problem("contended", "The account was just erased; run this again")
+            before = (await read_user(self._store, txn, owner)).user
+            user = msgspec.structs.replace(
+                before, name=name, age=age, is_blocked=False, blocked_reason="", is_email_confirmed=True
+            )
+            user = await move_role(txn, user, role)
+            action = Action.PASSWORD_CHANGED
+            ended = await self.set_password(txn, user, password_hash, action, OPERATOR, actor=0)
+            if before.role is not role:
+                details = {"from": before.role.value, "to": role.value}
+                write(txn, await self._audit.puts(Action.ROLE_CHANGED, OPERATOR, user.id, details, actor=0))
+            return user, ended
+
+        user, ended = await self._store.run_transaction(body)
+        self._sessions.forget(ended)
+        return user
+
+
+def account_absent(user: User, index: bytes) -> list[kvstore.Compare]:
+    """Return compares that hold if the email of `user` is free and the id was never used. `index` is the key of the
+    email."""
+    return [
+        kvstore.absent(index),
+        kvstore.absent(user_key(user.id)),
+        kvstore.absent(erased_key(Service.USERS, user.id)),
+    ]
+
+
+async def account_puts(store: kvstore.Client, user: User, index: bytes) -> list[kvstore.Operation]:
+    """Return the writes of a new account: its key, its record, its index entries and its event."""
+    personal = personal_data(store, Service.USERS)
+    return [
+        *await personal.new_key(user.id),
+        kvstore.Put(user_key(user.id), await personal.encode(user, user.id)),
+        kvstore.Put(index, b"%d" % user.id),
+        kvstore.Put(newest_key(user.id), b""),
+        kvstore.Put(role_key(user.role, user.id), b""),
+        EVENTS.append(account_created(user)),
+    ]
+
+
+async def move_role(txn: kvstore.Transaction, user: User, role: Role) -> User:
+    """Move the account to another role in the index of roles, and return it with that role. The caller writes its
+    record. Raises `Problem` `last_admin`, also if two admins take the role from each other at the same moment."""
+    if user.role is role:
+        return user
+    if user.role is Role.ADMIN:
+        admins = await txn.range(prefix=roles_of(Role.ADMIN), limit=2, keys_only=True)
+        if admins.count < 2:
+            raise Problem("last_admin", "Make someone else an admin first")
+    if role is Role.CUSTOMER:
+        user = without_second_factor(txn, user)
+    txn.delete(role_key(user.role, user.id))
+    txn.put(role_key(role, user.id), b"")
+    return msgspec.structs.replace(user, role=role)

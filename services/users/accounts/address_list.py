@@ -1,0 +1,117 @@
+"""The postal addresses of a user: a list with a maximum length. Each address has its own ETag."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+import kvstore
+from services.contracts import events
+from services.contracts.addresses import AddressInput, checked_address
+from services.contracts.users import AddressBody
+from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.ids import Ids
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import body_of, write
+from services.users.audit_log import Action
+from services.users.authentication.credentials import read_user
+from services.users.public_events import of_address
+from services.users.records import EVENTS, Address, address_key, addresses_of
+
+ADDRESSES_MAX: Final = 20  # homes, offices, relatives
+
+
+class StoredAddress(Struct, frozen=True):
+    address: Address
+    revision: int
+
+
+class PostalAddresses:
+    """Reads and changes users' postal addresses. Make one per process."""
+
+    def __init__(self, store: kvstore.Client, audit: AuditLog, clock_ms: Callable[[], int]) -> None:
+        self._store = store
+        self._audit = audit
+        self._clock_ms = clock_ms
+        self._ids = Ids(clock_ms)
+
+    async def page(self, user_id: int, query: PageQuery) -> Page[AddressBody]:
+        page = await page_of(self._store, addresses_of(user_id), query)
+        found = await personal_data(self._store, Service.USERS).decode_all(
+            Address, [record.value for record in page.data]
+        )
+        return page.showing(body_of(AddressBody, address) for address in found)
+
+    async def read(self, user_id: int, address_id: int) -> StoredAddress:
+        """Raises `Problem` `not_found`."""
+        return await self._stored(await self._store.get(address_key(user_id, address_id)))
+
+    async def add(self, user_id: int, given: AddressInput, origin: Origin) -> Address:
+        """Add an address to the list. Raises `Problem`: `too_many_addresses`, `invalid_body`, `unusable_value`."""
+        given = checked_address(given)
+
+        async def body(txn: kvstore.Transaction) -> Address:
+            await read_user(self._store, txn, user_id)  # so that no address is added while the account is erased
+            found = await txn.range(prefix=addresses_of(user_id), keys_only=True)
+            if found.count >= ADDRESSES_MAX:
+                raise Problem("too_many_addresses", f"An account has at most {ADDRESSES_MAX} addresses; delete one")
+            address = new_address(self._ids.next(), given, self._clock_ms())
+            key = address_key(user_id, address.id)
+            if await txn.get(key) is not None:
+                raise Problem("contended", "Try again")  # another process drew the same id in this millisecond
+            txn.put(key, await personal_data(self._store, Service.USERS).encode(address, user_id))
+            EVENTS.emit(txn, *of_address(events.ADDRESS_ADDED, user_id, address.id))
+            write(txn, await self._audit.puts(Action.ADDRESS_ADDED, origin, user_id, {"address": str(address.id)}))
+            return address
+
+        return await self._store.run_transaction(body)
+
+    async def change(
+        self, user_id: int, address_id: int, given: AddressInput, origin: Origin, check: Callable[[int], None]
+    ) -> Address:
+        """Replace an address. `check` gets its revision, and may raise. Raises `Problem`: `not_found`,
+        `invalid_body`, `unusable_value`."""
+        given = checked_address(given)
+
+        async def body(txn: kvstore.Transaction) -> Address:
+            stored = await self._stored(await txn.get(address_key(user_id, address_id)))
+            check(stored.revision)
+            address = new_address(address_id, given, stored.address.created_ms)
+            txn.put(
+                address_key(user_id, address_id),
+                await personal_data(self._store, Service.USERS).encode(address, user_id),
+            )
+            EVENTS.emit(txn, *of_address(events.ADDRESS_CHANGED, user_id, address_id))
+            write(txn, await self._audit.puts(Action.ADDRESS_CHANGED, origin, user_id, {"address": str(address_id)}))
+            return address
+
+        return await self._store.run_transaction(body)
+
+    async def delete(self, user_id: int, address_id: int, origin: Origin, check: Callable[[int], None]) -> None:
+        """Delete an address. `check` gets its revision, and may raise. Raises `Problem` `not_found`."""
+
+        async def body(txn: kvstore.Transaction) -> None:
+            stored = await self._stored(await txn.get(address_key(user_id, address_id)))
+            check(stored.revision)
+            txn.delete(address_key(user_id, address_id))
+            EVENTS.emit(txn, *of_address(events.ADDRESS_DELETED, user_id, address_id))
+            write(txn, await self._audit.puts(Action.ADDRESS_DELETED, origin, user_id, {"address": str(address_id)}))
+
+        await self._store.run_transaction(body)
+
+    async def _stored(self, record: kvstore.Record | None) -> StoredAddress:
+        if record is None:
+            raise Problem("not_found", "You have no such address")
+        return StoredAddress(
+            await personal_data(self._store, Service.USERS).decode(Address, record.value), record.mod_revision
+        )
+
+
+def new_address(address_id: int, given: AddressInput, created_ms: int) -> Address:
+    return Address(id=address_id, created_ms=created_ms, **msgspec.structs.asdict(given))

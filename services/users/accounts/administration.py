@@ -1,0 +1,217 @@
+"""Administration: staff find other people's accounts; admins change roles and block accounts.
+
+An admin's account cannot be blocked or erased. Another admin has to take the role away first, and the last admin keeps
+it. So there is always an admin who can sign in. A new role or a block ends all sessions of the account. The order
+service learns of that by an event, and the answer says whether it has (`orders_service.py`).
+
+Each change takes effect only while the session of the admin lasts. So an admin who has lost the role cannot make
+another one with a token from before.
+
+Anybody can register with any email. So more rights go only to an account whose email is confirmed: the owner of the
+mailbox has set the password, and everybody else was signed out at that moment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Annotated, Final
+
+import msgspec
+import structlog
+from msgspec import Meta
+
+import kvstore
+from services.shared.api.paging import Page, PageQuery, page_of
+from services.shared.auth.tokens import Role
+from services.shared.problems import Problem, parameter_problem
+from services.shared.store.audit_log import AuditLog, StaffRequest
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import read_keys, write
+from services.shared.store.sealing import Unreadable
+from services.users.accounts.accounts import move_role
+from services.users.audit_log import Action
+from services.users.authentication.credentials import Checked, Credentials, read_user, write_user
+from services.users.authentication.second_factor import SecondFactors
+from services.users.authentication.sessions import Sessions, check_session
+from services.users.email_index import find_account
+from services.users.records import (
+    NEWEST,
+    User,
+    roles_of,
+    user_key,
+    user_of_index,
+)
+
+# The roles, from the fewest rights to the most.
+_BY_RIGHTS: Final = (Role.CUSTOMER, Role.STAFF, Role.ADMIN)
+
+Emails = Annotated[str, Meta(min_length=1, max_length=254, description="Find the account with this email.")]
+
+log = structlog.get_logger("services.users")
+
+
+class UsersQuery(PageQuery, frozen=True):
+    """Filters of the list of accounts. Only one can be used at a time, because each has its own index."""
+
+    email: Emails | None = None
+    role: Role | None = None
+
+
+class Administration:
+    """Finds accounts, changes roles, and blocks accounts. Make one per process."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        credentials: Credentials,
+        factors: SecondFactors,
+        sessions: Sessions,
+        audit: AuditLog,
+    ) -> None:
+        self._credentials = credentials
+        self._factors = factors
+        self._store = store
+        self._sessions = sessions
+        self._audit = audit
+
+    async def page(self, query: UsersQuery) -> Page[User]:
+        """Return a page of accounts, newest first. Raises `Problem` `invalid_parameter`."""
+        if query.email is not None and query.role is not None:
+            raise parameter_problem("role", "not_combinable", "Filter by email or by role, not both")
+        if query.email is not None:
+            owner = await find_account(self._store, query.email)
+            return Page(await self._accounts([owner] if owner is not None else []), False, None)
+        page = await page_of(self._store, NEWEST if query.role is None else roles_of(query.role), query)
+        return page.showing(await self._accounts([user_of_index(record.key) for record in page.data]))
+
+    async def _accounts(self, ids: list[int]) -> list[User]:
+        """Return these accounts, without those that were erased meanwhile, and without damaged ones."""
+        values = [record.value for record in await read_keys(self._store, map(user_key, ids)) if record is not None]
+        try:
+            users = await personal_data(self._store, Service.USERS).decode_all(User, values)
+        except (msgspec.DecodeError, UnicodeDecodeError, Unreadable):
+            if half := len(ids) // 2:
+                return await self._accounts(ids[:half]) + await self._accounts(ids[half:])
+            log.error("a damaged record is left out", record=user_key(ids[0]).decode())
+            return []
+        return [user for user in users if user.email]
+
+    async def change_role(self, user_id: int, role: Role, password: str, by: StaffRequest) -> User:
+        """Give an account another role, and end its sessions. Raises `Problem`: `not_found`, `last_admin`,
+        `email_not_confirmed`, or `account_blocked` if a blocked account would become an admin's. `password` is the
+        admin's own: see `_confirm`."""
+        checked = await self._confirm(by, password)
+
+        async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
+            await self._check_confirmed(txn, by, checked)
+            before = (await read_user(self._store, txn, user_id)).user
+            if before.role is role:
+                return before, []
+            if before.is_blocked and role is Role.ADMIN:
+                raise Problem("account_blocked", "Unblock it first")
+            if _BY_RIGHTS.index(role) > _BY_RIGHTS.index(before.role) and not before.is_email_confirmed:
+                detail = "Ask the owner of the mailbox to set a new password by mail. Then give the role"
+                raise Problem("email_not_confirmed", detail)
+            user = await move_role(txn, before, role)
+            await write_user(self._store, txn, user)
+            details = {"from": before.role.value, "to": role.value}
+            await self._record(txn, by, Action.ROLE_CHANGED, user_id, details)
+            return user, await self._sessions.secure(txn, user_id)
+
+        return self._done(await self._store.run_transaction(body))
+
+    async def reset_second_factor(self, user_id: int, password: str, by: StaffRequest) -> User:
+        """Remove the second factor of somebody else's account, and end its sessions. Raises `Problem`: `not_found`,
+        `own_account`, and those of `_confirm`."""
+        if user_id == by.user_id:
+            raise Problem("own_account", "Ask another admin, or enrol again with a recovery code")
+        checked = await self._confirm(by, password)
+
+        async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
+            await self._check_confirmed(txn, by, checked)
+            return await self._factors.reset(txn, user_id, by.origin, by.user_id, by.target)
+
+        return self._done(await self._store.run_transaction(body))
+
+    async def block(self, user_id: int, reason: str, by: StaffRequest) -> User:
+        """Block an account, and end its sessions. Raises `Problem`: `not_found`, `admin_account`."""
+
+        async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
+            await check_session(txn, by.user_id, by.session_id)
+            before = (await read_user(self._store, txn, user_id)).user
+            if before.role is Role.ADMIN:
+                raise Problem("admin_account", "Take the role away first")
+            user = msgspec.structs.replace(before, is_blocked=True, blocked_reason=reason)
+            if user == before:
+                return before, []
+            await write_user(self._store, txn, user)
+            await self._record(txn, by, Action.BLOCKED, user_id)
+            return user, await self._sessions.secure(txn, user_id)
+
+        return self._done(await self._store.run_transaction(body))
+
+    async def unblock(self, user_id: int, by: StaffRequest) -> User:
+        """Unblock an account. Raises `Problem` `not_found`."""
+
+        async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
+            await check_session(txn, by.user_id, by.session_id)
+            before = (await read_user(self._store, txn, user_id)).user
+            user = msgspec.structs.replace(before, is_blocked=False, blocked_reason="")
+            if user != before:
+                await write_user(self._store, txn, user)
+                await self._record(txn, by, Action.UNBLOCKED, user_id)
+            return user, []
+
+        return self._done(await self._store.run_transaction(body))
+
+    async def end_sessions(self, user_id: int, by: StaffRequest) -> int:
+        """End all sessions of a user. Returns how many there were. Raises `Problem` `not_found`."""
+
+        async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
+            await check_session(txn, by.user_id, by.session_id)
+            user = (await read_user(self._store, txn, user_id)).user
+            ended = await self._sessions.secure(txn, user_id)
+            await self._record(txn, by, Action.SESSIONS_ENDED, user_id, {"count": str(len(ended))})
+            return user, ended
+
+        changed = await self._store.run_transaction(body)
+        self._done(changed)
+        return len(changed[1])
+
+    async def confirmed(self, by: StaffRequest, password: str) -> Callable[[kvstore.Transaction], Awaitable[None]]:
+        """Check the admin's password, and return the check for the transaction. Raises what `_confirm` raises."""
+        return partial(self._check_confirmed, by=by, checked=await self._confirm(by, password))
+
+    async def _confirm(self, by: StaffRequest, password: str) -> Checked:
+        """Check the admin's password. So a stolen session cannot give its thief lasting rights. Raises `Problem`:
+        `wrong_password`, `sign_in_throttled`, `invalid_token`."""
+        async with self._store.transaction() as txn:  # an ended session must not be able to try passwords
+            await check_session(txn, by.user_id, by.session_id)
+        return await self._credentials.confirm(by.user_id, password, by.origin, "/password")
+
+    async def _check_confirmed(self, txn: kvstore.Transaction, by: StaffRequest, checked: Checked) -> None:
+        """Let `txn` succeed only while the admin's session lasts. A new password would have ended it."""
+        await check_session(txn, by.user_id, by.session_id)
+        if checked.pair is not None:
+            txn.delete(checked.pair.key)
+
+    async def _record(
+        self,
+        txn: kvstore.Transaction,
+        by: StaffRequest,
+        action: Action,
+        user_id: int,
+        details: dict[str, str] | None = None,
+    ) -> None:
+        """Write an entry in the audit log within `txn`. The owner of the account can read it as well."""
+        write(
+            txn,
+            await self._audit.puts(action, by.origin, user_id, details, actor=by.user_id, target=by.target),
+        )
+
+    def _done(self, changed: tuple[User, list[str]]) -> User:
+        user, ended = changed
+        self._sessions.forget(ended)
+        return user

@@ -1,0 +1,251 @@
+"""Recovery by mail: users set a forgotten password anew, or change the email of their account.
+
+Anybody can ask for a new password, for any email. The answer is always 202, after the same reads and writes. Only the
+worker finds out later whether there is such an account. A mailed token is valid for half an hour, and only once. It
+ends early if the account is secured: see `sessions.py`.
+
+Somebody may register with another person's email, and know the password. When the owner of the mailbox sets a new
+password by mail, everybody else loses the account. From then on, its email counts as confirmed.
+
+A new email is confirmed by somebody who can read its mails, and who is also signed in. Otherwise the account would
+belong to a stranger if its owner mistypes the new email.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+import kvstore
+from services.contracts.email_addresses import checked_email, normalise_email
+from services.shared.auth.tokens import Caller
+from services.shared.problems import Problem, field_problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.ids import parse_id
+from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import revision_of, write
+from services.users.accounts.accounts import Accounts
+from services.users.audit_log import Action
+from services.users.authentication.credentials import (
+    Credentials,
+    learn_address,
+    read_user,
+    stored_user,
+    write_user,
+    wrong_password,
+)
+from services.users.authentication.passwords import Passwords
+from services.users.authentication.sessions import Sessions, check_session
+from services.users.email_index import email_key, find_account, owner_of, remove_email
+from services.users.email_jobs import (
+    CONFIRM_EMAIL,
+    OTHER_EMAIL_KEPT_S,
+    RESET,
+    VERIFY_EMAIL,
+    ask_for_mail,
+    mail_job,
+    notice_to_former_email,
+    split_token,
+)
+from services.users.records import (
+    NOBODY,
+    EmailChange,
+    MailedToken,
+    User,
+    email_change_key,
+    mailed_key,
+    secured_key,
+    user_key,
+)
+from services.users.throttle import (
+    MAIL_ACCOUNT,
+    MAIL_ADDRESS,
+    SIGN_IN_PAIR,
+    AttemptCounter,
+    Throttle,
+    account_name,
+    address_name,
+    mailbox_name,
+    reset_name,
+)
+
+_LEASE_FILLS_S: Final = 1800.0
+
+
+class Recovery:
+    """Sends tokens by mail, and carries out what they allow. Make one per process."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        passwords: Passwords,
+        credentials: Credentials,
+        accounts: Accounts,
+        sessions: Sessions,
+        throttle: Throttle,
+        audit: AuditLog,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._store = store
+        self._passwords = passwords
+        self._credentials = credentials
+        self._accounts = accounts
+        self._sessions = sessions
+        self._throttle = throttle
+        self._audit = audit
+        self._clock_ms = clock_ms
+        self._lease = SharedLease(store, OTHER_EMAIL_KEPT_S, _LEASE_FILLS_S)
+
+    # --- a new password -----------------------------------------------------------------------------------------------
+
+    async def ask_for_reset(self, email: str, origin: Origin) -> None:
+        """Ask a worker to mail a token for a new password. Raises `Problem` `mail_throttled`, also for an unknown
+        email."""
+        await self._throttle_mail(origin, await reset_name(self._store, email))
+        user_id = await find_account(self._store, email) or NOBODY
+        secured = revision_of(await self._store.get(secured_key(user_id)))
+        puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)
+        await self._store.txn(success=[mail_job(RESET, user_id, secured=secured), *puts])
+
+    async def reset(self, token: str, new: str, origin: Origin) -> None:
+        """Set a new password, and end all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
+        user_id, key = _place_of(token)
+        # Check the token before the password is hashed. Hashing takes 25 ms, and must not be free for invented tokens.
+        async with self._store.transaction() as reading:
+            await self._check_token(reading, user_id, key, RESET)
+            owner = await self._user(reading, user_id)
+        password_hash = await self._passwords.hash_new(new, owner.email)
+
+        async def body(txn: kvstore.Transaction) -> list[str]:
+            await self._check_token(txn, user_id, key, RESET)
+            user = msgspec.structs.replace(
+                await self._user(txn, user_id), is_email_confirmed=True, is_email_verified=True
+            )
+            await learn_address(self._store, txn, user_id, origin)
+            address = await address_name(self._store, origin.address)
+            if address is not None:
+                name = await account_name(self._store, normalise_email(user.email))
+                txn.delete(AttemptCounter(SIGN_IN_PAIR, f"{name}/{address}").key)
+            return await self._accounts.set_password(txn, user, password_hash, Action.PASSWORD_RESET, origin)
+
+        self._sessions.forget(await self._store.run_transaction(body))
+
+    # --- another email ------------------------------------------------------------------------------------------------
+
+    async def ask_for_email(self, user_id: int, password: str, email: str, origin: Origin) -> None:
+        """Ask a worker to mail a token to the new address. Replaces an earlier change that is not confirmed. Raises
+        `Problem`: `wrong_password`, `sign_in_throttled`, `mail_throttled`, `invalid_body`."""
+        email = checked_email(email)
+        checked = await self._credentials.confirm(user_id, password, origin, "/password")
+        # Count mails by sender and by receiver. The counter for the receiver is not the one for password resets,
+        # because the owner of that address cannot use this mail to get into an account.
+        mailbox = await mailbox_name(self._store, email)
+        await self._throttle_mail(origin, f"user-{user_id}", f"to-{mailbox}")
+
+        async def body(txn: kvstore.Transaction) -> None:
+            if not self._credentials.still_holds(txn, checked, await read_user(self._store, txn, user_id)):
+                raise wrong_password("/password")
+            change = EmailChange(email, self._clock_ms())
+            value = await personal_data(self._store, Service.USERS).encode(change, user_id)
+            txn.put(email_change_key(user_id), value, lease=await self._lease.take())
+            ask_for_mail(txn, CONFIRM_EMAIL, user_id, secured=revision_of(await txn.get(secured_key(user_id))))
+            write(txn, await self._audit.puts(Action.EMAIL_CHANGE_REQUESTED, origin, user_id))
+
+        await self._store.run_transaction(body)
+
+    async def ask_for_verification(self, user_id: int, origin: Origin) -> None:
+        """Ask a worker to mail a token to the account's email. Raises `Problem`: `mail_throttled`, `not_found`."""
+        async with self._store.transaction() as reading:
+            user = (await read_user(self._store, reading, user_id)).user
+            secured = revision_of(await reading.get(secured_key(user_id)))
+        mailbox = await mailbox_name(self._store, user.email)
+        await self._throttle_mail(origin, f"to-{mailbox}")
+        await self._store.txn(success=[mail_job(VERIFY_EMAIL, user_id, secured)])
+
+    async def confirm_email(self, caller: Caller, token: str, origin: Origin) -> None:
+        """Change the caller's email to the address that received the token, and secure the account. A token that was
+        sent to the present email only verifies it. Raises `Problem`: `invalid_mail_token`, `email_taken`."""
+        user_id, key = _place_of(token)
+        if user_id != caller.user_id:
+            raise _invalid()
+
+        async def body(txn: kvstore.Transaction) -> list[str]:
+            await check_session(txn, user_id, caller.session_id)
+            mailed = await self._check_token(txn, user_id, key, CONFIRM_EMAIL, VERIFY_EMAIL)
+            user = await self._user(txn, user_id)
+            if mailed.purpose == VERIFY_EMAIL:
+                if mailed.email != user.email:
+                    raise _invalid()
+                txn.delete(key)
+                await write_user(self._store, txn, msgspec.structs.replace(user, is_email_verified=True))
+                return []
+            personal, waiting = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
+            if waiting is None or (await personal.decode(EmailChange, waiting.value)).email != mailed.email:
+                raise _invalid()
+            before, after = [await email_key(self._store, one) for one in (user.email, mailed.email)]
+            if await owner_of(txn, after) not in (None, user_id):
+                raise Problem("email_taken", "Sign in to that account, or choose another email")
+            await remove_email(txn, before, user_id)
+            txn.put(after, b"%d" % user_id)
+            await write_user(
+                self._store,
+                txn,
+                msgspec.structs.replace(user, email=mailed.email, is_email_confirmed=False, is_email_verified=True),
+            )
+            former = await personal.encode(EmailChange(user.email, self._clock_ms()), user_id)
+            write(txn, notice_to_former_email(user_id, former, await self._lease.take()))
+            write(txn, await self._audit.puts(Action.EMAIL_CHANGED, origin, user_id))
+            return await self._sessions.secure(txn, user_id, caller.session_id)
+
+        self._sessions.forget(await self._store.run_transaction(body))
+
+    # --- inside -------------------------------------------------------------------------------------------------------
+
+    async def _throttle_mail(self, origin: Origin, *accounts: str) -> None:
+        address = await address_name(self._store, origin.address)
+        counts = [AttemptCounter(MAIL_ACCOUNT, whom) for whom in accounts]
+        counts += [AttemptCounter(MAIL_ADDRESS, address)] if address else []
+        await self._throttle.count_attempt("mail_throttled", counts)
+
+    async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> MailedToken:
+        """Return the mailed token at `key`. Raises `Problem` `invalid_mail_token`, also if the account was secured
+        after somebody had asked for the mail."""
+        record = await txn.get(key)
+        mailed = (
+            await personal_data(self._store, Service.USERS).decode(MailedToken, record.value)
+            if record is not None
+            else None
+        )
+        if mailed is None or mailed.purpose not in purposes or self._clock_ms() >= mailed.expires_ms:
+            raise _invalid()
+        if mailed.secured != revision_of(await txn.get(secured_key(user_id))):
+            raise _invalid()
+        return mailed
+
+    async def _user(self, txn: kvstore.Transaction, user_id: int) -> User:
+        stored = await stored_user(self._store, await txn.get(user_key(user_id)))
+        if stored is None:
+            raise _invalid()
+        return stored.user
+
+
+def _place_of(token: str) -> tuple[int, bytes]:
+    user, token_hash = split_token(token)
+    user_id = parse_id(user) if user else None
+    if user_id is None:
+        raise _invalid()
+    return user_id, mailed_key(user_id, token_hash)
+
+
+def _invalid() -> Problem:
+    return field_problem(
+        "/token",
+        "invalid_mail_token",
+        "Ask for a new mail. This token was used, is older than half an hour, belongs to another account, or was never "
+        "valid",
+        problem="invalid_mail_token",
+    )

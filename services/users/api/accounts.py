@@ -1,0 +1,233 @@
+"""Endpoints for accounts: registration, and everything that users do with their own account."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from aiohttp import web
+
+from services.contracts.addresses import AddressInput
+from services.contracts.users import AccountBody, AddressBody, ErasureBody, SessionBody
+from services.shared.api.endpoints import Access, Call, Condition, delete, get, patch, post, put
+from services.shared.api.etags import check_match, etag, tagged_response
+from services.shared.api.paging import Page, PageQuery
+from services.shared.http.client_addresses import origin_of
+from services.shared.http.responses import NOTES, json_response
+from services.shared.problems import Problem, field_problem
+from services.shared.store.ids import Id
+from services.shared.store.records import body_of
+from services.users.api.bodies import (
+    AcceptedBody,
+    EmailInput,
+    ErasureInput,
+    PasswordInput,
+    ProfileInput,
+    Registration,
+    UserBody,
+)
+from services.users.api.sessions import session_answer
+from services.users.audit_log import ActivityBody, read_activity
+from services.users.authentication.credentials import no_account
+from services.users.erasure.erasure import ExportBody
+from services.users.records import encode
+from services.users.service import UserService
+
+_PASSWORD_PROBLEMS = ("wrong_password", "sign_in_throttled", "not_found")
+
+
+class AccountApi:
+    def __init__(self, service: UserService) -> None:
+        self._accounts = service.accounts
+        self._audit = service.audit
+
+    @post(
+        "/v1/users",
+        {201: AccountBody},
+        reads_token=False,
+        problems=("email_taken", "common_password", "registration_throttled"),
+    )
+    async def register(self, call: Call, body: Registration) -> web.Response:
+        """Register an account
+
+        The new account is a customer's. Sign in with `POST /v1/sessions`. The service ignores an Authorization header.
+        """
+        origin = origin_of(call.request)
+        user = await self._accounts.register(
+            body.email, body.password, body.name, body.age, origin, language=body.language
+        )
+        call.request[NOTES].caller_id = user.id
+        return json_response(encode(body_of(AccountBody, user)), 201, {"Location": f"/user/{user.id}"})
+
+    @get("/user/{id}", {200: UserBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_user(self, call: Call, id: Id) -> web.Response:
+        """Read a user
+
+        Users can read themselves, and staff can read everybody. For others the answer is 404.
+        """
+        stored = await self._accounts.read(id) if call.caller.user_id == id or call.caller.is_staff else None
+        if stored is None:
+            raise Problem("not_found", "There is no such user, or you may not read it")
+        user = stored.user
+        if call.caller.user_id != id:
+            await self._audit.record_view(call.staff, id)
+        return tagged_response(call.request, encode(UserBody(user.id, user.name, user.age)), stored.revision)
+
+
+class MyAccountApi:
+    def __init__(self, service: UserService) -> None:
+        self._accounts = service.accounts
+        self._recovery = service.recovery
+        self._postal = service.postal
+        self._keys = service.keys
+        self._log = service.log
+        self._erasure = service.erasure
+        self._list = service.erased_list
+        self._orders = service.orders
+
+    @get("/v1/users/me", {200: AccountBody, 304: None}, access=Access.SIGNED_IN, problems=("not_found",))
+    async def read_self(self, call: Call) -> web.Response:
+        """Read your account"""
+        stored = await self._accounts.read(call.caller.user_id)
+        if stored is None:
+            raise no_account()
+        return tagged_response(call.request, encode(body_of(AccountBody, stored.user)), stored.revision)
+
+    @patch(
+        "/v1/users/me",
+        {200: AccountBody},
+        access=Access.SIGNED_IN,
+        condition=Condition.REQUIRED,
+        problems=("not_found",),
+    )
+    async def change_self(self, call: Call, body: ProfileInput) -> web.Response:
+        """Change your name, age or language
+
+        The email and the password have their own endpoints.
+        """
+        if body.name is None and body.age is None and body.language is None:
+            raise field_problem("", "missing", "There is nothing to change: send name, age or language")
+        user_id = call.caller.user_id
+        check = partial(check_match, call.request)
+        stored = await self._accounts.change_profile(
+            user_id, body.name, body.age, origin_of(call.request), check, body.language
+        )
+        return json_response(encode(body_of(AccountBody, stored.user)), headers={"ETag": etag(stored.revision)})
+
+    @post(
+        "/v1/users/me/password",
+        {200: SessionBody},
+        access=Access.SIGNED_IN,
+        problems=(*_PASSWORD_PROBLEMS, "common_password"),
+    )
+    async def change_password(self, call: Call, body: PasswordInput) -> web.Response:
+        """Change your password
+
+        All sessions end, also this one, because somebody may have a copy of its tokens. Go on with the new session in
+        the answer. If the answer is lost, sign in with the new password.
+        """
+        origin = origin_of(call.request)
+        granted = await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)
+        return await session_answer(call, self._keys, granted, 200)
+
+    @post(
+        "/v1/users/me/email",
+        {202: AcceptedBody},
+        access=Access.SIGNED_IN,
+        problems=(*_PASSWORD_PROBLEMS, "mail_throttled"),
+    )
+    async def change_email(self, call: Call, body: EmailInput) -> web.Response:
+        """Change your email
+
+        The service mails a token to the new address. The email changes when you send this token to
+        `POST /v1/email-confirmations`. If you end your sessions or change your password before that, the token is no
+        longer valid.
+        """
+        origin = origin_of(call.request)
+        await self._recovery.ask_for_email(call.caller.user_id, body.password, body.email, origin)
+        return json_response(encode(AcceptedBody()), 202)
+
+    @get("/v1/users/me/activity", {200: Page[ActivityBody]}, access=Access.SIGNED_IN)
+    async def read_activity(self, call: Call, query: PageQuery) -> web.Response:
+        """Read what happened to your account
+
+        Sign-ins, changes, and actions of staff, newest first. Entries are kept for 180 days.
+        """
+        return json_response(encode(await read_activity(self._log, query, call.caller.user_id)))
+
+    @get("/v1/users/me/export", {200: ExportBody}, access=Access.SIGNED_IN, problems=("not_found",))
+    async def export_self(self, call: Call) -> web.Response:
+        """Export all data that this service holds about you"""
+        call.count_change(call.caller.user_id, call.caller.role)  # the audit log has an entry for each export
+        exported = await self._erasure.export(call.caller.user_id, origin_of(call.request))
+        headers = {"Content-Disposition": 'attachment; filename="account.json"'}
+        return json_response(encode(exported), headers=headers)
+
+    @post(
+        "/v1/users/me/erasure",
+        {200: ErasureBody},
+        access=Access.SIGNED_IN,
+        problems=(*_PASSWORD_PROBLEMS, "admin_account"),
+    )
+    async def erase_self(self, call: Call, body: ErasureInput) -> web.Response:
+        """Erase your account
+
+        The account is erased at once, and within ten seconds its access tokens are refused. Orders stay, but no longer
+        contain your name. An unfinished order keeps its delivery address until it has arrived or ended. A paid order
+        keeps it hidden for 180 days after the delivery, as a proof against claims.
+
+        If the order service is away, `orders_acknowledged` is false. It is told as soon as it is back.
+        """
+        erased = await self._erasure.erase(call.caller.user_id, body.password, origin_of(call.request))
+        if self._list is not None:
+            await self._list.add(users=[erased.id])
+        return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
+
+    @get("/v1/users/me/addresses", {200: Page[AddressBody]}, access=Access.SIGNED_IN)
+    async def list_addresses(self, call: Call, query: PageQuery) -> web.Response:
+        """List your postal addresses"""
+        return json_response(encode(await self._postal.page(call.caller.user_id, query)))
+
+    @post(
+        "/v1/users/me/addresses",
+        {201: AddressBody},
+        access=Access.SIGNED_IN,
+        problems=("too_many_addresses", "not_found", "unusable_value"),
+    )
+    async def add_address(self, call: Call, body: AddressInput) -> web.Response:
+        """Add a postal address"""
+        address = await self._postal.add(call.caller.user_id, body, origin_of(call.request))
+        location = f"/v1/users/me/addresses/{address.id}"
+        return json_response(encode(body_of(AddressBody, address)), 201, {"Location": location})
+
+    @get("/v1/users/me/addresses/{id}", {200: AddressBody, 304: None}, access=Access.SIGNED_IN)
+    async def read_address(self, call: Call, id: Id) -> web.Response:
+        """Read a postal address"""
+        stored = await self._postal.read(call.caller.user_id, id)
+        return tagged_response(call.request, encode(body_of(AddressBody, stored.address)), stored.revision)
+
+    @put(
+        "/v1/users/me/addresses/{id}",
+        {200: AddressBody},
+        access=Access.SIGNED_IN,
+        condition=Condition.REQUIRED,
+        problems=("unusable_value",),
+    )
+    async def change_address(self, call: Call, id: Id, body: AddressInput) -> web.Response:
+        """Replace a postal address"""
+        user_id = call.caller.user_id
+        check = partial(check_match, call.request)
+        address = await self._postal.change(user_id, id, body, origin_of(call.request), check)
+        return json_response(encode(body_of(AddressBody, address)))
+
+    @delete(
+        "/v1/users/me/addresses/{id}",
+        {204: None},
+        access=Access.SIGNED_IN,
+        condition=Condition.OFFERED,
+    )
+    async def delete_address(self, call: Call, id: Id) -> web.Response:
+        """Delete a postal address"""
+        user_id = call.caller.user_id
+        check = partial(check_match, call.request)
+        await self._postal.delete(user_id, id, origin_of(call.request), check)
+        return web.Response(status=204)

@@ -1,0 +1,198 @@
+"""Endpoints for administration: staff may read accounts, admins may also change them."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+import msgspec
+from aiohttp import web
+
+from services.contracts.users import (
+    ERASED_CONTACTS_PATH,
+    AccountForStaffBody,
+    ChangedAccountBody,
+    ErasedContacts,
+    ErasureBody,
+)
+from services.shared.api.endpoints import Access, Call, delete, get, post, put
+from services.shared.api.etags import tagged_response
+from services.shared.api.paging import Page, PageQuery
+from services.shared.events.signatures import BadSignature, verify
+from services.shared.http.in_flight import read_body
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem
+from services.shared.store.ids import Id
+from services.shared.store.records import body_of
+from services.users.accounts.administration import UsersQuery
+from services.users.api.bodies import AdminsPassword, BlockInput, EndedBody, GuestErasureInput, RoleInput
+from services.users.authentication.credentials import no_account
+from services.users.erasure.erasure import ExportBody
+from services.users.records import User, encode
+from services.users.service import UserService
+
+
+class AdminApi:
+    def __init__(self, service: UserService, orders_secrets: Callable[[], Sequence[str]]) -> None:
+        self._orders_secrets = orders_secrets
+        self._list = service.erased_list
+        self._accounts = service.accounts
+        self._administration = service.administration
+        self._audit = service.audit
+        self._erasure = service.erasure
+        self._orders = service.orders
+
+    @get("/v1/users", {200: Page[AccountForStaffBody]}, access=Access.STAFF)
+    async def list_users(self, call: Call, query: UsersQuery) -> web.Response:
+        """List accounts
+
+        Newest first. With `email`, the page has the one account with this email, or none.
+        """
+        page = await self._administration.page(query)
+        await self._audit.record_view(call.staff, *(user.id for user in page.data))
+        return json_response(encode(page.showing(body_of(AccountForStaffBody, user) for user in page.data)))
+
+    @get("/v1/users/{id}", {200: AccountForStaffBody, 304: None}, access=Access.STAFF)
+    async def read_account(self, call: Call, id: Id) -> web.Response:
+        """Read an account"""
+        stored = await self._accounts.read(id)
+        if stored is None:
+            raise no_account()
+        await self._audit.record_view(call.staff, id)
+        return tagged_response(call.request, encode(body_of(AccountForStaffBody, stored.user)), stored.revision)
+
+    @put(
+        "/v1/users/{id}/role",
+        {200: ChangedAccountBody},
+        access=Access.ADMIN,
+        problems=("last_admin", "account_blocked", "email_not_confirmed", "wrong_password", "sign_in_throttled"),
+    )
+    async def change_role(self, call: Call, id: Id, body: RoleInput) -> web.Response:
+        """Give an account a role
+
+        All sessions of the account end. Once `orders_acknowledged` is true, the old role can change nothing at the
+        order service either. The last admin cannot lose the role.
+
+        To give somebody more rights, their email must be confirmed: they have set their password with a token from a
+        mail. Otherwise a stranger may have registered with their email, and would get the rights.
+        """
+        return await self._changed(await self._administration.change_role(id, body.role, body.password, call.staff))
+
+    @post(
+        "/v1/users/{id}/second-factor-reset",
+        {200: ChangedAccountBody},
+        access=Access.ADMIN,
+        problems=("own_account", "wrong_password", "sign_in_throttled"),
+    )
+    async def reset_second_factor(self, call: Call, id: Id, body: AdminsPassword) -> web.Response:
+        """Reset somebody's second factor
+
+        This is for staff who have lost their phone and their recovery codes. Make sure first that the owner is asking:
+        whoever knows the password can enrol the next one. All sessions of the account end.
+        """
+        return await self._changed(await self._administration.reset_second_factor(id, body.password, call.staff))
+
+    @put("/v1/users/{id}/block", {200: ChangedAccountBody}, access=Access.ADMIN, problems=("admin_account",))
+    async def block(self, call: Call, id: Id, body: BlockInput) -> web.Response:
+        """Block an account
+
+        All its sessions end, and its owner can no longer sign in. Staff see the reason. The owner sees it in the data
+        export.
+        """
+        return await self._changed(await self._administration.block(id, body.reason, call.staff))
+
+    @delete("/v1/users/{id}/block", {200: AccountForStaffBody}, access=Access.ADMIN)
+    async def unblock(self, call: Call, id: Id) -> web.Response:
+        """Unblock an account"""
+        return json_response(encode(body_of(AccountForStaffBody, await self._administration.unblock(id, call.staff))))
+
+    @delete("/v1/users/{id}/sessions", {200: EndedBody}, access=Access.ADMIN)
+    async def end_sessions_of(self, call: Call, id: Id) -> web.Response:
+        """End all sessions of a user"""
+        ended = await self._administration.end_sessions(id, call.staff)
+        return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
+
+    @get("/v1/users/{id}/export", {200: ExportBody}, access=Access.ADMIN)
+    async def export_account(self, call: Call, id: Id) -> web.Response:
+        """Export all data that this service holds about somebody
+
+        This is for a customer who asks the shop. The owner of the account sees it in their activity.
+        """
+        return json_response(encode(await self._erasure.export(id, call.staff.origin, call.staff)))
+
+    @post(
+        "/v1/users/{id}/erasure",
+        {200: ErasureBody},
+        access=Access.ADMIN,
+        problems=("admin_account", "wrong_password", "sign_in_throttled"),
+    )
+    async def erase_account(self, call: Call, id: Id, body: AdminsPassword) -> web.Response:
+        """Erase somebody's account
+
+        This works like `POST /v1/users/me/erasure`, and cannot be undone. Make sure first that the owner is asking.
+        """
+        check = await self._administration.confirmed(call.staff, body.password)
+        erased = await self._erasure.erase_for(id, call.staff, check)
+        if self._list is not None:
+            await self._list.add(users=[id])
+        return json_response(encode(body_of(ErasureBody, erased, orders_acknowledged=await self._orders.catches_up())))
+
+    @post("/v1/guest-erasures", {204: None}, access=Access.ADMIN, problems=("wrong_password", "sign_in_throttled"))
+    async def erase_guest(self, call: Call, body: GuestErasureInput) -> web.Response:
+        """Erase the personal data in the orders of a guest
+
+        This cannot be undone, not even by a restore. The order service does it in the background, as for an erased
+        account. It ignores an id that is not that of a guest's order. It does no harm to repeat the request.
+        """
+        check = await self._administration.confirmed(call.staff, body.password)
+        await self._erasure.erase_guest(body.order_ids, call.staff, check)
+        if self._list is not None:
+            await self._list.add(orders=body.order_ids)
+        return web.Response(status=204)
+
+    @post(
+        ERASED_CONTACTS_PATH,
+        {204: None},
+        reads_token=False,
+        signed=True,
+        problems=("invalid_webhook", "invalid_body", "body_timeout", "body_too_large"),
+    )
+    async def note_erased_contacts(self, call: Call) -> web.Response:
+        """Note orders that have lost their contact in an erasure
+
+        Only for the order service: the request must have its signature. After a restore, it is told of these orders
+        again. It does no harm to repeat the request.
+        """
+        body = await read_body(call.request)
+        try:
+            verify(call.request.headers, self._orders_secrets(), body, time.time())
+            order_ids = msgspec.json.decode(body, type=ErasedContacts).order_ids
+        except BadSignature as error:
+            raise Problem("invalid_webhook", str(error)) from None
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            raise Problem("invalid_body", "This is not a list of orders") from None
+        await self._erasure.note_contacts(order_ids)
+        if self._list is not None:
+            await self._list.add(contacts=order_ids)
+        return web.Response(status=204)
+
+    @get("/v1/erasures/{id}", {200: ErasureBody}, access=Access.ADMIN)
+    async def read_erasure(self, call: Call, id: Id) -> web.Response:
+        """Read how far the erasure of an account is
+
+        `id` is that of the account.
+        """
+        return json_response(encode(await self._orders.erasure(id)))
+
+    @get("/v1/waiting-erasures", {200: Page[ErasureBody]}, access=Access.ADMIN)
+    async def list_waiting_erasures(self, call: Call, query: PageQuery) -> web.Response:
+        """List the erasures that the order service has not acknowledged
+
+        Oldest first. A page may have fewer erasures than `limit`, or none, though more follow. Continue while there is
+        a `next_cursor`.
+        """
+        return json_response(encode(await self._orders.waiting_erasures(query)))
+
+    async def _changed(self, user: User) -> web.Response:
+        body = body_of(ChangedAccountBody, user, orders_acknowledged=await self._orders.catches_up())
+        return json_response(encode(body))

@@ -1,0 +1,159 @@
+"""Bodies of the user service's HTTP requests and answers."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, ClassVar
+
+from msgspec import Meta, Struct
+
+from services.contracts.email_addresses import EMAIL_SCHEMA
+from services.contracts.users import GUEST_ORDERS_MAX
+from services.shared.auth.tokens import Role
+from services.shared.http.bodies import Name, RequestBody, Text
+from services.shared.store.ids import Id
+from services.users.authentication.passwords import PASSWORD_CHARS_MAX, PASSWORD_CHARS_MIN
+from services.users.authentication.sessions import REFRESH_TOKEN_CHARS_MAX
+from services.users.email_jobs import TOKEN_CHARS_MAX
+
+# This is an approximation for the API document. `checked_email` decides which emails are valid.
+Email = Annotated[str, Meta(min_length=3, max_length=254, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)]
+NewPassword = Annotated[
+    str,
+    Meta(
+        min_length=PASSWORD_CHARS_MIN,
+        max_length=PASSWORD_CHARS_MAX,
+        description="Passwords that are easy to guess are refused, such as `Password1!` or the email itself.",
+        examples=["correct horse battery staple"],
+    ),
+]
+# The rules for new passwords do not apply here: a password that breaks them is wrong, but not malformed.
+GivenPassword = Annotated[str, Meta(max_length=1000, examples=["correct horse battery staple"])]
+Code = Annotated[
+    str, Meta(max_length=40, description="The code of your authenticator app, or a recovery code.", examples=["123456"])
+]
+GivenEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
+PersonName = Annotated[Name, Meta(examples=["Ada"])]
+Age = Annotated[int, Meta(ge=0, le=150, description="0 if it is not known. Nothing depends on it.", examples=[36])]
+Language = Annotated[
+    str, Meta(pattern=r"\A[a-z]{2,3}(-[A-Za-z0-9]{2,8}){0,2}\Z", description="For your mails.", examples=["en"])
+]
+MailToken = Annotated[str, Meta(min_length=1, max_length=TOKEN_CHARS_MAX, description="The token from the mail.")]
+
+
+class Registration(RequestBody, frozen=True):
+    email: Email
+    password: NewPassword
+    name: PersonName
+    age: Age = 0
+    language: Language = "en"
+
+
+class Credentials(RequestBody, frozen=True):
+    email: GivenEmail
+    password: GivenPassword
+    code: Code | None = None
+
+
+class EnrolmentInput(RequestBody, frozen=True):
+    """`code` is one of the present second factor, if the account has one."""
+
+    password: GivenPassword
+    code: Code | None = None
+
+
+class CodeInput(RequestBody, frozen=True):
+    code: Code
+
+
+class RefreshInput(RequestBody, frozen=True):
+    refresh_token: Annotated[
+        str, Meta(min_length=1, max_length=REFRESH_TOKEN_CHARS_MAX, description="Your newest refresh token.")
+    ]
+
+
+class ProfileInput(RequestBody, frozen=True):
+    """Fields that are null or left out do not change."""
+
+    schema_adds: ClassVar[dict[str, Any]] = {
+        "anyOf": [
+            {"required": ["name"], "properties": {"name": {"type": "string"}}},
+            {"required": ["age"], "properties": {"age": {"type": "integer"}}},
+            {"required": ["language"], "properties": {"language": {"type": "string"}}},
+        ]
+    }
+
+    name: PersonName | None = None
+    age: Age | None = None
+    language: Language | None = None
+
+
+class PasswordInput(RequestBody, frozen=True):
+    old_password: GivenPassword
+    new_password: NewPassword
+
+
+class ResetRequest(RequestBody, frozen=True):
+    email: GivenEmail
+
+
+class ResetInput(RequestBody, frozen=True):
+    """The token is in the body and not in the path, because paths are logged."""
+
+    token: MailToken
+    password: NewPassword
+
+
+class EmailInput(RequestBody, frozen=True):
+    password: GivenPassword
+    email: Email
+
+
+class EmailConfirmation(RequestBody, frozen=True):
+    token: MailToken
+
+
+class ErasureInput(RequestBody, frozen=True):
+    password: GivenPassword
+
+
+class GuestErasureInput(RequestBody, frozen=True):
+    """`password` is your own."""
+
+    password: GivenPassword
+    order_ids: Annotated[list[Id], Meta(min_length=1, max_length=GUEST_ORDERS_MAX)]
+
+
+class AdminsPassword(RequestBody, frozen=True):
+    """`password` is your own."""
+
+    password: GivenPassword
+
+
+class RoleInput(RequestBody, frozen=True):
+    """`password` is your own."""
+
+    role: Role
+    password: GivenPassword
+
+
+class BlockInput(RequestBody, frozen=True):
+    reason: Text
+
+
+class UserBody(Struct, frozen=True):
+    id: int
+    name: str
+    age: int
+
+
+class EndedBody(Struct, frozen=True):
+    """While `orders_acknowledged` is false, the order service may still accept the access tokens of the sessions."""
+
+    ended: int
+    orders_acknowledged: bool
+
+
+class AcceptedBody(Struct, frozen=True):
+    """The request was accepted. The answer does not tell whether a mail is sent."""
+
+    status: str = "accepted"

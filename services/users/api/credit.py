@@ -1,0 +1,109 @@
+"""Endpoints of store credit: its owner and staff read it, and only the order service moves it."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from prometheus_client import Counter
+
+from services.contracts.credit import (
+    REQUESTS_PATH,
+    CreditBody,
+    CreditEntryBody,
+    CreditRefusal,
+    CreditRequest,
+    CreditResult,
+    answer_id,
+)
+from services.shared.api.endpoints import Access, Call, get, post
+from services.shared.api.paging import Page, PageQuery
+from services.shared.events.signatures import BadSignature, sign, verify
+from services.shared.http.in_flight import read_body
+from services.shared.http.responses import json_response
+from services.shared.problems import Problem
+from services.shared.store.ids import Id
+from services.shared.store.records import encode
+from services.users.credit import LedgerClosed
+from services.users.service import UserService
+
+_CLOSED: Final = "closed"
+
+
+def stopped_metric() -> Counter:
+    """Return the metric of the requests that need a person. The caller registers it."""
+    meaning = "Requests for store credit that need a person: the ledger is closed, or a grant is above the daily_limit."
+    stopped = Counter("store_credit_stopped", meaning, ("reason",), registry=None)
+    for reason in (_CLOSED, CreditRefusal.DAILY_LIMIT):  # an alert sees the first one only if there was a 0 before
+        stopped.labels(reason)
+    return stopped
+
+
+class CreditApi:
+    def __init__(self, service: UserService, secrets: Callable[[], Sequence[str]]) -> None:
+        self._ledger = service.credit
+        self._audit = service.audit
+        self._secrets = secrets
+        self.stopped = stopped_metric()
+
+    @get("/v1/users/me/credit", {200: CreditBody}, access=Access.SIGNED_IN)
+    async def read_my_credit(self, call: Call) -> web.Response:
+        """Read your store credit"""
+        return json_response(encode(await self._ledger.balances(call.caller.user_id)))
+
+    @get("/v1/users/me/credit-entries", {200: Page[CreditEntryBody]}, access=Access.SIGNED_IN)
+    async def list_my_credit_entries(self, call: Call, query: PageQuery) -> web.Response:
+        """List the changes of your store credit, the newest first"""
+        return json_response(encode(await self._ledger.statement(call.caller.user_id, query)))
+
+    @get("/v1/users/{id}/credit", {200: CreditBody}, access=Access.STAFF)
+    async def read_credit(self, call: Call, id: Id) -> web.Response:
+        """Read the store credit of an account
+
+        This also works after the account was erased.
+        """
+        await self._audit.record_view(call.staff, id)
+        return json_response(encode(await self._ledger.balances(id)))
+
+    @get("/v1/users/{id}/credit-entries", {200: Page[CreditEntryBody]}, access=Access.ADMIN)
+    async def list_credit_entries(self, call: Call, id: Id, query: PageQuery) -> web.Response:
+        """List the changes of an account's store credit, the newest first"""
+        await self._audit.record_view(call.staff, id)
+        return json_response(encode(await self._ledger.statement(id, query)))
+
+    @post(
+        REQUESTS_PATH,
+        {200: CreditResult},
+        reads_token=False,
+        signed=True,
+        problems=("invalid_webhook", "invalid_body", "body_timeout", "body_too_large"),
+    )
+    async def move_credit(self, call: Call) -> web.Response:
+        """Hold, capture, release, refund or grant store credit
+
+        Only for the order service: the request must have its signature, and the answer is signed too. If a request
+        comes twice, the second one has no effect.
+        """
+        body, secrets = await read_body(call.request), self._secrets()
+        try:
+            request_id = verify(call.request.headers, secrets, body, time.time())
+            request = msgspec.json.decode(body, type=CreditRequest)
+        except BadSignature as error:
+            raise Problem("invalid_webhook", f"{error} [{error.code}]") from None
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            raise Problem("invalid_body", "This is not a request for store credit") from None
+        try:
+            answer = await self._ledger.answer(request)
+        except LedgerClosed:
+            self.stopped.labels(_CLOSED).inc()
+            detail = "Store credit is closed after a restore: run `python -m services reconcile-credit --apply`"
+            raise Problem("store_unavailable", detail) from None
+        if answer.refusal is CreditRefusal.DAILY_LIMIT:
+            self.stopped.labels(answer.refusal).inc()
+        result = encode(answer)
+        response = json_response(result)
+        response.headers.update(sign(secrets, answer_id(request_id), result, time.time()))
+        return response

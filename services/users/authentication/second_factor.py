@@ -1,0 +1,218 @@
+"""The second factor of staff and admins: codes from an authenticator app (TOTP, RFC 6238), and recovery codes.
+
+Rules
+1. An account that has a second factor needs a code for each sign-in. A new password by mail does not change that.
+2. A shop demands it, unless its operator says otherwise. Until staff have enrolled, their tokens have the role of a
+   customer (`sessions.py`).
+3. Enrolment needs the password, and a code of the present factor if there is one. It takes effect when the same session
+   sends the first code of the new one. Enrolment and a reset end all sessions. So each session of an account with a
+   second factor has begun with a code.
+4. No code is accepted twice, and none that is older than an accepted one.
+5. Guesses are throttled for the account, from all addresses together. Only somebody who knows the password can guess,
+   so a stranger cannot lock the owner out. For every `WARN_EVERY` wrong codes in a row, the owner gets a mail,
+   however slowly they come.
+6. Only another admin or the operator can reset it. It is also removed when the account becomes a customer's.
+7. Recovery codes from a backup are refused, because they may have been used since.
+
+Customers have none. Otherwise a stranger could register with somebody's email, enrol, and lock that person out.
+"""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import secrets
+import unicodedata
+from collections.abc import Callable
+from typing import Final
+
+import pyotp
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.users import EnrolmentBody, SecondFactorBody
+from services.shared.auth.tokens import Caller, Role
+from services.shared.problems import Problem, field_problem
+from services.shared.store.audit_log import AuditLog, Origin
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import record_of, write
+from services.users.audit_log import Action
+from services.users.authentication.credentials import Credentials, read_user, write_user, wrong_password
+from services.users.authentication.sessions import Granted, Sessions, check_session
+from services.users.email_jobs import NOTICE_CODES, NOTICE_FACTOR, ask_for_mail
+from services.users.records import NOBODY, SecondFactor, User, enrolment_key, second_factor_key, secret_hash
+from services.users.throttle import SECOND_FACTOR, AttemptCounter, Throttle
+
+STEP_S: Final = 30  # authenticator apps show a new code this often
+RECOVERY_CODES: Final = 10
+ENROLS_WITHIN_S: Final = 1800  # time enough to install an app
+WARN_EVERY: Final = SECOND_FACTOR.free + 1  # more than anybody mistypes
+_RECOVERY_BYTES: Final = 10  # 80 bits, so a fast hash is enough
+
+
+class SecondFactors:
+    """Enrols second factors, checks their codes, and resets them. Make one per process."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        credentials: Credentials,
+        sessions: Sessions,
+        throttle: Throttle,
+        audit: AuditLog,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._store = store
+        self._credentials = credentials
+        self._sessions = sessions
+        self._throttle = throttle
+        self._audit = audit
+        self._clock_ms = clock_ms
+
+    async def status(self, user_id: int) -> SecondFactorBody:
+        """Return whether an account has a second factor. Raises `Problem`: `forbidden` for a customer, `not_found`."""
+        async with self._store.transaction() as txn:
+            _check_staff((await read_user(self._store, txn, user_id)).user)
+            factor = await self._read(txn, second_factor_key(user_id))
+        return SecondFactorBody(factor is not None, len(factor.recovery_hashes) if factor is not None else 0)
+
+    async def check(self, user: User, code: str | None, origin: Origin) -> None:
+        """Use up a code of the account's second factor, if it has one. Call it only after the password was right.
+        Raises `Problem`: `code_required`, `wrong_code`, `sign_in_throttled`."""
+        if not user.has_second_factor:
+            return
+        if not code:
+            raise field_problem("/code", "missing", "Send the code of your authenticator app", problem="code_required")
+        given = _normalised(code)
+        raised = await self._throttle.count_attempt("sign_in_throttled", [AttemptCounter(SECOND_FACTOR, str(user.id))])
+
+        async def body(txn: kvstore.Transaction) -> bool:
+            factor = await self._read(txn, second_factor_key(user.id))
+            if factor is None:  # it was reset meanwhile
+                return False
+            left = tuple(one for one in factor.recovery_hashes if not hmac.compare_digest(one, secret_hash(given)))
+            if step := self._step_of(factor, given):
+                factor = replace(factor, used_step=step, wrong_codes=0)
+            elif left != factor.recovery_hashes:
+                factor = replace(factor, recovery_hashes=left, wrong_codes=0)
+                write(txn, await self._audit.puts(Action.RECOVERY_CODE_USED, origin, user.id, {"left": str(len(left))}))
+            else:
+                factor = replace(factor, wrong_codes=factor.wrong_codes + 1)
+                write(txn, await self._audit.puts(Action.CODE_WRONG, origin, user.id, actor=NOBODY))
+                if factor.wrong_codes % WARN_EVERY == 0:
+                    ask_for_mail(txn, NOTICE_CODES, user.id)
+            await self._write(txn, second_factor_key(user.id), factor, user.id)
+            return factor.wrong_codes == 0
+
+        if not await self._store.run_transaction(body):
+            raise _wrong_code()
+        await self._throttle.undo(raised)
+
+    async def begin(self, caller: Caller, password: str, code: str | None, origin: Origin) -> EnrolmentBody:
+        """Make a new secret and recovery codes, which `confirm` turns on. Raises `Problem`: `forbidden`,
+        `wrong_password`, `not_found`, and those of `check`."""
+        checked = await self._credentials.confirm(caller.user_id, password, origin, "/password")
+        user = checked.user
+        _check_staff(user)
+        await self.check(user, code, origin)
+        secret, codes = pyotp.random_base32(), [_new_recovery_code() for _ in range(RECOVERY_CODES)]
+        hashes = tuple(secret_hash(_normalised(one)) for one in codes)
+
+        async def body(txn: kvstore.Transaction) -> None:
+            await check_session(txn, user.id, caller.session_id)
+            if not self._credentials.still_holds(txn, checked, await read_user(self._store, txn, user.id)):
+                raise wrong_password("/password")
+            factor = SecondFactor(secret, hashes, self._clock_ms(), caller.session_id)
+            await self._write(txn, enrolment_key(user.id), factor, user.id)
+
+        await self._store.run_transaction(body)
+        return EnrolmentBody(secret, pyotp.TOTP(secret).provisioning_uri(user.email), codes)
+
+    async def confirm(self, caller: Caller, code: str, origin: Origin) -> Granted:
+        """Turn on the second factor that this session has begun to enrol. Returns the session that replaces all others.
+        Raises `Problem`: `no_enrolment`, `wrong_code`, `not_found`."""
+        user_id = caller.user_id
+
+        async def body(txn: kvstore.Transaction) -> tuple[Granted, list[str]]:
+            factor, now = await self._read(txn, enrolment_key(user_id)), self._clock_ms()
+            oldest_ms = now - ENROLS_WITHIN_S * 1000
+            # Guesses need no throttle here: this session was given the secret.
+            if factor is None or factor.session_id != caller.session_id or factor.created_ms < oldest_ms:
+                raise Problem("no_enrolment", "Begin again, with POST /v1/users/me/second-factor")
+            step = self._step_of(factor, _normalised(code))
+            if not step:
+                raise _wrong_code()
+            user = replace((await read_user(self._store, txn, user_id)).user, second_factor_ms=now)
+            await write_user(self._store, txn, user)
+            await self._write(txn, second_factor_key(user_id), replace(factor, used_step=step), user_id)
+            ask_for_mail(txn, NOTICE_FACTOR, user_id)
+            write(txn, await self._audit.puts(Action.FACTOR_ENROLLED, origin, user_id))
+            granted = await self._sessions.successor(txn, user, caller, origin)
+            return granted, await self._sessions.secure(txn, user_id, granted.session_id)
+
+        granted, ended = await self._store.run_transaction(body)
+        self._sessions.forget(ended)
+        return granted
+
+    async def reset(
+        self, txn: kvstore.Transaction, user_id: int, origin: Origin, actor: int, target: str = ""
+    ) -> tuple[User, list[str]]:
+        """Remove an account's second factor within `txn`, and secure the account. Returns it, and the ids of the ended
+        sessions. Raises `Problem` `not_found`."""
+        user = (await read_user(self._store, txn, user_id)).user
+        if not user.has_second_factor:
+            return user, []
+        user = without_second_factor(txn, user)
+        await write_user(self._store, txn, user)
+        ask_for_mail(txn, NOTICE_FACTOR, user_id)
+        write(txn, await self._audit.puts(Action.FACTOR_RESET, origin, user_id, actor=actor, target=target))
+        return user, await self._sessions.secure(txn, user_id)
+
+    def _step_of(self, factor: SecondFactor, code: str) -> int:
+        """Return the number of the time step that has this code, or 0 if it is wrong or used. The steps before and
+        after the present one also count, because clocks differ and people type slowly."""
+        app, now = pyotp.TOTP(factor.secret), self._clock_ms() // (STEP_S * 1000)
+        steps = range(max(now - 1, factor.used_step + 1), now + 2)
+        right = [step for step in steps if hmac.compare_digest(app.generate_otp(step).encode(), code.encode())]
+        return max(right, default=0)
+
+    async def _read(self, txn: kvstore.Transaction, key: bytes) -> SecondFactor | None:
+        found = await txn.range(key)
+        record = record_of(found)
+        if record is None:
+            return None
+        factor = await personal_data(self._store, Service.USERS).decode(SecondFactor, record.value)
+        if found.is_from_backup(record):
+            factor = replace(factor, recovery_hashes=())
+        return factor if factor.secret else None  # it is blank if the account was erased a moment ago
+
+    async def _write(self, txn: kvstore.Transaction, key: bytes, factor: SecondFactor, user_id: int) -> None:
+        txn.put(key, await personal_data(self._store, Service.USERS).encode(factor, user_id))
+
+
+def without_second_factor(txn: kvstore.Transaction, user: User) -> User:
+    """Delete the second factor within `txn`, and return the account without it. The caller writes its record."""
+    if user.has_second_factor:
+        txn.delete(second_factor_key(user.id))
+    return replace(user, second_factor_ms=0)
+
+
+def _check_staff(user: User) -> None:
+    if user.role is Role.CUSTOMER:
+        raise Problem("forbidden", "Only staff and admins have a second factor")
+
+
+def _new_recovery_code() -> str:
+    letters = base64.b32encode(secrets.token_bytes(_RECOVERY_BYTES)).decode().lower()
+    return "-".join(letters[at : at + 4] for at in range(0, len(letters), 4))
+
+
+def _normalised(code: str) -> str:
+    """Return a code without spaces and hyphens, in small letters and ordinary digits."""
+    return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", code))).lower()
+
+
+def _wrong_code() -> Problem:
+    detail = "The code is wrong, or was used before. Wait for the next one, or send a recovery code"
+    return field_problem("/code", "wrong_code", detail, problem="wrong_code")

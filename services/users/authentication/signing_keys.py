@@ -1,0 +1,177 @@
+"""The Ed25519 keys that sign access tokens. They are in one record, encrypted, so only this service can make tokens.
+Other services get the public keys (`services/shared/auth/public_keys.py`).
+
+Rules
+1. There is no default key. The first process that needs one creates it. If several start at the same moment, all get
+   the same key.
+2. A key signs tokens for a day. Then the next process that signs replaces it. Its successor was published all that day.
+   So other services know each key before they meet its first token.
+3. A key that was replaced is published for as long as a valid token can have its signature.
+4. No process uses keys that come from a backup. After a restore, they are replaced. So no older token is accepted.
+5. A process reads the record each time it signs or publishes. So it never signs with a dropped key, and never leaves
+   out a key that has signed. To verify, it reads the record once in `VERIFIES_S`, and when it meets an unknown key. It
+   has at most one such read in flight.
+"""
+
+from __future__ import annotations
+
+import base64
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import jwt
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.email_addresses import inbox_of
+from services.shared.auth import tokens
+from services.shared.auth.public_keys import ALGORITHM, KeySet, PublicKey, PublicKeys
+from services.shared.auth.tokens import ISSUER, TOKEN_GONE_AFTER_S, Audience, Role
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import SHOP, personal_data
+from services.shared.store.records import record_of
+from services.shared.store.sealing import Personal
+
+SIGNING_KEYS: Final = b"users/signing-keys"
+SIGNS_S: Final = 24 * 3600
+VERIFIES_S: Final = 30.0  # for this long, tokens of a dropped key may still be accepted
+OLD_KEPT_S: Final = TOKEN_GONE_AFTER_S + 60  # a minute for clocks that are wrong
+
+Also = Callable[[kvstore.Transaction, str], Awaitable[None]]
+
+
+class SigningKey(Struct, frozen=True):
+    """`secret` is the private key. `replaced_ms` is 0 until the key stops signing."""
+
+    kid: str
+    secret: bytes
+    public: bytes
+    replaced_ms: int = 0
+
+    @classmethod
+    def new(cls) -> SigningKey:
+        private = Ed25519PrivateKey.generate()
+        return cls(secrets.token_hex(8), private.private_bytes_raw(), private.public_key().public_bytes_raw())
+
+    def as_jwk(self) -> PublicKey:
+        x = base64.urlsafe_b64encode(self.public).decode().rstrip("=")
+        return PublicKey("OKP", "Ed25519", ALGORITHM, "sig", self.kid, x)
+
+    def sign(
+        self,
+        user_id: int,
+        role: Role,
+        session_id: str = "",
+        audience: Audience = Audience.SERVICES,
+        *,
+        email: str = "",
+        is_email_verified: bool = False,
+    ) -> str:
+        """Return a new access token. It has only a hash of the `email`."""
+        now = int(time.time())
+        claims: dict[str, object] = {
+            "iss": ISSUER,
+            "aud": audience.value,
+            "sub": str(user_id),
+            "role": role.value,
+            "iat": now,
+            "exp": now + tokens.TOKEN_TTL_S,
+            "jti": secrets.token_hex(8),
+        }
+        if session_id:
+            claims["sid"] = session_id
+        if email:
+            claims |= {"mailbox": tokens.mailbox_hash(inbox_of(email)), "email_verified": is_email_verified}
+        return jwt.encode(claims, Ed25519PrivateKey.from_private_bytes(self.secret), ALGORITHM, {"kid": self.kid})
+
+
+class KeyRing(Struct, frozen=True, tag_field="v", tag=1):
+    """The record. `keys` are the next key, the current one, and those that were replaced, in this order."""
+
+    keys: Personal[tuple[SigningKey, ...]]
+    rotated_ms: int
+
+    @classmethod
+    def new(cls) -> KeyRing:
+        return cls((SigningKey.new(), SigningKey.new()), now_ms())
+
+    @property
+    def current(self) -> SigningKey:
+        return self.keys[1]
+
+    def rotated(self) -> KeyRing:
+        following, current, *old = self._in_use()
+        return KeyRing((SigningKey.new(), following, replace(current, replaced_ms=now_ms()), *old), now_ms())
+
+    def public(self) -> KeySet:
+        return KeySet(tuple(key.as_jwk() for key in self._in_use()))
+
+    def _in_use(self) -> list[SigningKey]:
+        return [key for key in self.keys if not key.replaced_ms or now_ms() - key.replaced_ms < OLD_KEPT_S * 1000]
+
+
+class SigningKeys(PublicKeys):
+    """The store's keys. Make one per process."""
+
+    _ring: KeyRing
+
+    async def current(self) -> SigningKey:
+        """Return the key that signs new tokens. If it has signed for a day, replace it first."""
+        await self.reload()
+        if _is_old(self._ring):
+            await _change(self.store, lambda ring: ring.rotated() if _is_old(ring) else ring)
+            await self.reload()
+        return self._ring.current
+
+    async def published(self) -> KeySet:
+        """Return the public keys."""
+        await self.reload()
+        return self._ring.public()
+
+    async def _load(self) -> bool:
+        ring = await _ring_of(self.store, await self.store.range(SIGNING_KEYS))
+        self._ring = ring or await _change(self.store, lambda ring: ring)
+        self._take(self._ring.public())
+        self._due_s = self._clock_s() + VERIFIES_S
+        return True
+
+
+async def rotate(store: kvstore.Client, *, drop_old: bool = False, also: Also | None = None) -> str:
+    """Sign with the next key from now on, and return its id. `also` gets the transaction and that id, and may add
+    writes, such as an entry in the audit log. Raises `kvstore.Refused` (conflict) if others keep rotating keys.
+
+    With `drop_old`, all keys are replaced at once. That is for keys that may have been stolen. Their tokens are refused
+    within a minute. Users stay signed in: clients get new access tokens with their refresh tokens.
+    """
+    return (await _change(store, lambda ring: KeyRing.new() if drop_old else ring.rotated(), also)).current.kid
+
+
+def _is_old(ring: KeyRing) -> bool:
+    return now_ms() - ring.rotated_ms >= SIGNS_S * 1000
+
+
+async def _ring_of(store: kvstore.Client, found: kvstore.RangeResult) -> KeyRing | None:
+    record = record_of(found)
+    if record is None or found.is_from_backup(record):
+        return None
+    return await personal_data(store, Service.USERS).decode(KeyRing, record.value)
+
+
+async def _change(store: kvstore.Client, change: Callable[[KeyRing], KeyRing], also: Also | None = None) -> KeyRing:
+    """Change the record, and return it. If there is none, `change` gets new keys."""
+
+    async def body(txn: kvstore.Transaction) -> KeyRing:
+        before = await _ring_of(store, await txn.range(SIGNING_KEYS))
+        after = change(before or KeyRing.new())
+        if after != before:
+            txn.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(after, SHOP))
+        if also is not None:
+            await also(txn, after.current.kid)
+        return after
+
+    return await store.run_transaction(body)

@@ -1,0 +1,216 @@
+"""Mails as durable jobs: a transaction writes the job, and a worker sends the mail.
+
+A job only names the kind of mail and the user. The worker draws the token, and stores its hash (`mailed/…`) before it
+sends the mail. So no record contains a token. If a worker dies or the mailer fails, the mail is sent again with a new
+token. The first token stays valid, because the first mail may have arrived. A token's time begins when it is drawn,
+so a mail that is late still has a link that works.
+
+A job never names an address. The mail goes to the account's email. There are two exceptions, and the account's own
+records have their addresses: the new email that is to be confirmed, and the former one, which gets a notice.
+
+If the account was secured since somebody asked for a token (`sessions.py`), no token is mailed.
+
+Asking for a mail does not tell whether an account exists. For an unknown email, the service writes a job for user 0,
+and the worker does nothing.
+
+Anybody can register with another person's email. So a stranger can let the shop send mails to somebody. Two rules keep
+that harmless:
+- A mail has nothing that a user has written: see `Mail`.
+- Each mailbox gets only some. Requests for further tokens are refused (`MAIL_ACCOUNT`). Further notices are dropped
+  (`MAIL_NOTICE`), because the change that they tell of has happened already. Notices about the second factor are never
+  dropped: no stranger can cause them, and a thief must not be able to hide them behind others. Requests for a
+  new password count by address. So the worker limits those to all unverified `ada+…@` together: anybody can register
+  many of them.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import structlog
+
+import kvstore
+from kvstore import Job, JobRun
+from services.contracts.email_addresses import email_or_none
+from services.contracts.shop import KnownShop, ask_for_shop
+from services.shared.emails.mailers import Mail, Mailer, NotSent, job_failure
+from services.shared.emails.writing import Templates
+from services.shared.problems import Problem
+from services.shared.store.leases import SharedLease
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import write
+from services.shared.work import jobs
+from services.users.records import (
+    EmailChange,
+    MailedToken,
+    User,
+    email_change_key,
+    former_email_key,
+    mailed_key,
+    secret_hash,
+    secured_key,
+    user_key,
+)
+from services.users.throttle import MAIL_ACCOUNT, MAIL_NOTICE, AttemptCounter, Rule, Throttle, mailbox_name
+
+KIND: Final = "users.mail"
+
+# Purposes of a mail.
+RESET: Final = "password-reset"
+CONFIRM_EMAIL: Final = "email-change"
+VERIFY_EMAIL: Final = "email-verification"
+NOTICE_PASSWORD: Final = "password-changed"  # noqa: S105  # a kind of mail, not a secret
+NOTICE_EMAIL: Final = "email-changed"
+NOTICE_FACTOR: Final = "second-factor-changed"
+NOTICE_CODES: Final = "wrong-codes"
+
+# The purposes with a token, and the page to which each one links.
+_PAGES: Final = {RESET: "/recovery", CONFIRM_EMAIL: "/account/email", VERIFY_EMAIL: "/account/email"}
+# The values of each template, to try it.
+EXAMPLES: Final[dict[str, dict[str, str]]] = {
+    **{purpose: {"link": "https://shop.example/"} for purpose in _PAGES},
+    **{purpose: {} for purpose in (NOTICE_PASSWORD, NOTICE_EMAIL, NOTICE_FACTOR, NOTICE_CODES)},
+}
+
+TOKEN_TTL_S: Final = 1800  # long enough to find the mail, and no longer
+# An address that is not the account's email is kept this long for its mail. While the mail server is down, the job is
+# parked, and staff may need a long weekend to retry it.
+OTHER_EMAIL_KEPT_S: Final = 7 * 24 * 3600
+_LEASE_FILLS_S: Final = 1800.0
+TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
+
+log = structlog.get_logger("services.users")
+
+
+def mail_job(purpose: str, user_id: int, secured: int = 0, mail_id: str = "") -> kvstore.Put:
+    """Return the write of a job that sends a mail. If the mail has a token, give the present revision of
+    `secured/{user}`."""
+    subject = f"{purpose}/{user_id}/{mail_id or secrets.token_hex(8)}"
+    return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, secured=secured)
+
+
+def ask_for_mail(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
+    """Write within `txn` a job that sends a mail: see `mail_job`."""
+    write(txn, [mail_job(purpose, user_id, secured)])
+
+
+def notice_to_former_email(user_id: int, former: bytes, lease: int) -> list[kvstore.Put]:
+    """Return the writes that tell an account's former email of the change. `former` is an encoded `EmailChange` with
+    that email. Each notice has its own record. Otherwise a thief could prevent it with a second change."""
+    mail_id = secrets.token_hex(8)
+    kept = kvstore.Put(former_email_key(user_id, mail_id), former, lease=lease)
+    return [kept, mail_job(NOTICE_EMAIL, user_id, mail_id=mail_id)]
+
+
+def _former_key(job: Job) -> bytes:
+    return former_email_key(int(job.arguments["user"]), job.subject.rpartition("/")[2])
+
+
+def split_token(token: str) -> tuple[str, str]:
+    """Split a mailed token into the user's id and the hash of its secret. Both are empty if it is not a token."""
+    user, _, secret = token.strip().partition(".")
+    return (user, secret_hash(secret)) if secret else ("", "")
+
+
+class Mailing:
+    """Sends the mails of durable jobs. Make one per process."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        mailer: Mailer,
+        templates: Templates,
+        throttle: Throttle,
+        clock_ms: Callable[[], int],
+        orders_url: str = "",
+    ) -> None:
+        """The order service at `orders_url` knows the shop's name and logo. Mails also leave while it is away."""
+        self._known = KnownShop(partial(ask_for_shop, orders_url))
+        self._store = store
+        self._mailer = mailer
+        self._templates = templates
+        self._throttle = throttle
+        self._clock_ms = clock_ms
+        self._lease = SharedLease(store, TOKEN_TTL_S, _LEASE_FILLS_S)
+
+    async def handle(self, run: JobRun) -> None:
+        job = run.job
+        purpose, user_id = str(job.arguments["purpose"]), int(job.arguments["user"])
+        try:
+            mail = await self._mail(job)
+            # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
+            if mail is not None and (job.attempt > 0 or await self._may_send(mail)):
+                await self._mailer.send(mail)
+        except (NotSent, OSError) as error:
+            log.error("mail failed", kind=purpose, user=user_id, attempt=job.attempt, why=str(error))
+            raise job_failure(error) from None
+        await run.finish(success=[kvstore.Delete(_former_key(job))] if purpose == NOTICE_EMAIL else [])
+
+    async def _may_send(self, mail: Mail) -> bool:
+        """Count a notice, and return whether the mailbox may still get it."""
+        if mail.kind in (*_PAGES, NOTICE_FACTOR, NOTICE_CODES):
+            return True
+        return await self._has_room(MAIL_NOTICE, mail.to, mail.kind, mail.id)
+
+    async def _has_room(self, rule: Rule, to: str, kind: str, mail_id: str) -> bool:
+        """Count a mail by `rule`, and return whether the mailbox of `to` may still get it."""
+        try:
+            counter = AttemptCounter(rule, await mailbox_name(self._store, to))
+            await self._throttle.count_attempt("mail_throttled", [counter])
+        except Problem:
+            log.warning("a mail was dropped, because its mailbox has got too many", kind=kind, mail=mail_id)
+            return False
+        return True
+
+    async def _mail(self, job: Job) -> Mail | None:
+        """Return the mail, or None if there is nothing to send. Raises `NotSent`."""
+        personal, purpose, user_id = (
+            personal_data(self._store, Service.USERS),
+            job.arguments["purpose"],
+            int(job.arguments["user"]),
+        )
+        record = await self._store.get(user_key(user_id))
+        user = await personal.decode(User, record.value) if record is not None else None
+        if user is None or not user.email or (user.is_blocked and purpose == RESET):
+            return None
+        token, to = "", user.email
+        if purpose in (CONFIRM_EMAIL, NOTICE_EMAIL):
+            other = await self._store.get(email_change_key(user_id) if purpose == CONFIRM_EMAIL else _former_key(job))
+            if other is None:
+                return None
+            to = (await personal.decode(EmailChange, other.value)).email
+        address = email_or_none(to)
+        if address is None:
+            # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.
+            log.error("the account's email is not valid, so no mail is sent", kind=purpose, user=user_id)
+            return None
+        is_limited = purpose == RESET and "+" in address and not user.is_email_verified and job.attempt == 0
+        if is_limited and not await self._has_room(MAIL_ACCOUNT, address, RESET, job.subject):
+            return None
+        values = (await self._known.recent()).in_mails(self._templates.shop_url)
+        if purpose in _PAGES:
+            token = await self._draw(purpose, user, to, job.arguments["secured"])
+            if not token:
+                return None
+            values["link"] = f"{self._templates.shop_url}{_PAGES[purpose]}?token={token}"
+        return self._templates.write(job.subject, purpose, address, user.language, values, token)
+
+    async def _draw(self, purpose: str, user: User, to: str, secured: int) -> str:
+        """Draw a new token, and store its hash. Returns an empty text if the account was erased or secured
+        meanwhile."""
+        secret, now = secrets.token_urlsafe(32), self._clock_ms()
+        mailed = MailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
+        key = mailed_key(user.id, secret_hash(secret))
+        lease, value = await self._lease.take(), await personal_data(self._store, Service.USERS).encode(mailed, user.id)
+        result = await self._store.txn(
+            compare=[
+                kvstore.Compare(user_key(user.id), kvstore.Target.VERSION, kvstore.Relation.GREATER, 0),
+                kvstore.unchanged(secured_key(user.id), secured),
+            ],
+            success=[kvstore.Put(key, value, lease=lease)],
+        )
+        return f"{user.id}.{secret}" if result.succeeded else ""

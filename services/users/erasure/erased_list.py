@@ -1,0 +1,166 @@
+"""The list of erased accounts outside of the store. So a restore of an old backup does not bring an erased customer
+back.
+
+The list is a file on each machine with the user service. It has only ids: of users, of the orders of guests whom an
+admin has erased, and of all orders that have lost their contact (`services/orders/privacy/erasure_reports.py`). A process adds
+its own erasures before it responds, and copies those of other processes from the store every `EVERY_S`.
+
+After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
+user service with a list ends all sessions, erases the accounts in the list again, and then unlocks the keys. If the
+file is missing, the keys stay locked, and the log says what to do: the machine may be new, and the list is on another
+one.
+
+A service that was down for long has an old list. So every process compares its list with the store from time to time,
+and erases what is still there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+import structlog
+from msgspec import Struct
+
+import kvstore
+from services.shared.private_files import make_private_directory, private, sync_file
+from services.shared.problems import Problem
+from services.shared.store.ids import Id
+from services.shared.store.leases import forget_lost
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import PersonalData, personal_data
+from services.users.authentication.sessions import Sessions
+from services.users.erasure.erasure import Erasure
+from services.users.records import ERASED_CONTACTS, ERASED_ORDERS
+
+ERASED: Final = b"users/erased-user/"
+EVERY_S: Final = 30.0  # reading 100,000 ids takes a node 0.1 s
+_POLL_EVERY_S: Final = 3.0  # customers wait that long after a restore
+_UNLOCK_EVERY_S: Final = 24 * 3600.0
+
+log = structlog.get_logger("services.users")
+
+
+class _Line(Struct, frozen=True, omit_defaults=True):
+    """A line of the file. If the machine fails while a line is written, its rest is not valid JSON, and is ignored.
+    So is a number that is not an id: the order service would refuse its event, and get no later one."""
+
+    erased: Id | None = None
+    erased_order: Id | None = None
+    erased_contact: Id | None = None
+
+
+def _by_id(line: _Line) -> tuple[int, int, int]:
+    return line.erased_contact or 0, line.erased_order or 0, line.erased or 0
+
+
+class ErasedList:
+    """Keeps the list in a file. Make one per process."""
+
+    def __init__(self, store: kvstore.Client, erasure: Erasure, sessions: Sessions, path: Path) -> None:
+        self._store = store
+        self._erasure = erasure
+        self._sessions = sessions
+        self._path = path.absolute()  # the log may be read in another directory
+        self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
+
+    async def run(self) -> None:
+        """Keep the list up to date, until the task is cancelled."""
+        while True:
+            began_s = time.monotonic()
+            try:
+                await self.compare()
+            except (kvstore.KvError, Problem, OSError) as error:
+                if isinstance(error, kvstore.Refused):
+                    forget_lost(error, began_s)  # the backup may be older than this process's leases
+                log.warning("the list of erased accounts waits", path=str(self._path), error=str(error))
+            await self._pause()
+
+    async def _pause(self) -> None:
+        """Wait for `EVERY_S`, or until the store was restored."""
+        until_s = time.monotonic() + EVERY_S
+        is_news = not personal_data(self._store, Service.USERS).are_locked
+        while time.monotonic() < until_s:
+            await asyncio.sleep(_POLL_EVERY_S)
+            with contextlib.suppress(kvstore.KvError):
+                await personal_data(self._store, Service.USERS).poll()
+                if personal_data(self._store, Service.USERS).are_locked and (is_news or self._path.exists()):
+                    return
+
+    async def compare(self) -> None:
+        """Erase again what a restore has brought back, and add new erasures to the file. Raises `KvError`, `Problem`
+        and OSError."""
+        personal = personal_data(self._store, Service.USERS)
+        await personal.poll()
+        was_restored = personal.are_locked
+        if was_restored:
+            await self._sessions.end_all_after_restore()
+        listed = await asyncio.to_thread(self._read)
+        if listed is None and was_restored:
+            log.error(
+                "the store was restored from a backup, and customers are locked out: copy the list of erased accounts "
+                "from another machine with the user service. If there is none, make an empty file",
+                path=str(self._path),
+            )
+            return
+        stored = {_Line(erased=one) for one in await self._ids(ERASED)}
+        stored |= {_Line(erased_order=one) for one in await self._ids(ERASED_ORDERS)}
+        stored |= {_Line(erased_contact=one) for one in await self._ids(ERASED_CONTACTS)}
+        back = sorted((listed or set()) - stored, key=_by_id)
+        unlocked = PersonalData(self._store, Service.USERS, ignores_lock=True)
+        for line in back:
+            if line.erased is not None:
+                await self._erasure.erase_again(line.erased, unlocked)
+            if line.erased_order is not None:
+                await self._erasure.erase_guest_again(line.erased_order)
+            if line.erased_contact is not None:
+                await self._erasure.note_contacts([line.erased_contact])
+        if back:
+            log.warning("customers were erased again, because a restore had brought them back", erasures=len(back))
+        if was_restored or (not personal.are_locked and time.monotonic() > self._unlock_at_s):
+            await personal.unlock()
+            self._unlock_at_s = time.monotonic() + _UNLOCK_EVERY_S
+        new = stored - (listed or set())
+        if new or listed is None:
+            await asyncio.to_thread(self._add, sorted(new, key=_by_id))
+
+    async def add(self, *, users: Sequence[int] = (), orders: Sequence[int] = (), contacts: Sequence[int] = ()) -> None:
+        """Add erasures that are in the store already. If that fails, `compare` adds them later. A missing file stays
+        missing: after a restore, a new one would pass for the whole list."""
+        lines = [_Line(erased=one) for one in users] + [_Line(erased_order=one) for one in orders]
+        lines += [_Line(erased_contact=one) for one in contacts]
+        try:
+            if self._path.exists():
+                await asyncio.to_thread(self._add, lines)
+        except OSError as error:
+            log.warning("the list of erased accounts waits", path=str(self._path), error=str(error))
+
+    async def _ids(self, prefix: bytes) -> list[int]:
+        return [int(one.key.removeprefix(prefix)) async for one in self._store.scan(prefix=prefix, keys_only=True)]
+
+    def _read(self) -> set[_Line] | None:
+        """Return the lines of the file, or None if there is no file."""
+        try:
+            lines = self._path.read_bytes().splitlines()
+        except FileNotFoundError:
+            return None
+        found = set()
+        for line in lines:
+            try:
+                found.add(msgspec.json.decode(line, type=_Line))
+            except msgspec.DecodeError:
+                continue
+        return found - {_Line()}
+
+    def _add(self, lines: list[_Line]) -> None:
+        make_private_directory(self._path.parent)
+        with open(self._path, "ab", opener=private) as file:
+            # An interrupted write may have left a line without an end.
+            file.write(b"".join(b"\n" + msgspec.json.encode(line) for line in lines) + b"\n")
+            file.flush()
+            sync_file(file.fileno())

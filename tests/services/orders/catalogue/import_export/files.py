@@ -1,0 +1,70 @@
+"""Small product files in the forms that real exports have, and a way to import them."""
+
+# ruff: noqa: E501
+
+from __future__ import annotations
+
+import io
+from contextlib import closing
+from pathlib import Path
+
+import kvstore
+from services.orders.catalogue.import_export.image_sources import picture_sources
+from services.orders.catalogue.import_export.importer import Importer, Report, open_file
+from services.orders.records.products import PRODUCTS, Product, decode_product
+from services.shared.events.sending import Networks
+from services.shared.store.ids import now_ms
+from tests.services.helpers.programs import as_program
+
+SHOPIFY = """\
+Handle,Title,Body (HTML),Vendor,Type,Tags,Published,Option1 Name,Option1 Value,Variant SKU,Variant Grams,Variant Inventory Tracker,Variant Inventory Qty,Variant Price,Variant Compare At Price,Variant Barcode,Image Src,Gift Card,SEO Title
+tee,Men's Tee,"<p>Soft</p><script>alert(1)</script>",Acme,Home & Garden,"a, b",true,Size,S,'0012,200,shopify,10,19.90,25.00,'0401234,,false,Tee
+tee,,,,,,,,M,'0012,200,shopify,-2,19.90,,,,,
+mug,Mug,,,DVDs,,TRUE,Title,Default Title,,0,,1,4,,,,false,
+tee,,,,,,,,L,A/B 1%,200,shopify,3,cheap,,,,,
+mug,,,,,,,,,,,,,4,,,mug.png,,
+card,Gift card,,,,,true,Value,10,card-10,,,,10,,,,true,
+"""
+WOOCOMMERCE = """\
+ID;Type;SKU;Name;Published;Short description;Description;Date sale price ends;In stock?;Stock;Weight (lbs);Sale price;Regular price;Categories;Parent;Attribute 1 name;Attribute 1 value(s);Attribute 2 name;Attribute 2 value(s)
+11;variation;;Cap - Red;1;;;;1;;;;1.299,50;;id:10;Colour;Red\\, dark;Size;
+10;variable;;"Cap &amp; Co";1;Warm;"One\\nTwo";;1;;0,5;;;"Hats > Wool\\, fine, Sale";;Colour;"Red\\, dark";Size;S, M
+12;simple, downloadable, virtual;'=song;Song;-1;;;2001-01-01 0:00:00;0;;;1;2;;;;;;
+13;grouped;set;Set;1;;;;1;;;;;;;;;;
+14;variation;orphan;Lost;1;;;;1;;;;5;;id:99;;;;
+15;simple;soon;Soon;1;;;;1;7;;;;;;;;;
+16;simple;sale;Sale;1;;;;1;7;;3;4;;;;;;
+17;simple;cut;"Cut off
+"""
+SIMPLIFIED = "ID,类型,SKU,名称,已发布,库存,重量(公斤),常规售价,分类,父级,属性 1 名称,属性 1 值\n1,variable,茶,紫砂茶壶,1,,0.4,,茶具 > 茶壶,,容量,大\n2,variation,茶 大,,1,5,,￥88,,茶,容量,大\n"
+TRADITIONAL = "代碼,類型,貨號,名稱,已發佈,庫存,重量 (公克),原價,分類\n1,simple,茶 大,紫砂茶壺,1,5,400,88,茶具\n"
+
+
+async def imported(
+    store: kvstore.Client,
+    content: str | bytes,
+    *,
+    folder: Path | None = None,
+    allowed: Networks = (),
+    is_dry_run: bool = False,
+) -> Report:
+    """Import a file as the command does."""
+    report, began_ms = Report(), now_ms()
+    file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), "EUR", began_ms)
+    async with picture_sources(folder, allowed) as sources:
+        with closing(file):
+            importer = Importer(as_program(store, "orders"), sources, None, began_ms, is_dry_run=is_dry_run)
+            async for batch in importer.batches(file):
+                report = report.after(batch)
+    return report
+
+
+def said(report: Report) -> set[tuple[int, str]]:
+    """Return the row and the code of each remark."""
+    return {(one.row, one.code) for one in report.remarks}
+
+
+async def products(store: kvstore.Client) -> dict[str, Product]:
+    """Return all products, by handle."""
+    found = [decode_product(record.value) async for record in store.scan(PRODUCTS, kvstore.prefix_end(PRODUCTS))]
+    return {one.handle: one for one in found}

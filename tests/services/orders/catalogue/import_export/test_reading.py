@@ -1,0 +1,128 @@
+"""The reading of product files, without a store."""
+
+from __future__ import annotations
+
+import io
+from contextlib import closing
+from typing import get_args
+
+import pytest
+
+from services.contracts.catalogue.imports import REASONS, RemarkCode
+from services.orders.catalogue.import_export import entries, woocommerce
+from services.orders.catalogue.import_export.entries import Entry, Refused, Row
+from services.orders.catalogue.import_export.product_file import ProductFile
+from services.orders.catalogue.import_export.sheet import defused, restored
+from services.shared.problems import Problem
+from tests.services.orders.catalogue.import_export.files import SIMPLIFIED, TRADITIONAL
+
+
+def read(content: bytes) -> list[Entry]:
+    with closing(ProductFile(io.BytesIO(content), "EUR", "2026-06-01")) as file:
+        return [entry for _, entry in file.entries()]
+
+
+@pytest.mark.parametrize(
+    ("text", "encodings"),
+    [(SIMPLIFIED, "utf-8 utf-8-sig utf-16 utf-16-be gbk gb18030"), (TRADITIONAL, "utf-8 big5")],
+)
+def test_chinese_headers_in_each_encoding(text: str, encodings: str) -> None:
+    for encoding in encodings.split():
+        [entry] = read(text.encode(encoding))
+        [one] = entry.variants
+        assert entry.fields["name"][:3] == "紫砂茶", encoding
+        assert [one.value for one in entry.remarks] == ["茶"] * (text == SIMPLIFIED)  # the SKU of the parent
+        assert (one.sku, one.stock, one.fields["price"], (one.defaults | one.fields)["weight_g"]) == (
+            "茶 大",
+            5,
+            8800,
+            400,
+        )
+
+
+@pytest.mark.parametrize(
+    ("name", "encoding"),
+    [("Äpfel, Größe Ü", "cp1252"), ("Café crème 5 €", "cp1252"), ("绿茶礼盒", "gbk"), ("綠茶禮盒", "big5")],
+)
+def test_an_english_header_does_not_tell_the_encoding(name: str, encoding: str) -> None:
+    [entry] = read(f'sep=\t\r\nTitle\tURL handle\tPrice\r\n"{name}"\tx\t1\r\n'.encode(encoding))
+    assert entry.fields["name"] == name
+
+
+def test_a_complete_export_in_an_unknown_language_is_read_by_the_order_of_its_columns() -> None:
+    header = [f"{'x' * at} (kg)" for at in range(len(woocommerce.ORDER))] + ["a 1", "b 1", "c 1", "d 1"]
+    rows = [{"type": "variable", "sku": "a", "name": "Hat"}, {"type": "variation", "parent": "a", "price": "3"}]
+    lines = [header, *([row.get(name, "") for name in woocommerce.ORDER] + ["Size", "S", "", ""] for row in rows)]
+    [entry] = read("\n".join(map(",".join, lines)).encode())
+    assert (entry.fields["name"], entry.options, entry.variants[0].fields["price"]) == ("Hat", ("Size",), 300)
+
+
+@pytest.mark.parametrize(
+    ("cell", "cents"),
+    [
+        ("12", 1200), (".5", 50), ("12,5", 1250), ("1,299", 129_900), ("1,299.50", 129_950), ("1.299,50 €", 129_950),
+        ("1 299,5", 129_950), ("$3", 300), ("3,-", 300), ("8.403361", 840), ("0,125", 13),
+        ("-1", None), ("1e9", None), ("NaN", None), ("1.2.3", None), ("10-20", None), ("9" * 99, None),
+    ],
+)  # fmt: skip
+def test_prices(cell: str, cents: int | None) -> None:
+    try:
+        assert entries.amount(Entry([2]), Row(2, {"price": cell}), "price", "EUR") == cents
+    except Refused:
+        assert cents is None
+
+
+@pytest.mark.parametrize("cell", ["=1+1", " @x", "-5", "+", "'", "'=1", "'12", "'Tis", "\tx"])
+def test_a_defused_cell_comes_back(cell: str) -> None:
+    assert defused(cell)[0] == "'"
+    assert restored(defused(cell)) == cell
+
+
+def test_what_is_no_product_file() -> None:
+    for content in (b"", b"PK\3\4\0\0", b"First Name,Email\nAda,a@b.c", b'Handle\n"' + b"x" * 2**23):
+        with pytest.raises(Problem) as raised:
+            read(content)
+        assert raised.value.code == "invalid_file"
+
+
+def test_each_remark_has_a_reason() -> None:
+    assert set(get_args(RemarkCode)) == set(REASONS)
+
+
+@pytest.mark.parametrize(
+    ("other", "cell", "cents", "codes"),
+    [
+        ("9,90", "8,403", 840, ["price_rounded"]), ("9,90", "1.299", 129_900, []), ("9.90", "1,299", 129_900, []),
+        ("9", "1,299", 129_900, ["price_unclear"]), ("9", "Rs.500", 50_000, []), ("9", "S/.25", 2500, []),
+        ("9", "1.2万", None, ["invalid_number"]), ("9", "99¢", None, ["invalid_number"]),
+    ],
+)  # fmt: skip
+def test_a_price_is_never_guessed_silently(other: str, cell: str, cents: int | None, codes: list[str]) -> None:
+    entry, _ = read(f"SKU;Name;Regular price\na;A;{cell}\nb;B;{other}\n".encode())
+    assert [one.fields["price"] for one in entry.variants] == ([cents] if cents else [])
+    assert [one.code for one in entry.remarks] == codes
+
+
+@pytest.mark.parametrize(
+    ("ends", "regular", "cents"),
+    [("2020年1月5日", "9", 900), ("43831", "9", 900), ("2020-01-05", "", None), ("2030年1月5日", "9", 500)],
+)
+def test_a_sale_counts_only_if_it_is_known_to_last(ends: str, regular: str, cents: int | None) -> None:
+    [entry] = read(f"SKU,Sale price,Regular price,Date sale price ends\na,5,{regular},{ends}\n".encode())
+    assert entry.variants[0].fields.get("price") == cents
+
+
+def test_an_older_export_with_another_wording_keeps_its_sale_prices() -> None:
+    order = [name for at, name in enumerate(woocommerce.ORDER) if at != woocommerce.LOW_STOCK_AT]
+    header = [{"name": "名稱", "price": "原價", "weight": "重量 (kg)"}.get(name, "某") for name in order]
+    row = [{"name": "茶", "sale_price": "5", "price": "9"}.get(name, "") for name in order]
+    [entry] = read(f"{','.join(header)}\n{','.join(row)}\n".encode())
+    assert entry.variants[0].fields["price"] == 500
+
+
+def test_what_has_no_place_is_reported() -> None:
+    [entry] = read(
+        b"Type,SKU,Name,Description,Regular price,Parent,Attribute 1 name,Attribute 1 value(s),Attribute 2 name,"
+        b"Attribute 2 value(s)\nvariable,hat,Hat,,,,Size,S,Cloth,Wool\nvariation,hat-s,,Tight,3,hat,Size,S,,\n"
+    )
+    assert [(one.row, one.value) for one in entry.remarks] == [(2, "hat"), (2, "Cloth: Wool"), (3, "Tight")]

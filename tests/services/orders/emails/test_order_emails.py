@@ -1,0 +1,186 @@
+"""The mails about an order."""
+
+from __future__ import annotations
+
+import secrets
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+import kvstore
+from services.contracts.states import RefundState
+from services.orders.order.order_store import OrderStore
+from services.orders.rules.notifications import Notice, OrderMail, is_outdated, mail_job, news_for_customer
+from services.shared.emails.mailers import Mail, NotSent
+from services.shared.store.owners import Service
+from services.shared.work.jobs import MAIL_JOB, queue_of
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import ADDRESS, PaidShop
+from tests.services.helpers.shop import Outbox, Person
+
+QUEUE = queue_of(Service.ORDERS, MAIL_JOB)
+CARD = {"token": "tok_ok"}
+
+
+async def ordered(paid: PaidShop, email: str = "ada@example.com", language: str = "en", **more: Any) -> Any:
+    """Place the order of a guest."""
+    contact, ship_to = {"email": email, "language": language}, {**ADDRESS, "name": "Jackpot"}
+    body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **more}
+    headers = {"Idempotency-Key": secrets.token_hex(16)}
+    answer = await paid.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
+    assert answer.status == 201, await answer.text()
+    return await answer.json()
+
+
+async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> None:
+    async def is_so() -> bool:
+        return (await store.range(prefix=prefix, count_only=True)).count == count
+
+    await until(is_so, PATIENCE_S, f"{count} below {prefix!r}", poll_s=0.01)
+
+
+async def test_only_a_changed_tracking_is_mailed_again(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        path = f"/v1/orders/{(await ordered(paid, payment=CARD))['order']['id']}/shipments"
+        await outbox.next("order-paid")
+        await paid.did(paid.staff, path, {"tracking": "1Z 98"})
+        first = await outbox.next("order-shipped")
+        await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
+        second = await outbox.next("order-shipped")
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        await paid.did(paid.staff, f"{path}/1/tracking", {"tracking": "1Z 99"})
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+    assert (outbox.mails, "1Z 99" in second.text) == ([], True)
+    assert first.id != second.id, "a mailbox would drop the correction"
+
+
+async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        placed = await ordered(paid, language="zh-CN", payment=CARD)
+        order = placed["order"]
+        mails = [await outbox.next("order-paid")]
+        parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "UPS", "tracking": "1Z 99"}
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
+        await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
+        mails += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+    assert (outbox.mails, mails[0].subject) == ([], f"订单 {order['number']} 已付款")
+    assert 'href="https://www.ups.com/track?tracknum=1Z99"' in mails[1].html
+    assert ("合计：€12.50\n\n" in mails[0].text, "€5.00" in mails[2].text, "late" in mails[2].text) == (True,) * 3
+    for mail in mails:
+        assert f'/orders/{order["id"]}?token={placed["token"]}"' in mail.html
+        assert ("Jackpot" in mail.text) is (mail.kind == "order-paid")
+
+    found = await OrderStore(store).read(order["id"])
+    assert found is not None
+    failed = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
+    assert news_for_customer(found, failed) == [Notice(OrderMail.REFUND_FAILED, 1)]
+    # Mails may be late, and overtake each other. The last one that the customer gets must be true.
+    assert [is_outdated(one, Notice(OrderMail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
+    assert [is_outdated(one, Notice(OrderMail.REFUND_FAILED, 1)) for one in (found, failed)] == [True, False]
+
+
+async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 2)
+        placed = await ordered(paid, payment={"provider": "bank_transfer"})
+        await prove(paid, placed)
+        due = (await outbox.next("order-payment-due")).text
+        assert ("IBAN" in due, "1 × " in due, "Jackpot" in due) == (True, True, True)
+        await paid.did(paid.staff, f"/v1/orders/{placed['order']['id']}/cancel", {"reason": "asked"})
+        await outbox.next("order-cancelled")
+        cancelled = await OrderStore(store).read(placed["order"]["id"])
+        assert cancelled is not None
+        await store.txn(success=[mail_job(cancelled.order, Notice(OrderMail.PAYMENT_DUE, 1))])  # nothing is due now
+        body = {
+            "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
+            "payment": {"provider": "cash_on_delivery"},
+        }  # fmt: skip
+        order = await paid.did(paid.buyer, "/v1/orders", body)
+        await paid.becomes(order, state="confirmed")
+        await count_becomes(store, QUEUE.jobs_prefix, 0)
+        assert [(mail.kind, "to the carrier" in mail.text) for mail in outbox.mails] == [("order-received", True)]
+        await paid.did(
+            paid.staff,
+            f"/v1/orders/{order['id']}/payments/1/mark-paid",
+            {"reference": "receipt 1", "amount": order["total"]},
+        )
+        assert "token" not in (await outbox.next("order-paid")).text
+
+
+async def test_a_server_that_fails_loses_no_mail_and_delays_no_payment(
+    store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Failing(Outbox):
+        code = "mailer_failed"
+
+        async def send(self, mail: Mail) -> None:
+            if self.code:
+                raise NotSent(self.code, "no")
+            await super().send(mail)
+
+    monkeypatch.setattr(QUEUE, "pause_min_s", 0.01)
+    outbox = Failing()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        await ordered(paid, payment=CARD)
+        await count_becomes(store, QUEUE.jobs_prefix, 1)  # it says that the order is paid
+        outbox.code = "mail_refused"
+        await count_becomes(store, QUEUE.parked_prefix, 1)
+        outbox.code = ""
+        for job in (await paid.get("/v1/parked-jobs", paid.staff))["data"]:
+            await paid.did(paid.staff, f"/v1/parked-jobs/{job['kind']}/{job['subject']}/retry")
+        await outbox.next("order-paid")
+
+
+async def test_the_end_of_an_order_is_told_with_the_message_of_staff_only(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 3)
+        placed = []
+        for name in "abc":
+            placed.append(await ordered(paid, f"{name}@example.com", payment={"provider": "bank_transfer"}))
+            await prove(paid, placed[-1])
+            await outbox.next("order-payment-due")
+        first, second = (f"/v1/orders/{one['order']['id']}/cancel" for one in placed[:2])
+        await paid.did(paid.staff, first, {"reason": "Sold out"})
+        text = (await outbox.next("order-cancelled")).text
+        assert ("do not pay" in text, "Sold out" in text, "IBAN" in text) == (True, True, False)
+        headers = {"Authorization": f"Bearer {placed[1]['token']}", "Idempotency-Key": secrets.token_hex(16)}
+        await paid.shop.orders.post(second, json={"reason": "Jackpot"}, headers=headers)
+        assert "Jackpot" not in (await outbox.next("order-cancelled")).text
+        await paid.end_time_to_pay(placed[2]["order"])
+        assert (await outbox.next("order-expired")).to == "c@example.com"
+
+
+async def prove(paid: PaidShop, placed: dict[str, Any]) -> None:
+    """Confirm the order of a guest with the link in its email."""
+    assert isinstance(paid.mailer, Outbox)
+    code = (await paid.mailer.next("order-received")).text.partition("&confirm=")[2].split()[0]
+    guest = Person(0, "", placed["token"])
+    await paid.did(guest, f"/v1/orders/{placed['order']['id']}/confirm-email", {"code": code})
+
+
+async def test_a_waiting_job_of_1_0_0_is_done(store: kvstore.Client, tmp_path: Path) -> None:
+    outbox = Outbox()
+    async with PaidShop(store, tmp_path, mailer=outbox) as paid:
+        await paid.shop.stock(paid.staff, "cup", 1)
+        order_id = (await ordered(paid, payment=CARD))["order"]["id"]
+        await outbox.next("order-paid")
+        await store.txn(
+            success=[QUEUE.put(MAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]
+        )
+        await outbox.next("order-received")
+        await store.put(b"orders/mailbox/a/collected/1", b"")
+        await store.txn(success=[QUEUE.put(MAIL_JOB, "links", {"mail": "order-links", "mailbox": "a"})])
+        await count_becomes(store, b"orders/mailbox/a/", 0)

@@ -1,0 +1,186 @@
+"""Each transition and each remark of an order tells somebody, or has a reason here why it does not."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from services.contracts.addresses import PostalAddress
+from services.contracts.events import ORDER_TYPES
+from services.contracts.orders import CaptureMode, Disputes, HoldReason, LineItem, Party, PaymentFlow, Step
+from services.contracts.states import (
+    MACHINES,
+    OrderState,
+    PaymentState,
+    RefundState,
+    ReturnState,
+    ShipmentState,
+)
+from services.orders.emails.seller import Papers
+from services.orders.emails.template_values import EXAMPLES, values_of
+from services.orders.records.orders import Order, OrderLine, Payment, Refund, Return, Shipment
+from services.orders.rules.draft import FullOrder
+from services.orders.rules.notifications import OrderMail, news_for_customer, news_for_shop
+from services.orders.rules.waiting_for import turns_of
+from services.shared.emails.writing import Templates
+
+AT_THE_PROVIDER = "it is the provider's turn, and the customer waits at the checkout"
+WITH_A_CODE = "it comes with an attention code, which the owner is told"
+# By the event, or by "event after state" if other ways to the same state are told.
+SILENT = {
+    "order.cancelled": "the customer was told when the cancellation began, and is told of the refund",
+    "order.completed": "the customer has the goods, and nobody has anything to do",
+    "order.address_changed": "the turn stays the same, and the packing slip has the new address",
+    "order.attended": "staff have done it themselves, and customers know nothing of attention",
+    "order.note_added": "notes are among staff",
+    "order.dispute_opened": WITH_A_CODE,
+    "order.dispute_won": WITH_A_CODE,
+    "order.dispute_lost": WITH_A_CODE,
+    "payment.created": AT_THE_PROVIDER,
+    "payment.authorising": AT_THE_PROVIDER,
+    "payment.unknown": AT_THE_PROVIDER,
+    "payment.capturing": "it is the provider's turn",
+    "payment.voiding": "the order ends, which is told, or the customer has just chosen another way to pay",
+    "payment.voided after voiding": "the same",
+    "payment.failed": "the customer sees it at the checkout. A stranger's false card must not cause an email",
+    "refund.pending": "it is the provider's turn, and its result is told",
+    "refund.failed after pending": WITH_A_CODE,
+    "shipment.delivered": "the customer has the parcel",
+    "shipment.returned_to_sender after lost": "the customer knows already that the parcel does not come",
+}
+
+CUP = (LineItem("cup", 1),)
+ORDER = Order(
+    1, "N", 7, OrderState.PENDING_PAYMENT, "EUR", (OrderLine("cup", "Cup", 2, 5, 10),), 10, 1, 2, is_invoiced=True
+)
+PAYMENT = Payment(1, 1, 7, PaymentState.CAPTURED, 10, "EUR", "", CaptureMode.MANUAL, "", 1, 1, "sandbox")
+NEW = FullOrder(ORDER, 1, {}, {}, {}, {}, True)
+
+
+def changed(found: FullOrder, **fields: Any) -> FullOrder:
+    return replace(found, order=replace(found.order, **fields))
+
+
+def paying(state: PaymentState, *, was_authorised: bool = False) -> FullOrder:
+    """Return an order as the rules leave it when its payment is in this state."""
+    held = 10 if state in ("authorised", "capturing", "partially_captured", "captured") else 0
+    taken = {"partially_captured": 5, "captured": 10}.get(state, 0)
+    payment = replace(PAYMENT, state=state, authorised=10 if was_authorised else held, captured=taken)
+    if state is PaymentState.REQUIRES_ACTION:
+        payment = replace(payment, flow=PaymentFlow.TRANSFER, instructions="IBAN")
+    found = changed(NEW, payments=1, live_payment=1, authorised=held, captured=taken)
+    return replace(changed(found, state=OrderState.CONFIRMED) if held else found, payments={1: payment})
+
+
+PAID = paying(PaymentState.CAPTURED)
+
+
+def example(noun: str, state: Any, source: Any = None) -> FullOrder | None:
+    """Return a usual order that is in this state, or whose part is. `source` is the state before."""
+    if noun == "order":
+        if state is OrderState.PENDING_PAYMENT and source is OrderState.CONFIRMED:
+            return paying(PaymentState.VOIDED, was_authorised=True)
+        return state and changed(PAID if state in ("confirmed", "completed") else NEW, state=state)
+    if noun == "payment":
+        return paying(state, was_authorised=source in ("authorised", "capturing")) if state else NEW
+    if state is None:
+        return PAID
+    if noun == "refund":
+        return replace(PAID, refunds={1: Refund(1, 1, 1, RefundState(state), 5, "EUR", "late", "", 1, 1)})
+    if noun == "shipment":
+        missing = CUP if state is source else ()
+        return replace(
+            PAID, shipments={1: Shipment(1, 1, ShipmentState(state), CUP * 2, "", "", 1, 1, missing=missing)}
+        )
+    assert noun == "return", f"give an example of a {noun}"
+    return replace(
+        PAID, returns={1: Return(1, 1, ReturnState(state), CUP * 2, "", 1, 1, received=CUP * (state is source))}
+    )
+
+
+def changes() -> Iterator[tuple[str, str, FullOrder | None, FullOrder]]:
+    """Yield the event of each transition and remark, the state before it, and the order before and after."""
+    for machine in MACHINES:
+        for one in machine.transitions:
+            after = example(machine.noun, one.target, one.source)
+            assert after is not None
+            yield f"{machine.noun}.{one.target}", str(one.source), example(machine.noun, one.source), after
+    shipped = example("shipment", ShipmentState.SHIPPED)
+    transfer = paying(PaymentState.REQUIRES_ACTION)
+    remarks = {
+        "order.placed": (None, NEW),
+        "order.needs_attention": (PAID, changed(PAID, needs_attention="a_code_of_tomorrow")),
+        "order.lines_cancelled": (PAID, changed(PAID, lines=(replace(ORDER.lines[0], cancelled=1),))),
+        "order.email_confirmed": (changed(transfer, is_proved=False), transfer),
+        "order.invoice_reissued": (PAID, changed(PAID, edition=1)),
+        "order.lines_lost": (shipped, example("shipment", ShipmentState.SHIPPED, ShipmentState.SHIPPED)),
+    }
+    for event in ORDER_TYPES:
+        noun, _, state = event.partition(".")
+        if noun == "order" and state not in (*OrderState, "updated"):
+            before, after = remarks.get(event, (PAID, PAID))
+            assert after is not None
+            yield event, "", before, after
+    yield "a link is withdrawn", "", PAID, changed(PAID, withdrawn_links=1)
+
+
+def test_each_change_tells_somebody_or_has_a_reason() -> None:
+    silent, used = [], set()
+    for event, source, before, after in changes():
+        if not (news_for_customer(before, after) or news_for_shop(before, after)):
+            reasons = {event, f"{event} after {source}"} & SILENT.keys()
+            used |= reasons
+            silent += [] if reasons else [f"{event} after {source}"]
+    assert not silent, "tell somebody in rules/notifications.py, or give the reason in SILENT"
+    assert used == SILENT.keys(), "these reasons are not needed any more"
+
+
+def test_whoever_gets_a_turn_is_the_one_who_is_told() -> None:
+    for event, source, before, after in changes():
+        for turn in set(turns_of(after)) - set(turns_of(before) if before else ()):
+            is_at_checkout = turn.step is Step.PAY and {event, f"{event} after {source}"} & SILENT.keys()
+            if turn.step.party is Party.CUSTOMER and not is_at_checkout:
+                assert news_for_customer(before, after), (event, turn)
+            assert turn.step.party is not Party.SHOP or turn.step in news_for_shop(before, after), (event, turn)
+
+
+def test_a_hold_reaches_the_owner_and_never_the_customer() -> None:
+    for reason in HoldReason:
+        held = changed(PAID, needs_attention=reason)
+        assert (news_for_shop(PAID, held), news_for_customer(PAID, held)) == ([reason], [])
+        assert (news_for_shop(held, PAID), news_for_customer(held, PAID)) == ([Step.SHIP], [])
+
+
+def test_each_dispute_reaches_the_owner_once() -> None:
+    first, lost, second, won = (
+        changed(PAID, needs_attention="charged_back", disputes=one)
+        for one in (Disputes(open=3), Disputes(lost=3), Disputes(open=4, lost=3), Disputes(won=4, lost=3))
+    )
+    assert list(map(news_for_shop, (first, lost, second), (lost, second, won))) == [[], ["charged_back"], []]
+
+
+def test_a_customer_who_keeps_unpaid_goods_is_not_told_that_nothing_is_due() -> None:
+    assert news_for_customer(NEW, changed(NEW, state=OrderState.CANCELLED, is_written_off=True)) == []
+
+
+def test_a_checkout_that_was_left_tells_nobody() -> None:
+    declined = changed(paying(PaymentState.FAILED), with_payment=True)
+    for state in (OrderState.EXPIRED, OrderState.CANCELLED):
+        ended = changed(declined, state=state)
+        assert (news_for_customer(declined, ended), news_for_shop(declined, ended)) == ([], [])
+
+
+def test_each_email_can_be_written_and_has_the_address_only_if_paid_or_proved() -> None:
+    templates, address, kinds = Templates(), PostalAddress("Jackpot", "1 Street", "", "1", "Town", "", "DE", ""), set()
+    for _, _, before, after in changes():
+        for notice in news_for_customer(before, after):
+            kinds.add(notice.kind)
+            for language, found in (("en", changed(after, is_proved=False)), ("zh", after)):
+                values = values_of(found, notice, language, "https://shop.example/orders/1", address, Papers(), "")
+                assert values.keys() == EXAMPLES[notice.kind].keys()
+                text = templates.write("1", notice.kind, "", language, values).text
+                is_trusted = notice.kind is OrderMail.PAID or found.order.is_proved
+                assert ("Jackpot" in text) is (is_trusted and "address" in values)
+    assert kinds == set(OrderMail)

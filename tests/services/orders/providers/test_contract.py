@@ -1,0 +1,115 @@
+"""The contract tests, against the adapters of the sandbox, of bank transfer and of cash on delivery."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
+from services.orders.providers.by_hand import BankTransfer, CashOnDelivery
+from services.orders.providers.contract import (
+    CHECKS,
+    ContractBroken,
+    Rig,
+    a_refund_that_fails_later_counts_no_more,
+    a_request_whose_answer_was_lost_is_found,
+    without_an_answer_the_result_is_unknown,
+)
+from services.orders.providers.provider import (
+    Declined,
+    Lookup,
+    Method,
+    Operation,
+    Provider,
+    ProviderUnknown,
+    RequiresAction,
+    Result,
+    key_from_plain,
+    plain_key,
+    request_key,
+)
+from services.shared.store.ids import ID_MAX
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET, Psp
+
+
+class SandboxRig(Rig):
+    def __init__(self, psp: Psp, method: Method, kind: type[SandboxProvider] = SandboxProvider) -> None:
+        def opened(session: aiohttp.ClientSession) -> Provider:
+            return kind(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S, method=method)
+
+        good, bad = ("tok_ok", "tok_declined") if method is CARD else ("", "")
+        super().__init__(opened(psp.session), reopen=opened, token=good, declined_token=bad)
+        self._psp = psp
+
+    async def pay(self, action: RequiresAction) -> None:
+        form = {"decision": "approve"}
+        async with self._psp.session.post(action.url or action.qr, data=form, allow_redirects=False) as answer:
+            assert answer.status == (303 if action.url else 200)  # a phone that scans a code is not sent to the shop
+
+    async def forget_keys(self) -> bool:
+        return (await self._psp.ask("POST", "/control/forget-keys"))[0] == 200
+
+    async def fail_refund(self, refund_id: str) -> bool:
+        return (await self._psp.ask("POST", f"/control/refunds/{refund_id}/fail"))[0] == 200
+
+    async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes]:
+        def sent() -> list[tuple[Mapping[str, str], bytes]]:
+            return [one for one in self._psp.merchant.taken if json.loads(one[1])["key"] == key]
+
+        async def has_come() -> bool:
+            return bool(sent())
+
+        await until(has_come, PATIENCE_S, "a webhook", poll_s=0.01)
+        return sent()[0]
+
+
+@pytest.mark.parametrize(("method", "not_applying"), [(CARD, 1), (PAGE, 1), (QR_CODE, 3)], ids=["card", "page", "qr"])
+async def test_the_sandbox_keeps_the_contract(tmp_path: Path, method: Method, not_applying: int) -> None:
+    async with Psp(tmp_path) as psp:
+        reasons = [reason for check in CHECKS if (reason := await check(SandboxRig(psp, method)))]
+    assert len(reasons) == not_applying, reasons
+
+
+@pytest.mark.parametrize("provider", [BankTransfer("IBAN DE00 1234"), CashOnDelivery()], ids=["transfer", "cash"])
+async def test_the_ways_to_pay_by_hand_keep_the_contract(provider: Provider) -> None:
+    for check in CHECKS:
+        await check(Rig(provider))
+
+
+async def test_the_contract_notices_an_adapter_that_finds_only_by_the_providers_id(tmp_path: Path) -> None:
+    class Forgetful(SandboxProvider):
+        async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+            return await super().find(lookup) if lookup.charge else None
+
+    async with Psp(tmp_path) as psp:
+        with pytest.raises(ContractBroken, match="expected the charge ch_"):
+            await a_request_whose_answer_was_lost_is_found(SandboxRig(psp, CARD, Forgetful))
+
+
+async def test_the_contract_notices_an_adapter_that_hides_an_outage_or_a_failed_refund(tmp_path: Path) -> None:
+    class Careless(SandboxProvider):
+        async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
+            try:
+                found = await super().find(lookup)
+            except ProviderUnknown:
+                return None
+            return None if isinstance(found, Declined) else found
+
+    async with Psp(tmp_path) as psp:
+        for check in (without_an_answer_the_result_is_unknown, a_refund_that_fails_later_counts_no_more):
+            with pytest.raises(ContractBroken, match="but found None"):
+                await check(SandboxRig(psp, CARD, Careless))
+
+
+@pytest.mark.parametrize("operation", Operation)
+def test_a_key_has_a_short_form_of_digits_and_capitals(operation: Operation) -> None:
+    for key in (request_key(1, 1, operation), request_key(ID_MAX, 999_999, operation, 999_999)):
+        plain = plain_key(key)
+        assert (len(plain) <= 30, plain.isalnum(), key_from_plain(plain)) == (True, True, key)
+    assert key_from_plain("order 12") is None

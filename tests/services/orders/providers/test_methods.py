@@ -1,0 +1,386 @@
+"""Several ways to pay in one shop: payment pages, QR codes, bank transfer, cash on delivery, and what goes wrong."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvstore
+from demo.sandbox.adapter import CARD
+from services.orders import job_handlers
+from services.orders.checkout import placement
+from services.orders.fulfilment import old_parcels
+from services.orders.order.order_store import OrderStore
+from services.orders.payments import reconciliation_rounds
+from services.orders.privacy import erasure
+from services.orders.providers.provider import Authorise, Capture, ProviderRefused, Refund, Void
+from services.orders.records.unpaid_counts import ORDERS_KEY
+from services.shared.store.ids import now_ms
+from services.tools.audit.run import audit
+from services.tools.sandbox_psp.webhooks import Webhooks
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.psp import API_KEY
+from tests.services.helpers.shop import problem
+from tests.services.orders.test_delivery_addresses import erased, has_address, jobs_of
+
+Body = dict[str, Any]
+PARCEL = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
+TOTAL = 2000
+
+
+@pytest.fixture
+async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]:
+    """A shop whose auditor must agree at the end of the test."""
+    async with PaidShop(store, tmp_path, all_methods=True) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100, price=TOTAL // 2)
+        yield paid
+        assert not (await audit(store, paid.books)).violations
+
+
+def path(order: Body, rest: str = "") -> str:
+    return f"/v1/orders/{order['id']}{rest}"
+
+
+async def begun(paid: PaidShop, provider: str, state: str = "requires_action") -> tuple[Body, Body]:
+    """Return a new order and its payment."""
+    order = await paid.placed()
+    await paid.did(paid.buyer, path(order, "/payments"), {"provider": provider})
+    return order, await paid.payment_becomes(order, state)
+
+
+async def control(paid: PaidShop, what: str) -> None:
+    url, headers = paid.psp.make_url(f"/control/{what}"), {"Authorization": f"Bearer {API_KEY}"}
+    async with paid.session.post(url, headers=headers) as answer:
+        assert answer.status == 200, await answer.text()
+
+
+async def codes_become(paid: PaidShop, order: Body, *codes: str) -> None:
+    async def are_so() -> bool:
+        return tuple((await paid.get(path(order, "/details"), paid.staff))["attention_codes"]) == codes
+
+    await until(are_so, PATIENCE_S, f"attention for {codes}", poll_s=0.02)
+
+
+async def test_an_amount_is_offered_and_taken_only_where_it_can_be_paid(paid: PaidShop) -> None:
+    async def offered(amount: int) -> list[str]:
+        return [one["provider"] for one in await paid.get(f"/v1/payment-methods?amount={amount}&currency=EUR")]
+
+    assert await offered(49) == ["sandbox", "bank_transfer", "cash_on_delivery"]
+    assert await offered(50) == ["sandbox", "sandbox_page", "sandbox_qr", "bank_transfer", "cash_on_delivery"]
+    assert "cash_on_delivery" not in await offered(50_001)
+    await paid.shop.stock(paid.staff, "pin", 5, price=49)
+    for payment, code in (
+        ({"provider": "sandbox_page"}, "amount_too_small"),
+        ({"provider": "nobody"}, "payment_method_unavailable"),
+        ({"provider": "sandbox"}, "unusable_value"),
+        ({"provider": "bank_transfer", "token": "tok_ok"}, "unusable_value"),
+    ):
+        body = {"lines": [{"sku": "pin", "quantity": 1}], "payment": payment}
+        await problem(await paid.say(paid.buyer, "/v1/orders", body), 422, code)
+    assert await paid.stock_of("pin") == (5, 0, 0)
+
+
+@pytest.mark.parametrize(("provider", "field"), [("sandbox_page", "action_url"), ("sandbox_qr", "action_qr")])
+async def test_the_customer_pays_at_the_provider(paid: PaidShop, provider: str, field: str) -> None:
+    order, payment = await begun(paid, provider)
+    (await paid.session.post(payment[field], data={"decision": "approve"})).release()
+    await paid.becomes(order, state="confirmed", captured=TOTAL)
+    assert (await paid.get(path(order, "/payments/1")))[field] is None
+
+
+async def test_money_that_arrives_after_the_order_has_expired_goes_back_or_staff_are_told(
+    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    order, _ = await begun(paid, "sandbox_qr")
+    await paid.end_time_to_pay(order)
+    await paid.becomes(order, state="expired")
+    await control(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
+    await paid.becomes(order, state="expired", captured=TOTAL, refunded=TOTAL)
+    await codes_become(paid, order, "late_capture")
+    assert await paid.stock_of("cup") == (100, 0, 0)
+    # The refund fails later, and its webhook is lost.
+    monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
+    monkeypatch.setattr(reconciliation_rounds, "PAUSE_MS", 10)
+    await control(paid, f"refunds/{(await paid.books.refunds(''))[0].id}/fail")
+    await reconciliation_rounds.begin_rounds(store)
+    await codes_become(paid, order, "late_capture", "refund_failed")
+
+
+async def test_late_money_for_an_order_that_is_paid_is_shown_to_staff(paid: PaidShop, store: kvstore.Client) -> None:
+    order, _ = await begun(paid, "sandbox_page")
+    await paid.paid(order)
+    await paid.becomes(order, state="confirmed")
+    late = (await paid.charges())[0].id
+    await control(paid, f"charges/{late}/pay-late")
+    await codes_become(paid, order, "paid_twice")
+    assert [one.code for one in (await audit(store, paid.books)).violations] == ["charge_amounts"]
+    headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": "desk"}
+    url = paid.psp.make_url(f"/v1/charges/{late}/refunds")
+    (await paid.session.post(url, json={"amount": TOTAL, "currency": "EUR"}, headers=headers)).release()
+
+
+async def test_late_money_goes_back_when_the_payment_that_kept_it_out_has_ended(paid: PaidShop) -> None:
+    order, _ = await begun(paid, "sandbox_qr")
+    await paid.did(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
+    await paid.payment_becomes(order, "voided")
+    await control(paid, f"charges/{(await paid.charges())[0].id}/pay-late")
+    await codes_become(paid, order, "paid_twice")
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "x"})
+    await paid.becomes(order, state="cancelled", captured=TOTAL, refunded=TOTAL)
+    await codes_become(paid, order, "late_capture")
+
+
+async def test_a_transfer_has_more_time_and_staff_record_its_money(paid: PaidShop) -> None:
+    order, payment = await begun(paid, "bank_transfer")
+    assert payment["instructions"] == "IBAN DE00 1234"
+    assert (await paid.get(path(order)))["expires_at"][:10] > order["expires_at"][:10]
+    await problem(await paid.say(paid.staff, path(order, "/shipments"), PARCEL), 409, "order_state")
+    mark, money = path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 7"}
+    await problem(await paid.say(paid.buyer, mark, money), 403, "forbidden")
+    for amount, advice in ((TOTAL - 1, "wait for the missing 0.01 EUR"), (TOTAL + 50, "send 0.50 EUR back")):
+        refused = await problem(await paid.say(paid.staff, mark, {**money, "amount": amount}), 409, "amount_not_due")
+        assert advice in refused["detail"]
+    assert (await paid.did(paid.staff, mark, money))["reference"] == "statement 7"
+    await problem(await paid.say(paid.staff, mark, money), 409, "order_state")
+    await paid.becomes(order, state="confirmed", payment_status="paid")
+
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
+    await codes_become(paid, order, "refund_by_hand")
+    await problem(await paid.say(paid.staff, path(order, "/attended/refund_by_hand"), None), 409, "order_state")
+    await paid.did(paid.staff, path(order, "/attended"), None)
+    await codes_become(paid, order, "refund_by_hand")
+    await paid.becomes(order, state="cancelling", refunded=0)
+    await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "sent on Monday"})
+    await paid.becomes(order, state="cancelled", refunded=TOTAL)
+    await codes_become(paid, order)
+
+    failed, note = path(order, "/refunds/1/mark-failed"), {"note": "the account is closed"}
+    await problem(await paid.say(paid.buyer, failed, note), 403, "forbidden")
+    for _ in range(2):  # the second transfer may come back as well
+        await paid.did(paid.staff, failed, note)
+        await problem(await paid.say(paid.staff, failed, note), 409, "order_state")
+        seen = await paid.get(path(order, "/overview"))
+        assert (seen["order"]["refunded"], seen["owed_refunds"]) == (0, [1])
+        await codes_become(paid, order, "refund_failed")
+        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "to the new account"})
+        await paid.becomes(order, refunded=TOTAL)
+    assert not (await audit(paid.shop.store)).violations
+
+
+async def test_a_transfer_for_a_cancelled_order_has_to_be_sent_back(paid: PaidShop) -> None:
+    order, _ = await begun(paid, "bank_transfer")
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "too slow"})
+    await paid.becomes(order, state="cancelled")
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "statement 8"})
+    await codes_become(paid, order, "late_capture", "refund_by_hand")
+    assert (await paid.get(path(order, "/overview")))["owed_refunds"] == [1]
+
+
+async def test_cash_on_delivery_is_shipped_first_and_completes_when_it_is_paid(
+    paid: PaidShop, store: kvstore.Client
+) -> None:
+    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    await problem(await paid.say(paid.staff, path(order, "/payments/1/capture"), {}), 409, "order_state")
+    await paid.did(paid.staff, path(order, "/cancel-lines"), {"lines": [{"sku": "cup", "quantity": 1}], "reason": "x"})
+    assert [one["id"] for one in (await paid.get("/v1/orders?waits_for=shipment", paid.staff))["data"]] == [order["id"]]
+    await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
+    await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
+    await paid.becomes(order, state="confirmed", payment_status="due_on_delivery")
+    assert not (await audit(store)).violations
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 3"})
+    await paid.becomes(order, state="completed", payment_status="paid")
+
+
+async def test_unpaid_counts_on_delivery_can_be_cancelled_after_all_goods_came_back(
+    paid: PaidShop, store: kvstore.Client
+) -> None:
+    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    cup = {"lines": [{"sku": "cup", "quantity": 1}]}
+    await paid.did(paid.staff, path(order, "/cancel-lines"), {**cup, "reason": "x"})
+    await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, **cup})
+    await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
+    await paid.did(paid.buyer, path(order, "/returns"), {**cup, "reason": "x"})
+    await paid.did(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await problem(await paid.say(paid.buyer, path(order, "/cancel"), {"reason": "x"}), 409, "order_state")
+    await paid.did(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": cup["lines"]})
+    await paid.did(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
+    await paid.becomes(order, state="cancelled", captured=0)
+    count = await store.get(ORDERS_KEY)
+    assert count is not None
+    assert int(count.value) == 0
+    assert not (await audit(store)).violations
+    # The carrier had the cash after all.
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL // 2, "reference": "receipt 4"})
+    await codes_become(paid, order, "late_capture", "refund_by_hand")
+    await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), {"note": "by transfer"})
+    await paid.becomes(order, state="cancelled", refunded=TOTAL // 2)
+
+
+async def test_an_old_parcel_is_not_taken_as_paid_and_may_still_come_back(
+    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    await paid.did(paid.staff, path(order, "/shipments"), PARCEL)
+    monkeypatch.setattr(old_parcels, "ARRIVED_AFTER_MS", 0)
+    await OrderStore(store).apply(order["id"], partial(old_parcels.deliver_if_old, number=1))
+    unpaid = {"state": "confirmed", "payment_status": "due_on_delivery", "captured": 0}
+    await paid.becomes(order, fulfilment_status="delivered", **unpaid)
+    await paid.did(paid.staff, path(order, "/returns"), {"lines": PARCEL["lines"], "reason": "nobody took it"})
+    await paid.did(paid.staff, path(order, "/returns/1/approve"), {"note": "x"})
+    await paid.did(paid.staff, path(order, "/returns/1/receive"), {"note": "x", "restocked": PARCEL["lines"]})
+    await paid.did(paid.staff, path(order, "/cancel"), {"reason": "never paid"})
+    await paid.becomes(order, state="cancelled", captured=0, refunded=0)
+    assert await paid.stock_of("cup") == (100, 0, 0)
+
+
+async def owing(paid: PaidShop, *, is_completed: bool) -> Body:
+    """Return an order that was paid by transfer, and whose refund 1 waits for staff."""
+    order, _ = await begun(paid, "bank_transfer")
+    await paid.did(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
+    if is_completed:
+        await paid.did(paid.staff, path(order, "/shipments"), PARCEL)
+        await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
+    await paid.did(paid.staff, path(order, "/refunds" if is_completed else "/cancel"), {"reason": "x"})
+    await codes_become(paid, order, "refund_by_hand")
+    return order
+
+
+async def test_an_erased_customer_can_be_reached_while_a_refund_is_owed(paid: PaidShop, store: kvstore.Client) -> None:
+    pending, failed, forgotten = [await owing(paid, is_completed=True) for _ in range(3)]
+    cancelled, note = await owing(paid, is_completed=False), {"note": "x"}
+    for order in (failed, cancelled):
+        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), note)
+        await paid.did(paid.staff, path(order, "/refunds/1/mark-failed"), note)
+    await paid.did(paid.staff, path(cancelled, "/attended"))
+    by_ms = await erased(paid)
+    assert len(await jobs_of(paid)) == 1
+    assert not (await audit(store)).violations
+    for order in (pending, failed, cancelled):
+        assert await has_address(paid, order)
+        await paid.did(paid.staff, path(order, "/refunds/1/settle-outside"), note)
+        await paid.did(paid.staff, path(order, "/attended"))
+        assert not await has_address(paid, order)
+    await OrderStore(store).apply(forgotten["id"], partial(erasure.forget, by_ms=by_ms, is_last=True))
+    assert not await has_address(paid, forgotten)
+    await codes_become(paid, forgotten, "refund_by_hand", "address_erased")
+
+
+async def test_staff_can_write_off_cash_on_delivery(paid: PaidShop) -> None:
+    order, _ = await begun(paid, "cash_on_delivery", "authorised")
+    why = {"reason": "never paid"}
+    await paid.did(paid.staff, path(order, "/shipments"), {**PARCEL, "lines": [{"sku": "cup", "quantity": 1}]})
+    await problem(await paid.say(paid.staff, path(order, "/write-off"), why), 409, "order_state")
+    await paid.did(paid.staff, path(order, "/shipments/1/deliver"))
+    await problem(await paid.say(paid.buyer, path(order, "/write-off"), why), 403, "forbidden")
+    await paid.did(paid.staff, path(order, "/write-off"), why)
+    await paid.becomes(order, state="cancelled")
+    assert await paid.stock_of("cup") == (99, 0, 0)
+    late = await paid.say(paid.staff, path(order, "/payments/1/mark-paid"), {"amount": TOTAL, "reference": "1"})
+    await problem(late, 409, "order_state")
+
+
+async def test_transfers_hold_half_of_a_coupon_and_a_paid_order_keeps_it(paid: PaidShop) -> None:
+    coupon = "/v1/coupons/TWO"
+    assert (await paid.shop.orders.put(coupon, json={"percent": 10, "limit": 2}, headers=paid.staff.headers)).ok
+    cups = {"lines": [{"sku": "cup", "quantity": 2}], "coupon": "TWO"}
+    transfer = {**cups, "payment": {"provider": "bank_transfer"}}
+    unpaid = await paid.did(paid.buyer, "/v1/orders", transfer)
+    await problem(await paid.say(paid.buyer, "/v1/orders", transfer), 409, "unpaid_budget")
+    by_card = await paid.did(paid.buyer, "/v1/orders", {**cups, "payment": {"token": "tok_ok"}})
+    await paid.becomes(by_card, payment_status="paid")
+    for order in (unpaid, by_card):
+        await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "x"})
+        await paid.becomes(order, state="cancelled")
+    assert (await paid.get(coupon, paid.staff))["used"] == 1
+    await paid.payment_becomes(await paid.did(paid.buyer, "/v1/orders", transfer), "requires_action")
+
+
+async def test_an_order_that_is_cancelled_before_its_payment_is_sent_is_never_charged(paid: PaidShop) -> None:
+    await paid.stop_workers()
+    order = await paid.placed()
+    await paid.paid(order)
+    await paid.did(paid.buyer, path(order, "/cancel"), {"reason": "a mistake"})
+    paid.start_patient_worker()
+    await paid.becomes(order, state="cancelled", captured=0)
+    late = Authorise(key=f"{order['id']}:1:authorise", amount=TOTAL, currency="EUR", token="tok_ok", reference="late")
+    with pytest.raises(ProviderRefused):  # the copy of a worker that had stalled
+        await paid.books.authorise(late)
+    assert not await paid.charges()
+
+
+@pytest.mark.parametrize("operation", ["authorise", "capture", "void", "refund"])
+async def test_a_request_that_a_dead_worker_has_sent_is_not_sent_again_a_day_later(
+    paid: PaidShop, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch, operation: str
+) -> None:
+    """The store has no sign that the request was sent, and the provider has forgotten its key."""
+    order, provider = await paid.placed(), paid.books
+    if operation != "authorise":
+        await paid.paid(order, capture="automatic" if operation == "refund" else "manual")
+        await paid.becomes(order, state="confirmed")
+    await paid.stop_workers()
+    rest, body = {
+        "authorise": ("/payments", {"token": "tok_ok"}),
+        "capture": ("/payments/1/capture", {}),
+        "void": ("/cancel", {"reason": "x"}),
+        "refund": ("/refunds", {"amount": 300, "reason": "x"}),
+    }[operation]
+    await paid.did(paid.staff, path(order, rest), body)
+    found = await OrderStore(store).read(order["id"])
+    assert found is not None
+    key, charge = f"{order['id']}:1:{operation}", found.payments[1].charge
+    request = {
+        "authorise": Authorise(key=key, amount=TOTAL, currency="EUR", token="tok_ok", reference="x", capture=True),
+        "capture": Capture(key=key, amount=TOTAL, currency="EUR", charge=charge),
+        "void": Void(key=key, charge=charge),
+        "refund": Refund(key=key, amount=300, currency="EUR", charge=charge),
+    }[operation]
+    await getattr(provider, operation)(request)
+    before = await paid.charges()
+    await control(paid, "forget-keys")
+    monkeypatch.setattr(job_handlers, "now_ms", lambda: now_ms() + CARD.keys_kept_ms)
+    monkeypatch.setattr(provider, operation, None)  # a second request would park the job
+    paid.start_patient_worker()
+    await paid.becomes(
+        order,
+        captured=before[0].captured,
+        refunded=before[0].refunded,
+        state="cancelled" if operation == "void" else "confirmed",
+    )
+    assert await paid.charges() == before
+
+
+async def test_the_auditor_finds_a_refund_that_was_sent_again_with_a_forgotten_key(
+    store: kvstore.Client, tmp_path: Path
+) -> None:
+    async with PaidShop(store, tmp_path, webhooks=False) as paid:
+        await paid.shop.stock(paid.staff, "cup", 10, price=TOTAL // 2)
+        order = await paid.placed()
+        await paid.paid(order)
+        await paid.becomes(order, state="confirmed")
+        await paid.did(paid.staff, path(order, "/refunds"), {"amount": 300, "reason": "x"})
+        await paid.becomes(order, refunded=300)
+        await paid.stop_workers()
+        await control(paid, "forget-keys")
+        charge = (await paid.charges())[0].id
+        await paid.books.refund(Refund(key=f"{order['id']}:1:refund", amount=300, currency="EUR", charge=charge))
+        assert "charge_twice" in {one.code for one in (await audit(store, paid.books)).violations}
+
+
+async def test_a_transfer_counts_as_an_unpaid_order_as_long_as_it_holds_goods(
+    paid: PaidShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pieces = 10
+    await paid.shop.stock(paid.staff, "vase", 20 * pieces, price=1000)
+    rare = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": pieces}
+    assert (await paid.shop.orders.put("/v1/products/vase", json=rare, headers=paid.staff.headers)).ok
+    order = await paid.placed({"vase": pieces})
+    await paid.did(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
+    await paid.payment_becomes(order, "requires_action")
+    monkeypatch.setattr(placement, "now_ms", lambda: now_ms() + 3 * 24 * 3_600_000)
+    await problem(await paid.shop.order(paid.buyer, {"vase": pieces}), 409, "unpaid_limit")

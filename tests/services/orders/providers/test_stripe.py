@@ -1,0 +1,206 @@
+"""The adapter of Stripe against our own fake. `make verify NAME=stripe` runs it against a Stripe that others wrote."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiohttp import web
+from msgspec.structs import replace
+
+import kvstore
+from services.orders.payments import changes
+from services.orders.providers.contract import CHECKS
+from services.orders.providers.provider import (
+    Declined,
+    InvalidWebhook,
+    Lookup,
+    ProviderRefused,
+    ProviderUnknown,
+    Refund,
+    RequiresAction,
+    Succeeded,
+    Void,
+)
+from services.orders.providers.stripe import ANSWER_BYTES_MAX, open_stripe
+from services.shared.store.ids import now_ms
+from services.tools.audit.run import audit
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.fake_stripe import (
+    RETURN_URL,
+    FakeStripe,
+    StripeRig,
+    a_payment,
+    error,
+    fake_stripe,
+    paid_at,
+    signed,
+)
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import problem
+
+
+@pytest.fixture
+async def fake() -> AsyncIterator[FakeStripe]:
+    async with fake_stripe() as fake:
+        yield fake
+
+
+def refund_of(lookup: Lookup) -> Refund:
+    return Refund(key=lookup.key.replace("authorise", "refund"), amount=300, currency="EUR", charge=lookup.charge)
+
+
+async def test_the_adapter_keeps_the_contract_and_sends_no_telemetry(fake: FakeStripe) -> None:
+    rig = StripeRig(fake)
+    reasons = [reason for check in CHECKS if (reason := await check(rig))]
+    assert reasons == ["the rig has no declined card", "the provider does not declare void_unseen"]
+    assert not [one for one in fake.headers if "telemetry" in str(one).lower()]
+
+
+async def test_only_a_clear_refusal_counts_as_one_and_nothing_is_sent_twice(fake: FakeStripe) -> None:
+    lookup, provider = await paid_at(fake), fake.provider()
+    for answer, is_retryable in (
+        (web.json_response(error("too much"), status=400), False),
+        (web.json_response(error("slow down"), status=429), True),
+        (web.json_response(error("wrong key"), status=401), True),
+        (web.json_response(error("other parameters", "idempotency_error"), status=400), None),
+        (web.json_response(error("in use"), status=409), None),
+        (web.json_response(error("bug", "api_error"), status=500, headers={"Idempotent-Replayed": "true"}), None),
+        (web.Response(status=403, text="<p>A proxy</p>"), None),
+        (web.Response(status=307, headers={"Location": f"{fake.url}/v1/refunds"}), None),
+        (web.json_response([]), None),
+        (web.json_response({"id": "re_1"}), None),
+        (web.Response(body=b" " * (ANSWER_BYTES_MAX + 1)), None),
+    ):
+        fake.failures, before = [answer], len(fake.headers)
+        with pytest.raises(ProviderUnknown if is_retryable is None else ProviderRefused) as raised:
+            await provider.refund(refund_of(lookup))
+        assert (getattr(raised.value, "is_retryable", None), len(fake.headers)) == (is_retryable, before + 1)
+    fake.failures = [web.json_response(error("no such intent"), status=404)]
+    with pytest.raises(ProviderUnknown):
+        await provider.find(lookup)
+
+
+async def test_a_page_whose_key_stays_broken_is_given_up(fake: FakeStripe) -> None:
+    for replayed, kind in (("false", ProviderUnknown), ("true", ProviderRefused)):
+        fake.failures = [web.json_response(error("bug"), status=500, headers={"Idempotent-Replayed": replayed})]
+        with pytest.raises(kind):
+            await fake.provider().authorise(a_payment())
+
+
+async def test_lost_payments_share_the_list_of_sessions(fake: FakeStripe) -> None:
+    provider, requests, fake.page_size = fake.provider(), [a_payment() for _ in range(20)], 100
+    sent = [await provider.authorise(one) for one in requests[:10]]
+    found = await asyncio.gather(*(provider.find(Lookup(one.key, now_ms())) for one in requests))
+    assert found == sent + [None] * 10
+    assert sum((one.method, one.path) == ("GET", "/v1/checkout/sessions") for one in fake.exchanges) == 2
+    late = await fake.provider().authorise(requests[-1])
+    assert await provider.find(Lookup(requests[-1].key, now_ms())) == late
+    old = await provider.authorise(requests[-2])
+    assert isinstance(old, RequiresAction)
+    fake.sessions[old.charge_id]["created"] -= 86_400
+    assert await provider.find(Lookup(requests[-2].key, now_ms() - 86_400_000)) == old
+
+
+@pytest.mark.parametrize("seen_open", [False, True])
+async def test_a_void_releases_what_the_customer_has_just_authorised(fake: FakeStripe, seen_open: bool) -> None:
+    request = a_payment(capture=False)
+    action = await fake.provider().authorise(request)
+    assert isinstance(action, RequiresAction)
+    fake.failures = [web.json_response(fake.sessions[action.charge_id])] if seen_open else []
+    intent = await fake.pay(action.url)
+    voided = await fake.provider().void(Void(key=request.key.replace("authorise", "void"), charge=action.charge_id))
+    assert isinstance(voided, Succeeded)
+    assert (voided.charge.id, voided.charge.is_voided) == (intent, True)
+
+
+async def test_a_refund_that_fails_later_is_told_and_counts_no_more(fake: FakeStripe) -> None:
+    lookup, provider = await paid_at(fake), fake.provider()
+    request = refund_of(lookup)
+    done = await provider.refund(request)
+    assert isinstance(done, Succeeded)
+    fake.ledger.fail_refund(done.refund)
+    assert [one.key for one in (await provider.verify(*signed(fake.events[-1]), time.time())).events] == [request.key]
+    for known in ("", done.refund):
+        assert isinstance(await provider.find(Lookup(request.key, 0, lookup.charge, known)), Declined)
+    assert await provider.find(lookup) == Succeeded(replace(done.charge, refunded=0))
+
+
+async def test_a_webhook_must_be_signed_whole_and_fresh(fake: FakeStripe) -> None:
+    await paid_at(fake)
+    event, now_s, provider = fake.events[-1], time.time(), fake.provider()
+    headers, body = signed(event)
+    for wrong in (
+        signed(event, "whsec_other"),
+        signed(event, at_s=now_s - 302),
+        signed(event, at_s=now_s + 302),
+        signed({"id": "evt_1"}),
+        (headers, body + b" "),
+        ({"Stripe-Signature": "t=1,v1=\udcff"}, body),
+        ({"Stripe-Signature": "t"}, body),
+    ):
+        with pytest.raises(InvalidWebhook):
+            await provider.verify(*wrong, now_s)
+    assert (await provider.verify(*signed(event, "whsec_old"), now_s)).events
+    for foreign in ({"type": "customer.created"}, {"data": {"object": {"id": "cs_1", "metadata": {}}}}):
+        assert not (await provider.verify(*signed(event | foreign), now_s)).events
+
+
+async def test_two_secrets_are_needed_and_none_is_invented(
+    fake: FakeStripe, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    settings = {"STRIPE_API_KEY": "sk_test_1", "STRIPE_WEBHOOK_SECRETS": "whsec_1 whsec_2"}
+    for name in (*settings, "STRIPE_CALLS_PER_S"):
+        monkeypatch.delenv(name, raising=False)
+    for name, value in settings.items():
+        with pytest.raises(kvstore.StartupError, match=name):
+            open_stripe(fake.session)
+        monkeypatch.setenv(name, value)
+    assert (open_stripe(fake.session).method.calls_per_s, list(tmp_path.iterdir())) == (6, [])
+
+
+async def test_a_shop_sells_refunds_and_finds_chargebacks_whose_webhooks_were_lost(
+    fake: FakeStripe, store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def sold() -> tuple[dict[str, Any], str]:
+        order = await paid.placed()
+        payments = f"/v1/orders/{order['id']}/payments"
+        await problem(await paid.say(paid.buyer, payments, {"provider": "stripe"}), 422, "unusable_value")
+        await paid.did(paid.buyer, payments, {"provider": "stripe", "return_url": RETURN_URL})
+        intent = await fake.pay((await paid.payment_becomes(order, "requires_action"))["action_url"])
+        headers, body = signed(fake.events[-1])
+        assert (await paid.shop.orders.post("/v1/webhooks/stripe", data=body, headers=headers)).status == 204
+        return await paid.becomes(order, state="confirmed", payment_status="paid"), intent
+
+    async with PaidShop(store, tmp_path, others=[fake.provider]) as paid:
+        await paid.shop.stock(paid.staff, "cup", 100, price=1000)
+        (cancelled, _), *disputed = [await sold() for _ in range(3)]
+        await paid.did(paid.buyer, f"/v1/orders/{cancelled['id']}/cancel", {"reason": "no"})
+        await paid.becomes(cancelled, state="cancelled", refunded=2000)
+        fake.page_size = 1
+
+        async def is_disputed(order: dict[str, Any]) -> bool:
+            return bool(
+                (await paid.get(f"/v1/orders/{order['id']}/overview", paid.staff))["disputes"] == {"open": 2000}
+            )
+
+        for _, intent in disputed:
+            fake.ledger.dispute(intent, 2100)
+        monkeypatch.setattr(changes, "EVERY_MS", 20)
+        fake.failures = [web.Response(status=503)]
+        await changes.begin_changes(store, [paid.provider, fake.provider()])
+        for order, _ in disputed:
+            await until(partial(is_disputed, order), PATIENCE_S, "a dispute", poll_s=0.02)
+        await paid.stop_workers()
+        fake.page_size = 100
+        report = await audit(store, fake.provider())
+        assert (report.violations, report.checked["charges on the books"]) == ([], 3)
+        await store.put(b"orders/reconcile/begun/other", b"")
+        assert (await audit(store)).counts == {"forgotten_reconciliation": 1}

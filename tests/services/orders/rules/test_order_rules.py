@@ -1,0 +1,420 @@
+"""The rules of orders with random commands (`order_rules.py`), and single cases that were found that way
+or are too rare for it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import engine
+from hypothesis.stateful import run_state_machine_as_test
+
+from services.contracts.orders import CaptureMode, LineItem
+from services.contracts.prices import Taxed
+from services.contracts.states import OrderState
+from services.orders.rules import fulfilment_rules, payment_rules
+from services.orders.rules.draft import Draft
+from services.orders.rules.refund_parts import NO_PURPOSE, taken_from
+from tests.length import length
+from tests.services.orders.rules.order_rules import ADDRESS, OrderRules
+
+
+def run_rules(examples: int = 150) -> None:
+    run_state_machine_as_test(
+        OrderRules,
+        settings=settings(
+            max_examples=examples,
+            stateful_step_count=40,
+            deadline=None,
+            derandomize=length(short=True, long=False),  # `make verify NAME=test-long` searches for new cases
+            suppress_health_check=list(HealthCheck),
+        ),
+    )
+
+
+def test_the_rules_of_orders() -> None:
+    run_rules(length(short=50, long=150))
+
+
+def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When one piece too many left the stock, this was once reported as a flaky test, after minutes."""
+    monkeypatch.setattr(engine, "MAX_SHRINKING_SECONDS", length(short=1, long=engine.MAX_SHRINKING_SECONDS))
+    take = Draft.take_from_stock
+    monkeypatch.setattr(Draft, "take_from_stock", lambda draft, sku, quantity: take(draft, sku, quantity + 1))
+    with pytest.raises(AssertionError, match=r"^orders/stock/\w+/(allocated|reserved) would be -\d"):
+        run_rules()
+
+
+# --- cases that were found --------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def rules() -> Iterator[OrderRules]:
+    rules = OrderRules()
+    yield rules
+    rules.the_auditor_finds_nothing()
+    rules.the_bank_says_the_same()
+    rules.teardown()
+
+
+def test_goods_that_came_back_do_not_pay_for_lines_that_are_cancelled(rules: OrderRules) -> None:
+    """In the past, the refund of a return was subtracted from the amount due for a line cancelled later."""
+    rules.begin([2, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
+    rules.ask_to_return("cup", 1, is_accepted=True)
+    rules.receive(1, None, None, None)
+    assert rules.order.refunded == 3
+    rules.cancel_line("pot", 1)
+    assert rules.order.refunded == 3 + 4
+
+
+def test_an_answer_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRules) -> None:
+    """In the past, lines were cancelled during a capture, the order had reached its number of refunds, and the
+    provider's answer could not be recorded."""
+    rules.begin([2, 4], [1, 1], CaptureMode.MANUAL, 2)
+    rules.capture(1, 3)
+    rules.work_off()
+    for _ in range(3):  # as version 1.0.0 could
+        rules.command(lambda draft: payment_rules.give_back(draft, 1, "late", NO_PURPOSE))
+    rules.capture(1, None)
+    rules.cancel_line("pot", 2)
+    rules.work_off()
+    assert rules.order.refunds == 4
+    assert (rules.order.captured, rules.order.refunded) == (6, 3 + 2)
+
+
+@pytest.mark.parametrize("how", ["returned", "cancelled"])
+def test_a_refunded_piece_is_not_refunded_again(rules: OrderRules, how: str) -> None:
+    """In the past, one of three cups was refunded because it was broken. When it came back, its
+    price was refunded again."""
+    rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4 if how == "returned" else 2)
+    rules.refund_line("cup", 1 if how == "returned" else 3, is_amount=how == "cancelled")
+    for refunded in (3, 6):
+        if how == "returned":
+            rules.ask_to_return("cup", 1, is_accepted=True)
+            rules.receive(rules.order.returns, None, None, None)
+        else:
+            rules.cancel_line("cup", 1)
+        assert rules.order.refunded == refunded
+
+
+def test_the_customer_keeps_goodwill_when_goods_come_back(rules: OrderRules) -> None:
+    rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
+    rules.refund(2)
+    rules.ask_to_return("cup", 1, is_accepted=True)
+    rules.receive(1, None, None, None)
+    assert rules.order.refunded == 2 + 3
+
+
+def test_staff_can_refund_more_for_a_return_than_its_pieces_cost(rules: OrderRules) -> None:
+    rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
+    rules.refund_line("cup", 1)
+    rules.ask_to_return("cup", 1, is_accepted=True)
+    rules.receive(1, None, None, 3)
+    assert rules.order.refunded == 3 + 3
+
+
+def test_an_order_expires_though_its_customer_was_sent_to_the_bank_too_late(rules: OrderRules) -> None:
+    """In the past, an order expired before the provider had answered, and its expiry was not due again afterwards. So
+    the goods stayed reserved until the customer came back, perhaps for ever."""
+    rules.begin([2], [3], CaptureMode.AUTOMATIC, 1, "action", lost=True)
+    rules.time_is_over()
+    assert rules.order.state is OrderState.PENDING_PAYMENT
+    rules.let_it_end()
+    assert rules.order.state is OrderState.EXPIRED
+
+
+def test_a_completed_order_keeps_its_payment_if_a_later_capture_is_refused(rules: OrderRules) -> None:
+    """In the past, a larger capture was under way when a line was cancelled and the rest delivered. Then
+    everything was refunded."""
+    rules.begin([1, 1], [3, 4], CaptureMode.MANUAL, 2)
+    rules.capture(1, 3)
+    rules.work_off()
+    rules.capture(1, None)
+    rules.cancel_line("pot", 1)
+    rules.ship("cup", 1)
+    rules.deliver(1)
+    assert rules.order.state is OrderState.COMPLETED
+    rules.work(0, "declined", 0, lost=False, twice=False)
+    assert (rules.order.captured, rules.order.refunded) == (3, 0)
+
+
+def test_the_hold_ends_when_only_free_goods_are_left(rules: OrderRules) -> None:
+    """In the past, everything with a price was cancelled and the rest delivered. The hold was
+    neither taken nor given up."""
+    rules.begin([1, 1], [0, 4], CaptureMode.MANUAL, 2)
+    rules.cancel_line("pot", 1)
+    rules.ship("cup", 1)
+    rules.deliver(1)
+    rules.work_off()
+    assert rules.order.state is OrderState.COMPLETED
+    assert [account.state for account in rules.bank.accounts.values()] == ["voided"]
+
+
+def test_the_rest_of_a_partly_captured_payment_lapses(rules: OrderRules) -> None:
+    """A line is cancelled before the money is taken. The rest of the hold lapses at the provider, which would refuse to
+    give up a charge after a capture."""
+    rules.begin([1, 1], [3, 4], CaptureMode.MANUAL, 2)
+    rules.cancel_line("pot", 1)
+    rules.capture(1, None)
+    rules.work_off()
+    rules.ship("cup", 1)
+    rules.deliver(1)
+    assert rules.order.state is OrderState.COMPLETED
+    (payment,) = rules.full_order().payments.values()
+    assert (payment.state, payment.authorised, payment.captured) == ("partially_captured", 7, 3)
+    assert not rules.jobs()
+    assert not rules.command(lambda draft: payment_rules.capture(draft, 1))
+
+
+def test_two_cards_are_never_charged_at_once(rules: OrderRules) -> None:
+    """The customer closes the bank's window and tries another card. Then the bank accepts the first card after all."""
+    rules.begin([1], [3], CaptureMode.AUTOMATIC, 1, "action")
+    rules.pay(CaptureMode.AUTOMATIC, "another")
+    rules.the_customer_decides(True)
+    rules.work_off()
+    assert [payment.state for payment in rules.full_order().payments.values()] == ["voided", "captured"]
+    assert rules.order.state is OrderState.CONFIRMED
+
+
+def test_a_waiting_card_is_not_charged_after_the_time_to_pay(rules: OrderRules) -> None:
+    rules.begin([1], [3], CaptureMode.AUTOMATIC, 1, "action")
+    rules.pay(CaptureMode.AUTOMATIC, "another")
+    rules.time_is_over()
+    rules.let_it_end()
+    assert rules.order.state is OrderState.EXPIRED
+    assert rules.full_order().payments[2].failure == "withdrawn"
+
+
+# --- parcels that do not arrive ---------------------------------------------------------------------------------------
+
+
+def stock_of(rules: OrderRules, sku: str = "cup") -> tuple[int, int]:
+    """Return the numbers on hand and allocated."""
+    on_hand, allocated = (
+        rules.shelf.number(f"orders/stock/{sku}/{what}".encode()) for what in ("on_hand", "allocated")
+    )
+    return on_hand, allocated
+
+
+@pytest.fixture
+def shipped(rules: OrderRules) -> OrderRules:
+    """Two cups are on their way in two parcels. A pot has not been shipped."""
+    rules.begin([2, 1], [3, 4], CaptureMode.AUTOMATIC, 3)
+    assert stock_of(rules) == (98, 0)
+    return rules
+
+
+def test_goods_of_a_lost_parcel_are_shipped_again_from_the_shelf(shipped: OrderRules) -> None:
+    shipped.lose(1)
+    assert stock_of(shipped) == (98, 0)
+    shipped.ship("cup", 1)
+    assert stock_of(shipped) == (97, 0)
+    for number in (2, 3):
+        shipped.deliver(number)
+    shipped.cancel_line("pot", 1)
+    shipped.work_off()
+    assert (shipped.order.state, shipped.order.refunded) == (OrderState.COMPLETED, 4)
+
+
+def test_goods_of_a_lost_parcel_are_refunded_when_they_are_cancelled(shipped: OrderRules) -> None:
+    shipped.lose(1)
+    shipped.cancel_line("cup", 1)
+    assert (shipped.order.refunded, stock_of(shipped)) == (3, (98, 0))
+
+
+def test_an_order_of_which_every_parcel_is_lost_can_be_cancelled(shipped: OrderRules) -> None:
+    shipped.lose(1)
+    shipped.lose(2)
+    shipped.cancel(0)
+    shipped.work_off()
+    assert (shipped.order.state, shipped.order.refunded) == (OrderState.CANCELLED, 3 + 3 + 4)
+    assert (stock_of(shipped), stock_of(shipped, "pot")) == ((98, 0), (100, 0))
+    shipped.take_back(1, LineItem("cup", 1))  # it appears again, and belongs to no order
+    assert stock_of(shipped) == (99, 0)
+    shipped.deliver(2)
+    assert shipped.full_order().shipments[2].state == "lost"
+
+
+def test_undelivered_goods_that_come_back_are_kept_for_their_order(shipped: OrderRules) -> None:
+    shipped.take_back(1, LineItem("cup", 1))
+    assert stock_of(shipped) == (98, 1)
+    shipped.take_back(2, None)  # this one is broken
+    assert stock_of(shipped) == (98, 1)
+    shipped.ship("cup", 2)
+    assert stock_of(shipped) == (97, 0)
+
+
+def test_after_a_parcel_came_back_the_address_can_be_corrected(
+    shipped: OrderRules,
+) -> None:
+    def corrects() -> bool:
+        return shipped.command(lambda draft: fulfilment_rules.change_address(draft, ADDRESS))
+
+    shipped.deliver(1)
+    assert not corrects()
+    shipped.take_back(2, None)
+    assert corrects()
+    shipped.ship("cup", 1)
+    shipped.cancel_line("pot", 1)
+    assert not corrects()
+
+
+def test_the_pieces_of_a_parcel_can_get_lost_one_by_one(rules: OrderRules) -> None:
+    rules.begin([3], [2], CaptureMode.AUTOMATIC, 2)
+    rules.ship("cup", 3)
+    for _ in range(2):
+        rules.lose(1, 1)
+    rules.deliver(1)
+    assert (rules.order.lines[0].delivered, rules.order.lines[0].open) == (1, 2)
+    rules.lose(1, 1)  # too late
+    assert rules.full_order().shipments[1].missing == (LineItem("cup", 2),)
+
+
+def test_a_lost_parcel_that_arrives_after_all_is_not_shipped_again(shipped: OrderRules) -> None:
+    shipped.lose(1)
+    shipped.deliver(1)
+    assert [line.delivered for line in shipped.order.lines] == [1, 0]
+    shipped.ship("cup", 1)
+    assert shipped.order.shipments == 2
+    assert stock_of(shipped) == (98, 0)
+
+
+@pytest.mark.parametrize("instead", ["shipped", "cancelled"])
+def test_a_lost_parcel_that_arrives_too_late_can_only_be_taken_back(shipped: OrderRules, instead: str) -> None:
+    """Meanwhile the customer got other goods or the money, so they cannot return anything of it."""
+    shipped.lose(1)
+    if instead == "shipped":
+        shipped.ship("cup", 1)
+    else:
+        shipped.cancel_line("cup", 1)
+    before, (on_hand, _) = shipped.order, stock_of(shipped)
+    shipped.deliver(1)
+    in_other_parcels = {"shipped": 2, "cancelled": 1}[instead]
+    assert before.lines[0].returnable == in_other_parcels
+    shipped.ask_to_return("cup", in_other_parcels + 1, is_accepted=True)
+    assert shipped.order == before
+    shipped.take_back(1, LineItem("cup", 1))
+    assert stock_of(shipped) == (on_hand + 1, 0)
+    assert shipped.order.refunded == before.refunded
+
+
+# --- goods that cost nothing ------------------------------------------------------------------------------------------
+
+
+def test_free_goods_are_shipped_even_if_the_rest_is_cancelled(rules: OrderRules) -> None:
+    """In the past, everything that had been captured was refunded, so nothing counted as paid."""
+    rules.begin([1, 1], [0, 4], CaptureMode.AUTOMATIC, 2)
+    rules.cancel_line("pot", 1)
+    rules.work_off()
+    rules.ship("cup", 1)
+    rules.deliver(1)
+    assert (rules.order.state, rules.order.refunded) == (OrderState.COMPLETED, 4)
+
+
+@pytest.mark.parametrize(("is_goodwill", "shipped"), [(True, ["cup", "pot"]), (False, ["cup"])])
+def test_after_a_full_refund_only_goodwill_lets_paid_goods_be_shipped(
+    rules: OrderRules, is_goodwill: bool, shipped: list[str]
+) -> None:
+    rules.begin([1, 1], [0, 4], CaptureMode.AUTOMATIC, 2)
+    rules.refund(4 if is_goodwill else None)
+    rules.work_off()
+    for sku in ("cup", "pot"):
+        rules.ship(sku, 1)
+    assert [line.sku for line in rules.order.lines if line.shipped] == shipped
+
+
+@pytest.mark.parametrize(
+    ("refunds", "is_shipped"),
+    [
+        ([1, None], False),  # because a parcel is late, then for the goods
+        (["scratch", 6], True),  # because of a scratch, then as goodwill
+        ([3, "cancel the pot"], True),  # as goodwill for the cup, which has not arrived yet
+    ],
+)
+def test_a_customer_with_all_money_back_gets_goods_only_as_goodwill(
+    rules: OrderRules, refunds: list[int | str | None], is_shipped: bool
+) -> None:
+    """In the past, a little goodwill before the refund of the rest was enough to have the goods shipped as well."""
+    rules.begin([1, 1], [3, 4], CaptureMode.AUTOMATIC, 2)
+    for amount in refunds:
+        if amount == "scratch":
+            rules.refund_line("cup", 1, is_amount=True)
+        elif isinstance(amount, str):
+            rules.cancel_line("pot", 1)
+        else:
+            rules.refund(amount)
+        rules.work_off()
+    assert rules.order.refunded == rules.order.captured == 7
+    rules.ship("cup", 1)
+    assert rules.order.shipments == is_shipped
+
+
+# --- cases that random commands seldom reach --------------------------------------------------------------------------
+
+
+def test_a_payment_at_the_bank_is_given_up_when_its_order_is_cancelled(rules: OrderRules) -> None:
+    rules.begin([1], [3], CaptureMode.AUTOMATIC, 1, "action", lost=True)
+    rules.cancel(0)
+    assert rules.order.state is OrderState.CANCELLING
+    rules.let_it_end()
+    assert rules.order.state is OrderState.CANCELLED
+
+
+def test_an_order_whose_refund_fails_is_not_cancelled(rules: OrderRules) -> None:
+    rules.begin([1], [3], CaptureMode.AUTOMATIC, 2)
+    rules.cancel(0)
+    rules.work(0, "declined", 0, lost=False, twice=False)
+    assert rules.order.state is OrderState.CANCELLING
+    assert rules.order.needs_attention == payment_rules.REFUND_FAILED
+
+
+def test_only_the_price_of_the_remaining_goods_is_captured(rules: OrderRules) -> None:
+    rules.begin([1, 1], [3, 4], CaptureMode.MANUAL, 2)
+    rules.cancel_line("pot", 1)
+    rules.capture(1, None)
+    rules.work_off()
+    assert rules.order.captured == 3
+
+
+# --- money that moves without a request of ours -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("how", ["returned", "cancelled"])
+def test_a_won_chargeback_does_not_pay_for_goods_that_are_gone(rules: OrderRules, how: str) -> None:
+    """One of two cups came back or was cancelled while the bank had the money, so there was nothing to refund. In the
+    past, we kept the price of both when we won the money back."""
+    rules.begin([2], [3], CaptureMode.AUTOMATIC, 4 if how == "returned" else 2)
+    rules.money_moves_without_us(6, "charge back")
+    rules.work_off()
+    if how == "returned":
+        rules.ask_to_return("cup", 1, is_accepted=True)
+        rules.receive(1, None, None, None)
+    else:
+        rules.cancel_line("cup", 1)
+    assert (rules.order.refunded, rules.order.disputes.open) == (0, 6)
+    rules.money_moves_without_us(1, "win")
+    rules.work_off()
+    assert (rules.order.captured, rules.order.refunded, rules.order.refunds_pending) == (6, 3, 0)
+
+
+def test_a_refund_by_transfer_and_a_chargeback_count_as_paid_back_twice(rules: OrderRules) -> None:
+    """In the past, nobody recorded it, and each look at the payment called staff again."""
+    rules.begin([2], [3], CaptureMode.AUTOMATIC, 4)
+    rules.refund(4)
+    rules.work(0, "declined", 0, lost=False, twice=False)
+    rules.settle_outside(1)
+    rules.work_off()
+    for disputed, how, code in ((6, "charge back", "given_twice"), (0, "win", "dispute_won")):
+        rules.money_moves_without_us(6, how)
+        rules.work_off()
+        assert (rules.order.refunded, rules.order.disputes.open) == (4, disputed)
+        assert code in rules.order.attention_codes
+        rules.attend()
+        rules.money_moves_without_us(6, how)  # this look finds nothing new
+        rules.work_off()
+        assert not rules.order.attention_codes
+
+
+def test_money_beyond_the_price_goes_back_without_tax() -> None:
+    assert taken_from([Taxed(1900, 100, 19, 119)], 120) == (Taxed(1900, 100, 19, 119), Taxed(0, 1, 0, 1))

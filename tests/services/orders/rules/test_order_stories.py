@@ -1,0 +1,315 @@
+"""All that customers, staff and the provider see of each rule of an order: fields, events, refusals and requests.
+
+The order has four cups at 10, two pins at 1, and a free sample of tea. `transcripts/` has the expected effects.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from demo.sandbox.adapter import CARD
+from services.contracts.orders import CaptureMode, LineItem
+from services.orders import job_handlers
+from services.orders.order import order_store
+from services.orders.privacy.erasure import forget
+from services.orders.providers.provider import (
+    Charge,
+    DeclineCode,
+    Declined,
+    Pending,
+    ProviderRefused,
+    ProviderUnknown,
+    RequiresAction,
+    Succeeded,
+)
+from services.orders.rules import fulfilment_rules as goods
+from services.orders.rules import payment_rules
+from services.orders.rules.cancellation_rules import cancel, cancel_lines
+from services.orders.rules.draft import Draft
+from services.orders.rules.payment_rules import capture, refund, settle_outside
+from tests.services.helpers.order_story import PAY_BY_MS, TOTAL, TRACE, OrderStory, charged, pay
+
+AUTOMATIC = CaptureMode.AUTOMATIC
+ACTION, PENDING = RequiresAction("ch", "https://bank.example"), Pending("ch")
+DECLINED = Declined(DeclineCode.OTHER, "the bank says no", "ch")
+SILENCE, REFUSED = ProviderUnknown("timeout", "no answer"), ProviderRefused("refused", "not possible")
+BUSY = ProviderRefused("busy", "not now", is_retryable=True)
+REFUNDED = charged(TOTAL, refund="re")
+
+
+@pytest.fixture
+def story(monkeypatch: pytest.MonkeyPatch) -> OrderStory:
+    story = OrderStory()
+    for module in (order_store, job_handlers):
+        monkeypatch.setattr(module, "now_ms", lambda: story.now_ms)
+    monkeypatch.setattr(job_handlers, "traceparent", lambda: TRACE)
+    monkeypatch.setattr(job_handlers, "_POLLS_MAX", 2)
+    for name, limit in {"REFUNDS_MAX": 3, "PAYMENTS_MAX": 3}.items():
+        monkeypatch.setattr(payment_rules, name, limit)
+    for name, limit in {"SHIPMENTS_MAX": 3, "RETURNS_MAX": 3, "OPEN_RETURNS_MAX": 2}.items():
+        monkeypatch.setattr(goods, name, limit)
+    return story
+
+
+def pieces(**quantities: int) -> tuple[LineItem, ...]:
+    return tuple(LineItem(sku, quantity) for sku, quantity in quantities.items())
+
+
+def the_customer_cancels(draft: Draft) -> None:
+    cancel(draft, "too slow")
+
+
+async def test_authorisations(story: OrderStory) -> None:
+    do, work = story.do, story.work
+    await story.begin("The customer confirms at the bank, and the link to the bank goes away")
+    await do(pay, "visa", AUTOMATIC, "https://shop.example")
+    await do(pay, "visa", AUTOMATIC)
+    await work(SILENCE)
+    await work(None, BUSY)
+    await work(PENDING)
+    await work(ACTION)
+    poll_ms = story.now_ms + payment_rules.ACTION_POLL_MS
+    await work(ACTION, once=True)
+    await work(ACTION, due_ms=poll_ms)
+    await work(None)
+    await work(charged())
+    await work(PENDING)
+    await work(charged(TOTAL))
+    await do(pay, "amex", AUTOMATIC)
+
+    await story.begin("Each failure tells its reason", "paying")
+    await work(ACTION)
+    await work(DECLINED)
+    await do(pay, "amex", AUTOMATIC)
+    await work(REFUSED, None, job="payment 7-2")
+    await do(pay, "amex", AUTOMATIC)
+    await work(charged(is_voided=True), job="payment 7-3")
+    await do(pay, "amex", AUTOMATIC)
+    for needless in ("payment 7-1", "payment 7-9", "payment 8-1", "refund 7-1", "refund 8-1", "expire 8"):
+        await work(job=needless)
+
+    await story.begin("Too little is held, so it is voided", "paying")
+    await work(charged(authorised=TOTAL - 1))
+    await story.begin("Too little was taken, so it goes back", "paying")
+    await work(charged(5, 5))
+    await do(pay, "amex", AUTOMATIC)
+    for taken in (5, TOTAL):
+        await story.begin("Somebody was faster with the capture, so the shop captures nothing")
+        await do(pay, "visa", AUTOMATIC)
+        await work(charged(taken))
+
+    story.method = CARD
+    await story.begin("One request takes the money. It is refused as a copy, but the first one has had its effect")
+    await do(pay, "visa", AUTOMATIC, "https://shop.example/{order_id}")
+    await work(REFUSED, charged(TOTAL))
+    await story.begin("Staff capture later, whatever the provider can do", "paying")
+    await work(charged())
+    await story.begin("The money is taken while the customer cancels, so it goes back")
+    await do(pay, "visa", AUTOMATIC)
+    await work(the_customer_cancels, charged(TOTAL))
+    await story.begin("Somebody has refunded a part before the shop knew the result")
+    await do(pay, "visa", AUTOMATIC)
+    await work(Succeeded(Charge("ch", "EUR", TOTAL, TOTAL, 5)), once=True)
+    story.check("authorisations")
+
+
+async def test_voids_and_expiry(story: OrderStory) -> None:
+    do, work = story.do, story.work
+    await story.begin("Another card waits until the first one is voided", "paying")
+    await work(PENDING)
+    await do(pay, "amex", AUTOMATIC)
+    await work(job="payment 7-2")
+    await do(pay, "visa", AUTOMATIC)
+    await work(PENDING)
+    await work(PENDING)
+    await work(REFUSED, PENDING)
+    await work(REFUSED, charged())
+    await work(REFUSED, charged(is_voided=True))
+
+    await story.begin("The first card was charged after all, so the second one is not", "paying")
+    await work(ACTION)
+    await do(pay, "amex", AUTOMATIC)
+    await work(REFUSED, charged(TOTAL))
+
+    await story.begin("The order is cancelled while the provider answers", "paying")
+    await work(ACTION)
+    await work(the_customer_cancels, charged())
+    await work(REFUSED, DECLINED)
+
+    await story.begin("The customer never confirms", "paying")
+    await work(ACTION)
+    await work(job="expire 7")
+    story.now_ms = PAY_BY_MS - 1
+    await work(job="expire 7")
+    story.now_ms = PAY_BY_MS - 1
+    await work(ACTION)
+    await work(charged(is_voided=True))
+    await do(pay, "amex", AUTOMATIC)
+    await work(job="expire 7")
+
+    await story.begin("A payment may have been sent, so the order expires only after its result", "paying")
+    story.now_ms = PAY_BY_MS
+    await work(job="expire 7")
+    await work(DECLINED)
+    await work(job="expire 7")
+
+    await story.begin("A card that waits for another one is not sent after the time to pay", "paying")
+    await do(pay, "amex", AUTOMATIC)
+    story.now_ms = PAY_BY_MS
+    await work(None, DECLINED)
+    story.now_ms = PAY_BY_MS
+    story.store.rivals = order_store.ATTEMPTS_MAX
+    await work(job="expire 7")
+    await work(job="expire 7")
+    story.check("voids")
+
+
+async def test_captures(story: OrderStory) -> None:
+    do, work = story.do, story.work
+    await story.begin("Somebody captures a part at the provider", "authorised")
+    await work(charged(TOTAL - 1))
+    await do(refund, 1, "sorry")
+    await do(capture, 1)
+    await do(goods.ship, pieces(cup=1), "DHL", "1Z")
+    await do(cancel_lines, pieces(pin=1), "not paid")
+    await do(goods.ship, pieces(cup=1), "DHL", "1Z")
+
+    await story.begin("A line is cancelled during the capture", "authorised")
+    await do(capture, 1)
+    await do(cancel_lines, pieces(pin=1), "broken")
+    await work(charged(TOTAL))
+    await story.begin("A cancelled line is not captured", "authorised")
+    await do(cancel_lines, pieces(pin=1), "broken")
+    await do(capture, 1)
+    await work(REFUSED, charged(TOTAL - 1))
+    await do(capture, 1)
+    await story.begin("A refused capture of a cancelled order is voided", "authorised")
+    await do(capture, 1)
+    await work(the_customer_cancels, REFUSED, charged())
+    await story.begin("A refused capture is voided if only the sample is left", "authorised")
+    await do(capture, 1)
+    await do(cancel_lines, pieces(cup=4, pin=2), "broken")
+    await work(DECLINED)
+    await story.begin("The hold has lapsed, so the customer may pay again", "authorised")
+    await do(capture, 1)
+    await work(REFUSED, DECLINED)
+    story.check("captures")
+
+
+async def test_refunds(story: OrderStory) -> None:
+    do, work = story.do, story.work
+    await story.begin("Refunds that fail", "captured")
+    await do(refund, TOTAL + 1, "sorry")
+    await do(refund, TOTAL - 1, "late")
+    await work(None, PENDING, job="refund 7-1")
+    await work(SILENCE, job="refund 7-1", once=True)
+    await work(SILENCE, job="refund 7-1")
+    await work(DECLINED, job="refund 7-1", once=True)
+    await do(cancel, "too late")
+    await do(settle_outside, 1, "cash")
+    await work(None, REFUSED, None, job="refund 7-2")
+    await do(settle_outside, 2, "cash")
+
+    await story.begin("After a full refund, only the sample is shipped", "captured")
+    await do(refund, TOTAL - 1, "sorry")
+    await do(refund, None, "the rest")
+    await work(None, REFUNDED, job="refund 7-1")
+    await work(Succeeded(Charge("ch", "EUR", TOTAL, TOTAL, TOTAL)), REFUNDED, job="refund 7-1")
+    await do(goods.ship, pieces(cup=1), "DHL", "1Z")
+    await do(goods.ship, pieces(tea=1), "DHL", "1Z")
+
+    await story.begin("A webhook tells of a refund at the provider", "captured")
+    await work(SILENCE, once=True)
+    await work(SILENCE, once=True, is_regular=True)
+    await work(SILENCE)
+    story.store.rivals = 2
+    await work(PENDING, PENDING)
+    await work(Succeeded(Charge("ch", "EUR", TOTAL, TOTAL, 5)))
+    await do(goods.ship, pieces(cup=1), "DHL", "1Z")
+    await work(charged(TOTAL))
+    await do(settle_outside, 1, "cash")
+    await do(Draft.want_attention, "contended")
+    await do(Draft.mark_attended, "refund_failed")
+    await do(Draft.mark_attended, "contended")
+    story.check("refunds")
+
+
+async def test_shipments(story: OrderStory) -> None:
+    do = story.do
+    await story.begin("Nothing moves before the payment")
+    await do(goods.ship, pieces(cup=1), "DHL", "1Z")
+    await do(cancel_lines, pieces(cup=1), "broken")
+    await do(goods.request_return, pieces(cup=1), "ugly")
+    await do(cancel, "too dear")
+    await do(goods.change_address, b"Paris")
+
+    await story.begin("Parcels get lost, are found, and come back", "captured")
+    for wrong in (pieces(cup=1, hat=1), pieces(cup=1, CUP=1), pieces(cup=5)):
+        await do(goods.ship, wrong, "DHL", "1Z")
+    await do(goods.ship, pieces(cup=4), "DHL", "1Z")
+    await do(cancel, "too slow")
+    await do(goods.change_address, b"Paris")
+    await do(goods.lose, 1, pieces(pin=1), "torn")
+    await do(goods.lose, 1, pieces(cup=1), "torn")
+    await do(goods.lose, 1, None, "stolen")
+    await do(goods.change_address, b"Paris")
+    await do(goods.deliver, 1)
+    await do(goods.lose, 1, None, "stolen")
+    await do(goods.ship, pieces(cup=1, pin=2), "UPS", "2Z")
+    await do(goods.take_back, 2, pieces(tea=1), "moved")
+    await do(goods.take_back, 2, pieces(pin=1), "moved")
+    await do(goods.ship, pieces(pin=2), "UPS", "3Z")
+    await do(goods.ship, pieces(tea=1), "UPS", "4Z")
+    await do(goods.lose, 3, None, "stolen")
+    await do(goods.deliver, 3)
+    await do(goods.deliver, 4)
+    await do(cancel_lines, pieces(cup=1, tea=1), "sold out")
+    await story.work(None, REFUNDED, job="refund 7-1")
+
+    await story.begin("A lost parcel turns up after the cancellation", "captured")
+    await do(goods.ship, pieces(cup=2), "DHL", "1Z")
+    await do(goods.lose, 1, None, "stolen")
+    await do(cancel_lines, pieces(pin=1), "broken")
+    await do(cancel, "too slow")
+    await do(goods.deliver, 1)
+    await do(goods.take_back, 1, pieces(cup=2), "found")
+
+    await story.begin("Lost pieces are replaced only while there are some on hand", "captured")
+    for number in (1, 2):
+        await do(goods.ship, pieces(pin=2), "DHL", "1Z")
+        await do(goods.lose, number, None, "stolen")
+    await do(goods.ship, pieces(cup=1, pin=2), "DHL", "1Z")
+
+    await story.begin("An erased customer's address cannot come back after the last date", "captured")
+    await do(Draft.forget_contact)
+    await do(goods.ship, pieces(cup=1), "DHL", "1Z")
+    by_ms = story.now_ms + 4
+    await do(forget, by_ms, is_last=False)
+    await do(goods.change_address, b"Paris")
+    await do(forget, by_ms, is_last=True)
+    await do(goods.change_address, b"Paris")
+    await do(goods.ship, pieces(cup=1), "DHL", "1Z")
+    story.check("shipments")
+
+
+async def test_returns(story: OrderStory) -> None:
+    do = story.do
+    await story.begin("Returns are rejected, closed, and received in parts", "captured")
+    await do(goods.ship, pieces(cup=4, pin=2, tea=1), "DHL", "1Z")
+    await do(goods.deliver, 1)
+    await do(goods.request_return, pieces(cup=3), "ugly")
+    await do(goods.request_return, pieces(cup=1), "small")
+    await do(goods.request_return, pieces(pin=1), "blunt")
+    await do(goods.reject_return, 2, "used")
+    await do(goods.approve_return, 1, "send them")
+    await do(goods.receive_return, 1, pieces(pin=1), (), None, "")
+    await do(goods.receive_return, 1, pieces(cup=1), pieces(pin=1), None, "")
+    await do(goods.receive_return, 1, pieces(cup=1), pieces(cup=1), None, "the first")
+    await do(goods.receive_return, 1, pieces(cup=1), pieces(cup=1), 0, "the second")
+    await do(goods.close_return, 1, "the third never came")
+    await do(goods.request_return, pieces(cup=3), "ugly")
+    await do(goods.request_return, pieces(cup=2), "ugly")
+    await do(goods.request_return, pieces(pin=1), "blunt")
+    await do(goods.approve_return, 3, "")
+    await do(goods.receive_return, 3, None, (), 15, "scratched")
+    story.check("returns")

@@ -1,0 +1,53 @@
+"""The confirmation of an order, from the mail server to the pages that it links to."""
+
+from __future__ import annotations
+
+import re
+from contextlib import AsyncExitStack
+from email.message import EmailMessage
+from pathlib import Path
+
+import kvstore
+from services.shared.emails.smtp import SmtpMailer
+from services.tools.seed.prices import INVOICING
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.mail_server import MailServer
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.orders.emails.test_order_emails import CARD, ordered
+from tests.services.pages.conftest import Pages
+
+
+async def test_the_confirmation_has_address_seller_terms_and_invoice(store: kvstore.Client, tmp_path: Path) -> None:
+    async def follow_document_link(count: int) -> EmailMessage:
+        async def is_ready() -> bool:
+            return len(server.mails) == len(await paid.get(f"{path}/documents", paid.staff)) == count
+
+        await until(is_ready, PATIENCE_S, "the email and the document", poll_s=0.02)
+        mail = server.mails[-1][1]
+        await guest.open(re.findall(r"/orders/\d+/documents\S+", mail.get_body(("plain",)).get_content())[0])
+        return mail
+
+    async with AsyncExitStack() as stack:
+        server = await stack.enter_async_context(MailServer.open())
+        paid = await stack.enter_async_context(
+            PaidShop(store, tmp_path, with_users=True, mailer=SmtpMailer(server.url))
+        )
+        pages, admin = Pages(store, paid, stack), (await paid.shop.admin()).headers
+        await pages.serve()
+        guest = await pages.guest()
+        await paid.shop.stock(paid.staff, "cup", 1)
+        await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=admin)
+        await paid.shop.orders.put("/v1/shop/texts/terms/zh", json={"text": "条款\n--=_file"}, headers=admin)
+        path = f"/v1/orders/{(await ordered(paid, payment=CARD))['order']['id']}"
+
+        mail = await follow_document_link(1)
+        assert "Invoice" in guest.text("#document")
+        text = mail.get_body(("plain",)).get_content()
+        assert all(words in text for words in ("Jackpot", "12345 Town", "Germany", INVOICING["vat_id"]))
+        files = [(one.get_filename(), one.get_content().split()) for one in mail.iter_attachments()]
+        assert files == [("terms.txt", ["条款", "--=_file"])]
+
+        await paid.did(paid.staff, f"{path}/refunds", {"amount": 500, "reason": "late"})
+        await follow_document_link(2)
+        assert "Credit note" in guest.text("#document")

@@ -1,0 +1,207 @@
+"""A customer's data is all of it: the export has each text that was typed, no record has one in clear, and erasure
+takes them all."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+import msgspec
+import pytest
+
+from services.contracts.addresses import AddressInput
+from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.records.texts import TYPED, open_texts
+from services.shared.api.endpoints import Endpoint
+from services.shared.auth.tokens import Role
+from services.shared.store.idempotency import answers_of
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.work import jobs
+from services.users.records import ERASED_ORDERS, User, user_key
+from tests.cluster.harness import until
+from tests.patience import PATIENCE_S
+from tests.services.helpers.paid_shop import ADDRESS
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS as TYPED_ADDRESS
+from tests.services.test_lost_rights import endpoints
+
+__all__ = ["endpoints"]
+MARK = "call-0171"
+CUP = [{"sku": "cup", "quantity": 1}]
+
+
+def test_each_text_of_a_command_on_an_order_has_a_name_that_is_encrypted(endpoints: dict[str, Endpoint]) -> None:
+    """If this fails for a new field that people type, add its name to `TYPED`, and to the test below."""
+    names = {
+        field.name
+        for one in endpoints.values()
+        if one.path.startswith("/v1/orders/{id}/") and one.body not in (None, AddressInput)
+        for field in msgspec.structs.fields(one.body)
+        if "pattern=" in str(field.type) and "tuple" not in str(field.type)
+    }
+    assert names - {"text", "token", "provider", "return_url", "code"} == set(TYPED) - {"cancel_reason"}
+
+
+async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> None:
+    paid, admin, typed = pages.paid, await pages.staff(Role.ADMIN), list[str]()
+    buyer = paid.buyer = await paid.shop.register()
+
+    async def send(order: dict[str, Any], path: str, *texts: str, **body: Any) -> None:
+        typed.extend(f'{MARK} "{len(typed) + place}" 茶' for place in range(len(texts)))
+        body |= dict(zip(texts, typed[len(typed) - len(texts) :], strict=True))
+        headers = paid.staff.once() | {"If-Match": "*"}
+        for _ in range(2):  # the second answer is the stored one
+            answer = await paid.shop.orders.post(f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers)
+            shown = await answer.text()
+            assert (answer.status < 300, "u0001" in shown) == (True, False), shown
+
+    cancelled = await paid.placed({"pot": 1})
+    await send(cancelled, "cancel", "reason")
+    order = await paid.placed({"cup": 6}, ADDRESS | {"line2": MARK})
+    await paid.did(buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
+    await paid.payment_becomes(order, "requires_action")
+    await send(order, "payments/1/mark-paid", "reference", amount=order["total"])
+    await send(order, "notes", "text")
+    await send(order, "ship-to", **ADDRESS | {"line2": MARK})
+    await send(order, "shipments", "carrier", "tracking", lines=[{"sku": "cup", "quantity": 4}])
+    await send(order, "shipments/1/lose", "reason", lines=CUP)
+    await send(order, "shipments/1/deliver")
+    await send(order, "shipments", "carrier", "tracking", lines=CUP)
+    await send(order, "shipments/2/take-back", "reason", restocked=CUP)
+    await send(order, "cancel-lines", "reason", lines=[{"sku": "cup", "quantity": 3}])
+    await send(order, "refunds", "reason", amount=1)
+    for number in (1, 2):  # a refund that is owed would keep the personal data
+        await send(order, f"refunds/{number}/settle-outside", "note")
+    await send(order, "returns", "reason", lines=CUP)
+    await send(order, "returns/1/reject", "note")
+    await send(order, "returns", "reason", lines=CUP)
+    await send(order, "returns/2/approve", "note")
+
+    stored = b"\n".join([one.key + one.value async for one in pages.store.scan(prefix=b"")])
+    assert MARK.encode() not in stored
+    assert (await open_texts(pages.store, stored)).count(MARK.encode()) > len(typed)  # with their copies
+    await (await admin.open(f"/staff/customers/{buyer.id}")).submit("export")
+    exported = json.dumps(json.loads(admin.html), ensure_ascii=False)
+    assert [text for text in [*typed, MARK] if json.dumps(text, ensure_ascii=False) not in exported] == []
+    assert (
+        await paid.shop.orders.get(f"/v1/order-exports?user_id={buyer.id}", headers=paid.staff.headers)
+    ).status == 403
+
+    await (await admin.open(f"/staff/customers/{buyer.id}")).submit("erase", {"password": "not mine"}, 403)
+    await admin.submit("erase", {"password": PASSWORD})
+    job = jobs.put(Service.ORDERS, FORGET_CUSTOMER, str(buyer.id), by_ms=now_ms() + 60_000)  # without its ten minutes
+    await pages.store.txn(success=[job])
+
+    async def is_done() -> bool:
+        return await pages.store.get(job.key) is None
+
+    await until(is_done, PATIENCE_S, "the erasure of the orders", poll_s=0.02)
+    await send(order, "returns/2/close", "note")  # typed after the erasure
+    stored = b"\n".join([one.value async for one in pages.store.scan(prefix=b"")])
+    assert MARK.encode() not in await open_texts(pages.store, stored)
+    async for answer in pages.store.scan(prefix=answers_of(Service.ORDERS)):
+        body = json.dumps(json.loads(answer.value).get("body", {})).encode()
+        assert MARK.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)
+    assert MARK not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))
+    log = await paid.shop.users.get(
+        f"/v1/audit?user={buyer.id}", headers=(await paid.shop.register(Role.ADMIN)).at_users
+    )
+    by_admin = {one["action"] for one in (await log.json())["data"] if one["actor"] != buyer.id}
+    assert by_admin == {"exported", "erased"}
+
+
+async def test_an_admin_exports_and_erases_a_guest(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("services.orders.privacy.export._SCANNED", 1)
+    admin, paths = await pages.staff(Role.ADMIN), list[str]()
+    for email, is_cancelled in (("Ada@example.com", True), ("bob@example.com", True), ("ada@example.com", False)):
+        guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+        await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
+        await guest.waits_for("Paid €12.50", "#sums")
+        paths.append(guest.url.path)
+        if is_cancelled:
+            await guest.submit("cancel", {"reason": MARK})
+            await guest.waits_for("The order is cancelled")
+
+    async def reasons(email: str) -> list[str | None]:
+        await (await admin.open("/staff/customers")).submit("export-guest", {"email": email})
+        return [one["order"]["cancel_reason"] for one in json.loads(admin.html)["orders"]]
+
+    assert await reasons("ADA@example.com") == [MARK, None]
+    assert "guest-orders.json" in (admin.headers or {})["Content-Disposition"]
+    await admin.open("/staff/customers")
+    await admin.submit("erase-guest", {"email": "ada@example.com", "password": "x"}, 403)
+    assert await reasons("ada@example.com") == [MARK, None]
+    await admin.open("/staff/customers")
+    await admin.submit("erase-guest", {"email": "ada@example.com", "password": PASSWORD})
+    assert len((await pages.store.range(prefix=ERASED_ORDERS)).records) == 2
+    assert "personal data is erased: 1. Orders that are still open or owe a refund: 1." in admin.text()
+    assert (await pages.paid.say(pages.paid.staff, f"/v1{paths[0]}/notes", {"text": MARK})).status == 409
+    assert (await reasons("ada@example.com"), await reasons("bob@example.com")) == ([None], [MARK])
+
+
+async def test_a_guest_is_told_how_long_the_proof_stays_and_only_admins_open_it(pages: Pages) -> None:
+    guest, admin = (
+        await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"),
+        await pages.staff(Role.ADMIN),
+    )
+    await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    await guest.waits_for("Paid €12.50", "#sums")
+    path, paid = guest.url.path, pages.paid
+    await paid.did(paid.staff, f"/v1{path}/shipments", {"lines": CUP, "carrier": "Post", "tracking": MARK})
+    await paid.did(paid.staff, f"/v1{path}/shipments/1/deliver")
+    assert "deleted 180 days after the delivery" in (await guest.open(path)).html
+    await guest.submit("erase")
+    for page in (guest, await admin.open(f"/staff{path}")):
+        assert ("They will be deleted on" in page.text(), MARK in page.html, "ada@" in page.html) == (
+            True,
+            False,
+            False,
+        )
+    assert f"Post · {MARK}" in (await admin.open(f"/staff{path}/proof")).text()
+
+
+async def test_a_guest_is_not_erased_before_a_refund_by_transfer_is_sent(pages: Pages) -> None:
+    guest, staff = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout"), await pages.staff()
+    await guest.submit("order", {**TYPED_ADDRESS, "email": "ada@example.com", "way": "bank_transfer"})
+    path = guest.url.path
+    await guest.waits_for("IBAN")
+    await guest.submit("cancel")
+    await guest.waits_for("The order is cancelled")
+    await (await staff.open(f"/staff{path}")).submit("mark-paid-1", {"reference": "statement 7"})
+    await staff.waits_for("Send the refund to the customer")
+    assert "Not sent yet" in staff.text("#refund-1")
+    assert "Refund 1 · Not sent yet" in staff.text("#story")
+    assert "At the provider" not in staff.text("#story")
+    await (await guest.open(path)).submit("erase", status=409)
+    assert "Try again when it is paid" in guest.text()
+    await staff.submit("settle-1")
+    await (await guest.open(path)).submit("erase")
+    assert "ada@example.com" not in guest.text()
+
+
+@pytest.mark.parametrize("is_verified", [True, False])
+async def test_an_account_has_the_guests_orders_of_its_verified_email(pages: Pages, is_verified: bool) -> None:
+    admin, email = await pages.staff(Role.ADMIN), "ada@example.com"
+    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    await guest.submit("order", {**TYPED_ADDRESS, "email": email, "way": "sandbox:tok_ok"})
+    await guest.waits_for("Paid €12.50", "#sums")
+    await guest.submit("cancel", {"reason": MARK})
+    await guest.waits_for("The order is cancelled")
+    ada = await (await pages.customer(email)).open("/account/settings")
+    user_id, personal = (
+        int(ada.fields("profile")["author"].partition(":")[2]),
+        personal_data(pages.store, Service.USERS),
+    )
+    stored = await pages.store.get(user_key(user_id))
+    assert stored is not None
+    user = msgspec.structs.replace(await personal.decode(User, stored.value), is_email_verified=is_verified)
+    await pages.store.put(stored.key, await personal.encode(user, user_id))
+
+    await (await admin.open(f"/staff/customers/{user_id}")).submit("export")
+    assert (MARK in admin.html) == is_verified
+    await (await admin.open()).submit("erase", {"password": PASSWORD})
+    await (await admin.open("/staff/customers")).submit("export-guest", {"email": email})
+    assert (MARK in admin.html) != is_verified

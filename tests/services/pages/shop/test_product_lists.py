@@ -1,0 +1,39 @@
+"""The lists of products, in the shop and in the back office."""
+
+from __future__ import annotations
+
+import pytest
+
+import kvstore
+from services.pages import product_list
+from tests.services.orders.catalogue.test_product_search import fill
+from tests.services.pages.conftest import Pages
+from tests.services.pages.staff.test_products import follow
+
+
+async def test_search_count_order_and_prices(
+    pages: Pages, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ids = await fill(store)
+    guest = await (await pages.guest()).open("/?q=hoodies")
+    assert guest.text("#count, .products") == "1 product Hoodie from €40.00 Former price €50.00"
+    assert (await follow(guest, ".products a")).text("h1") == "Hoodie"
+
+    monkeypatch.setattr(product_list, "PRODUCTS_SHOWN", 1)
+    await follow(await guest.open("/?sort=-price"), ".menu a", "Home")
+    assert guest.text("h1, #count, .products") == "Home 2 products Spade $15.00 Sold out"
+    assert guest.text(".menu .depth-1") == "Garden Kitchen"
+    assert (await follow(guest, "[rel=next]")).text(".products .name") == "Cup"
+    assert not guest.page.select("[rel=next]")
+
+    await guest.open("/?currency=EUR&min_price=44,5&max_price=much")
+    assert guest.text(".products .name, #wrong-price") == "Type a price as a number, such as 12.50. Hoodie"
+    assert [one["value"] for one in guest.page.select("[aria-invalid]")] == ["much"]
+    assert (await guest.open(f"/?currency=EUR&min_price=44,5&max_price={'9' * 20}")).text(".products .name") == "Hoodie"
+    await guest.open(f"/?q=hoodie&category={ids['Home']}")
+    assert (await follow(guest, "#results a", "Search in all")).text("#count") == "1 product"
+    assert (await guest.open("/?category=5")).status == 404
+
+    staff = await (await pages.staff()).open("/staff/products?q=hoodie+xs")
+    assert staff.text("tbody small, tbody td") == "2 variants from €40.00 from €40.00 2"
+    assert (await staff.open(f"/staff/products?show=sold_out&category={ids['Home']}")).text("tbody a") == "Spade"

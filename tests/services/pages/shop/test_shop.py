@@ -1,0 +1,196 @@
+"""The shop, as a customer without JavaScript uses it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+
+import pytest
+
+from services.shared.emails.writing import SHOP_URL
+from tests.services.helpers.many_products import COOKIE_SKUS, stock_all
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+
+
+async def orders_in(pages: Pages) -> list[dict[str, object]]:
+    return list((await pages.paid.get("/v1/orders", pages.paid.staff))["data"])
+
+
+async def test_a_guests_cart_survives_the_registration_and_a_declined_card_can_be_replaced(pages: Pages) -> None:
+    guest = await pages.guest()
+    await guest.put_into_cart("cup", 2)
+    await guest.put_into_cart("CUP", 1)
+    await guest.put_into_cart("pot", 6)
+    assert "not enough pieces in stock" in guest.text()
+    assert not guest.page.select("[value=checkout]")
+    await guest.submit("update", {"remove": "pot", "pieces:cup": 1})
+    await guest.submit("update", {"then": "checkout", "pieces:cup": 3})
+    await guest.open(str(guest.page.select("a[href^='/register']")[0]["href"]))
+    await guest.submit("register", {"name": "Ada", "email": "zoë@example.com", "password": PASSWORD})
+    assert (guest.url.path, guest.text(".summary .total")) == ("/checkout", "Total €37.50")
+
+    await guest.submit("order", {**ADDRESS, "phone": "12", "way": "sandbox:tok_declined"}, 422)
+    assert [one["name"] for one in guest.page.select("[aria-invalid]")] == ["phone"]
+    await guest.submit("order", {"phone": ""})  # all other fields have kept their values
+    await guest.waits_for("The bank declined the card")
+    assert "Waiting for you" in guest.text("#waits")
+    await guest.submit("pay", {"way": "sandbox:tok_ok"})
+    await guest.waits_for("have to be packed and shipped", "#waits")
+    assert "Zoë O'Neil 12 Bell Yard London WC2A 2JR United Kingdom" in guest.text("#ship-to")
+    await guest.submit("cancel", {"reason": ""})
+    await guest.waits_for("Cancelled", "#state")
+    assert guest.forms() == {"refill"}
+    assert "Your cart is empty" in (await guest.open("/cart")).text()
+    assert "12 Bell Yard" in (await guest.open("/account/addresses")).text()
+
+
+async def test_a_double_click_orders_once_and_a_new_price_is_not_charged(pages: Pages) -> None:
+    customer = await (await pages.customer()).put_into_cart("cup")
+    await customer.open("/checkout")
+    await pages.paid.shop.stock(pages.paid.staff, "cup", 1, price=1500)
+    await customer.submit("order", ADDRESS, 409)
+    assert "Check the new total" in customer.text("[role=alert]")
+    assert await orders_in(pages) == []
+
+    fields, url = customer.fields("order"), customer.url
+    await asyncio.gather(*(customer.request("POST", url, data=fields) for _ in range(3)))
+    await customer.request("POST", url, data={**fields, "late": "so that only the idempotency key protects"})
+    await customer.waits_for("Paid €15.00", "#sums")
+    assert len(await orders_in(pages)) == len(await pages.paid.charges()) == 1
+    assert len((await customer.open("/account/addresses")).page.select("address")) == 1
+
+
+async def test_a_double_click_registers_once_and_adds_to_the_cart_once(pages: Pages) -> None:
+    guest = await (await pages.guest()).open("/register")
+    fields = guest.fields("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
+    url = guest.url
+    await asyncio.gather(*(guest.request("POST", url, data=fields, allow_redirects=False) for _ in range(2)))
+    assert guest.status == 303
+    assert (await guest.request("POST", url, data=fields)).status == 200  # this click already has the new cookie
+    stranger = await (await pages.guest()).open("/register")
+    assert (await stranger.request("POST", url, data=fields)).status == 403
+
+    fields, url = (await guest.open("/products/cup")).fields("add"), guest.url
+    await asyncio.gather(*(guest.request("POST", url, data=fields) for _ in range(2)))
+    assert (await guest.open("/cart")).text(".count") == "1"
+
+
+async def test_if_a_service_is_away_the_same_form_can_be_sent_again(pages: Pages) -> None:
+    customer = await (await pages.customer()).put_into_cart("cup")
+    await customer.open("/checkout")
+    fields, working = customer.fields("order", ADDRESS), customer.url
+    await pages.serve(orders_url="http://127.0.0.1:1")  # the cookie is good for each process
+    await customer.request("POST", pages.server.make_url("/checkout"), data=fields)
+    assert customer.status == 503
+    again = {str(one["name"]): str(one["value"]) for one in customer.page.select("main input")}
+    assert again == fields
+    await customer.request("POST", working, data=again)
+    await customer.waits_for("Confirmed", "#state")
+
+
+async def test_the_fullest_cart_of_a_guest_fits_into_cookies_and_moves_into_the_account(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("aiohttp.cookiejar._MAX_COOKIE_HEADER_LENGTH", 100_000)  # browsers send more than aiohttp does
+    await stock_all(pages.store, "A thing", skus=COOKIE_SKUS)
+    await (await pages.customer("ada@example.com")).put_into_cart("cup")
+    guest = await (await pages.guest()).open("/products/cup")
+    fields, jar = guest.fields("add", {"quantity": 1_000_000}), guest.session.cookie_jar
+    lines = [f"{sku}:1000000" for sku in COOKIE_SKUS[:-1]] + [
+        "../order:1"
+    ]  # a guest can write anything into these cookies
+    jar.update_cookies(
+        {f"shop-cart-{at // 50}": "|".join(lines[at : at + 50]) for at in range(0, len(COOKIE_SKUS), 50)},
+        guest.url.origin(),
+    )
+    await guest.request("POST", guest.url, data=fields | {"sku": COOKIE_SKUS[-1]}, allow_redirects=False)
+    assert guest.status == 303
+    assert 3600 < max(len(cookie.OutputString()) for cookie in jar) < 4096
+    await guest.request("POST", guest.url.with_path("/products/cup"), data=fields)
+    assert (guest.status, guest.text("[role=alert]")) == (409, "The cart is full. Order it, or remove a product.")
+
+    other = await (await pages.guest()).put_into_cart("cup")
+    other.session.cookie_jar.clear(lambda cookie: cookie.key != "shop")
+    assert "Some products could not stay in your cart" in (await other.open("/cart")).html
+
+    await guest.sign_in("ada@example.com")
+    assert "Some products could not stay in your cart" in guest.html
+    assert [cookie.key for cookie in jar] == ["shop"]
+    await (await guest.open("/cart")).submit("update", {f"pieces:{sku}": 2 for sku in COOKIE_SKUS[:-1]})
+    assert guest.text(".count") == str(1 + 2 * len(COOKIE_SKUS[:-1]))
+    assert guest.headers is not None
+    assert int(guest.headers["Content-Length"]) < 30_000  # it is compressed
+
+
+async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> None:
+    customer = await (await pages.customer("ada@example.com")).buy({"cup": 1})
+    other = await (await pages.guest(**{"User-Agent": "Mozilla/5.0 (X11; Linux) Firefox/140.0"})).sign_in(
+        "ada@example.com"
+    )
+    await customer.open("/account/addresses")
+    await customer.open(str(customer.page.select("a[href^='/account/addresses/']")[0]["href"]))
+    await customer.submit("save", {"city": "Leeds"})
+    assert "Leeds" in customer.text("address")
+    await customer.submit(next(name for name in customer.forms() if name.startswith("delete-")))
+    assert not customer.page.select("address")
+
+    await customer.open("/account/settings")
+    assert "Firefox, Linux" in customer.text("#sessions")
+    await customer.submit("profile", {"name": "Ada L"})
+    await customer.submit(next(name for name in customer.forms() if re.fullmatch("end-[0-9a-f]{32}", name)))
+    await other.open("/account")
+    await other.waits_for("Forgot your password?")
+    await customer.submit("password", {"old_password": "not this one", "new_password": "five red green bicycles"}, 403)
+    assert "bicycles" not in customer.html
+    await customer.submit("email", {"email": "new@example.com", "password": PASSWORD})
+    await (await customer.open(await _mailed_link(pages, "email-change"))).submit("confirm")
+
+    await (await customer.open("/account/data")).submit("export")
+    exported = json.loads(customer.html)
+    assert (
+        "new@example.com" in customer.html,
+        len(exported["orders"]),
+        exported["orders"][0]["contact"]["ship_to"]["city"],
+    ) == (True, 1, "London")
+    assert exported["orders"][0]["contact"]["name"], "staff find a gift by the name of the account"
+    await (await customer.open("/account/data")).submit("erase", {"password": PASSWORD})
+    assert "Your account is erased" in customer.text()
+    assert (await customer.open("/account")).url.path == "/sign-in"
+
+
+async def _mailed_link(pages: Pages, kind: str) -> str:
+    """Wait for a mail, and return the path of its link."""
+    return (await pages.paid.shop.outbox.next(kind)).text.partition(SHOP_URL)[2].split()[0]
+
+
+async def test_a_new_account_verifies_its_email_in_its_own_language(pages: Pages) -> None:
+    ada = await (await pages.guest(**{"Accept-Language": "zh-CN"})).open("/register")
+    await ada.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
+    mail = await pages.paid.shop.outbox.next("email-verification")
+    assert mail.subject == "请确认您的邮箱地址"
+    link = f"/account/email?token={mail.token}"
+    assert f'href="{SHOP_URL}{link}"' in mail.html
+    assert "verify" in (await ada.open("/account/settings")).forms()
+    await (await ada.open(link)).submit("confirm")
+    assert (ada.url.path, "verify" in ada.forms()) == ("/account/settings", False)
+    await (await ada.open(link)).submit("confirm", {}, 422)
+
+
+async def test_a_forgotten_password_is_replaced(pages: Pages) -> None:
+    customer = await (await pages.customer("ada@example.com")).submit("sign-out")
+    await (await customer.open("/recovery")).submit("ask", {"email": "ada@example.com"})
+    await customer.open(await _mailed_link(pages, "password-reset"))
+    await customer.submit("set", {"password": " spaces count as well "})
+    await customer.sign_in("ada@example.com", " spaces count as well ")
+    assert (await customer.open("/account")).url.path == "/account"
+
+
+async def test_the_reader_chooses_the_language_and_the_browser_the_formats(pages: Pages) -> None:
+    german = await (await pages.guest(**{"Accept-Language": "de-DE,de;q=0.9,en;q=0.5"})).open("/?q=cup")
+    assert (german.text(".products strong"), german.text(".filters button")) == ("12,50 €", "Search")
+    await german.open(str(german.page.select("a[hreflang=zh]")[0]["href"]))
+    assert (german.url.query_string, german.text(".filters button")) == ("q=cup", "搜索")
+    assert (await (await pages.guest(**{"Accept-Language": "zh-CN"})).open("/cart")).text("h1") == "我的购物车"

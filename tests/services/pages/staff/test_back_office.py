@@ -1,0 +1,249 @@
+"""The back office, as staff without JavaScript use it. Each form that a page offers must work."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from services.pages.staff import audit, overview
+from services.shared.api import audit_api
+from services.shared.auth.tokens import Role
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from tests.services.helpers.paid_shop import PaidShop
+from tests.services.helpers.shop import PASSWORD
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+
+PARCEL = {"carrier": "Post", "tracking": "T-1"}
+
+
+async def test_an_order_from_its_capture_to_a_return(pages: Pages) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    order = await paid.placed({"cup": 4, "pot": 1})
+    await paid.paid(order, capture="manual")
+    await staff.waits_for(order["number"], "#list-capture")
+    await staff.open(f"/staff/orders/{order['id']}")
+    assert staff.forms() == {"capture", "cancel-lines", "cancel", "address", "hold"}
+    await staff.submit("address", ADDRESS)
+    await staff.submit("capture")
+    await staff.waits_for("have to be packed and shipped")
+    await staff.submit("cancel-lines", {"reason": "broken"}, 422)
+    assert "Choose at least one piece" in staff.text("[role=alert]")
+    assert staff.page.select("details[open] #cancel-lines")
+    await staff.submit("cancel-lines", {"pieces:pot": 1})
+
+    await staff.submit("ship", PARCEL)
+    assert "on its way with Post" in staff.text("#waits")
+    assert not staff.forms() & {"ship", "cancel", "address"}
+    await staff.submit("lose-1", {"pieces:cup": 1, "reason": "a hole"})
+    await staff.submit("take-back-1", {"reason": "nobody at home"})
+    await staff.submit("ship", PARCEL)
+    await staff.submit("deliver-2")
+
+    for _ in range(2):
+        await staff.submit("return", {"pieces:cup": 2, "reason": "too small"})
+    assert "return" not in staff.forms()
+    await staff.submit("reject-2", {"note": "no"})
+    await staff.submit("approve-1", {"note": "yes"})
+    await staff.submit("receive-1", {"pieces:cup": 1, "note": "one came"})
+    await staff.submit("close-1", {"note": "the other one did not"})
+    await staff.submit("refund", {"amount": "1,000", "reason": "late"}, 422)
+    await staff.submit("refund", {"amount": "2,5"})
+    await staff.waits_for("Total €90.00 Paid €90.00 Refunded €55.00", "#sums")
+    assert "Nothing is left to do" in staff.text("#waits")
+    assert await paid.stock_of("cup") == (6, 0, 0)
+    await staff.open("/staff")
+    assert "Revenue by hour, less refunds €35.00" in staff.text("#statistics")
+
+
+async def test_a_form_counts_only_for_the_order_that_its_page_showed(pages: Pages) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    order = await paid.placed()
+    await paid.paid(order)
+    await paid.becomes(order, payment_status="paid")
+    await staff.open(f"/staff/orders/{order['id']}")
+    await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "in another tab"})
+    await staff.submit("refund", {"reduction:cup": "5", "reason": "a scratch"}, 412)
+    assert "The order has changed" in staff.text("[role=alert]")
+    await staff.submit("refund")
+    assert "€5.00" in staff.text("#refund-2")
+    assert (await paid.get(f"/v1/orders/{order['id']}/refunds"))[1]["lines"][0]["sku"] == "cup"
+
+
+async def test_a_failed_refund_comes_first_and_a_note_stays_private(pages: Pages) -> None:
+    customer, staff = (
+        await (await pages.customer("ada@example.com")).buy({"cup": 1}, "tok_refund_fails"),
+        await pages.staff(),
+    )
+    await customer.waits_for("Paid €12.50", "#sums")
+    await staff.open(f"/staff{customer.url.path}")
+    await staff.submit("note", {"text": "She called.\r\nBe kind."})
+    await staff.submit("refund", {"reason": "sorry", "everything": "on"})
+    await staff.open("/staff")
+    await staff.waits_for("A refund has failed", "#attention")
+    await staff.open(str(staff.page.select("#attention a")[0]["href"]))
+    await staff.submit("settle-1", {"note": "by transfer"})
+    await staff.submit("attend-refund_failed")
+    assert "Be kind" in staff.text("#notes")
+    assert "Be kind" not in (await customer.open()).html
+    await staff.open("/staff")
+    # If a webhook told of the failure, the refund's own job still waits for its next attempt, and ends with that.
+    await staff.waits_for("Nothing has gone wrong")
+
+    number = customer.text("h1").split()[-1]
+    for search, is_found in {
+        f"q={number.lower()}": True, "q=ada@example.com": True, "q=eve@example.com": False,
+        "q=ADA@example.com&state=expired": False, "q=ada@example.com&user_id=1": False, "q=cup": True,
+        "q=pot": False, "q=two+words": False, "state=expired": False,
+        "from=2001-01-01&to=2999-01-01": True, "to=2001-01-01": False,
+    }.items():  # fmt: skip
+        assert (number in (await staff.open(f"/staff/orders?{search}")).text("table")) is is_found, search
+    assert "The search is not valid" in (await staff.open("/staff/orders?state=odd")).text("[role=alert]")
+
+
+async def test_an_order_says_if_it_waits_for_a_worker_or_for_its_cancellation(
+    pages: Pages, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    refunded, stuck = await paid.placed(), await paid.placed()
+    await paid.paid(refunded)
+    await paid.becomes(refunded, payment_status="paid")
+    await (await staff.open(f"/staff/orders/{refunded['id']}")).submit(
+        "refund", {"reason": "all of it", "everything": "on"}
+    )
+    assert "has to cancel them" in staff.text("#waits")
+    assert staff.forms() & {"ship", "cancel"} == {"cancel"}
+
+    await paid.stop_workers()
+    await paid.paid(stuck)
+    assert "working on the payment" in (await staff.open(f"/staff/orders/{stuck['id']}")).text("#waits")
+    monkeypatch.setattr(overview, "_LATE", timedelta(0))
+    assert "Check that a worker is running" in (await staff.open("/staff")).text("#attention")
+
+
+async def test_only_an_admin_is_offered_to_change_an_account(pages: Pages) -> None:
+    customer, staff, admin = await pages.customer("ada@example.com"), await pages.staff(), await pages.staff(Role.ADMIN)
+    await admin.open("/staff/customers?email=ada@example.com")
+    await admin.open(str(admin.page.select("tbody a")[0]["href"]))
+    assert (await staff.open(admin.url.path)).forms() == set()
+    forged = {**staff.fields("sign-out"), "do": "block", "reason": "none"}
+    assert (await staff.request("POST", staff.url, data=forged)).status == 403
+    await admin.submit("role", {"role": "staff", "password": PASSWORD}, 409)
+    await admin.submit("block", {"reason": "fraud"})
+    assert "The account is blocked. The order service has confirmed it." in admin.text()
+    await customer.open("/account")
+    await customer.waits_for("Forgot your password?")
+    await admin.submit("unblock")
+    await admin.submit("end-sessions")
+
+
+async def test_the_parked_jobs_of_both_services_are_shown_and_can_be_tried_again(pages: Pages) -> None:
+    staff = await pages.staff()
+    await pages.store.txn(success=[jobs.put(service, "unknown", "password-reset/1/ab_c") for service in Service])
+    await (await staff.open("/staff")).waits_for("Jobs that wait for a person: 2", "#attention")
+    for service in ("users", "orders"):
+        await (await staff.open("/staff/jobs")).submit(f"try-{service}-unknown-password-reset/1/ab_c")
+        assert "A worker tries the job now" in staff.text()
+
+
+async def test_the_audit_logs_of_both_services_are_one_list(pages: Pages, monkeypatch: pytest.MonkeyPatch) -> None:
+    admin = await pages.staff(Role.ADMIN)
+    for _ in range(2):
+        await (await admin.open("/staff/variant?sku=cup")).submit("save", {"delta": 1, "reason": "found"})
+        await (await admin.open("/account/addresses")).submit("add", ADDRESS)
+
+    async def actions(query: str) -> list[str]:
+        found = (await admin.open(f"/staff/audit?{query}")).text(".action").split()
+        while older := admin.page.select("a[rel=next]"):
+            found += (await admin.open(str(older[0]["href"]))).text(".action").split()
+        return [action for action in found if action != "read_audit"]
+
+    whole = await actions("")
+    assert whole[:4] == ["address_added", "adjust_stock"] * 2
+    monkeypatch.setattr(audit, "_ENTRIES_SHOWN", 3)
+    assert await actions("") == whole
+    # Now the user service has empty pages, and more to come. They must not hide entries of the order service.
+    monkeypatch.setattr(audit_api, "SCANNED_MAX", 1)
+    assert await actions("action=adjust_stock") == ["adjust_stock"] * whole.count("adjust_stock")
+    cup = (await admin.open("/staff/variant?sku=cup")).url.name
+    assert "→ 1" in (await admin.open(f"/staff/audit?about=products/{cup}")).text("#entries")
+    assert "adjust_stock" not in await actions("of=users")
+    assert "The search is not valid" in (await admin.open("/staff/audit?about=cup")).text("[role=alert]")
+
+
+async def test_staff_record_the_money_of_a_bank_transfer(store: kvstore.Client, tmp_path: Path) -> None:
+    async with PaidShop(store, tmp_path, with_users=True, all_methods=True) as paid, AsyncExitStack() as stack:
+        await paid.shop.stock(paid.staff, "cup", 10, price=1250)
+        pages = Pages(store, paid, stack)
+        await pages.serve()
+        order, staff = await paid.placed(), await pages.staff()
+        await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "bank_transfer"})
+        await staff.open(f"/staff/orders/{order['id']}")
+        await staff.waits_for("The bank transfer has not arrived yet", "#waits")
+        await staff.submit("mark-paid-1", {"amount": "24.00", "reference": "statement 7"}, status=409)
+        assert "wait for the rest" in staff.text("#payment-1")
+        await staff.submit("mark-paid-1", {"amount": "25.00", "reference": "statement 7"})
+        assert "statement 7" in staff.text("#payment-1")
+        await staff.submit("cancel", {"reason": "sold out"})
+        await staff.waits_for("The shop has to send €25.00 back", "#waits")
+        await staff.submit("settle-1", {"note": "sent on Monday"})
+        await paid.becomes(order, state="cancelled", refunded=2500)
+        await staff.submit("mark-failed-1", {"note": "the account is closed"})
+        await paid.becomes(order, refunded=0)
+
+
+async def test_a_refund_to_store_credit_pays_the_next_order(pages: Pages) -> None:
+    staff, customer = await pages.staff(), await pages.customer()
+    await customer.buy({"pot": 1})
+    await staff.open(f"/staff{customer.url.path}")
+    await staff.waits_for("Give it as store credit")
+    await staff.submit("refund", {"amount": "20.00", "to_credit": "on", "reason": "a scratch"})
+    await (await customer.open("/account/credit")).waits_for("20.00", "#balances")
+    await (await customer.put_into_cart("cup")).open("/checkout")
+    await customer.submit("order", {**ADDRESS, "way": "store_credit"})
+    await (await customer.open("/account/credit")).waits_for("7.50", "#statement")
+    assert "You still have" in (await customer.open("/account/data")).text()
+    await (await customer.put_into_cart("cup")).open("/checkout")
+    assert "You have €7.50. Store credit can only pay for a whole order." in customer.text()
+    assert [one["value"] for one in customer.page.select("[name=way][disabled]")] == ["store_credit"]
+
+
+async def test_staff_write_off_cash_and_withdraw_the_link_of_a_guest(pages: Pages) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    order = await paid.placed()
+    await paid.did(paid.buyer, f"/v1/orders/{order['id']}/payments", {"provider": "cash_on_delivery"})
+    await paid.payment_becomes(order, "authorised")
+    await (await staff.open(f"/staff/orders/{order['id']}")).submit("ship", PARCEL)
+    assert not staff.forms() & {"write-off", "withdraw-link"}
+    await staff.submit("deliver-1")
+    await staff.submit("write-off", {"reason": "never paid"})
+    await paid.becomes(order, state="cancelled", cancel_reason="never paid")
+
+    guest = await (await (await pages.guest()).put_into_cart("cup")).open("/checkout")
+    await guest.submit("order", {**ADDRESS, "email": "zoe@example.com", "way": "sandbox:tok_ok"})
+    await guest.waits_for("Paid €12.50", "#sums")
+    path, link = guest.url.path, str(guest.page.select("#link a")[0]["href"])
+    stranger = await pages.guest()
+    assert "Bell Yard" in (await stranger.open(link)).html
+    await (await staff.open(f"/staff{path}")).submit("withdraw-link")
+    for address in (path, link):
+        assert "Bell Yard" not in (await stranger.open(address)).html
+
+
+async def test_a_colleague_accepts_the_late_transfer_of_a_member_of_staff(pages: Pages) -> None:
+    buyer, colleague = await pages.staff(), await pages.staff()
+    await buyer.put_into_cart("cup", 2)
+    await (await buyer.open("/checkout")).submit("order", {**ADDRESS, "way": "bank_transfer"})
+    await buyer.waits_for("IBAN")
+    address = f"/staff{buyer.url.path}"
+    await pages.paid.end_time_to_pay({"id": buyer.url.name})
+    await (await colleague.open(address)).waits_for("Accept late money")
+    assert "your own order" in (await buyer.open(address)).text("#own-order")
+    assert not {"accept-late-1", "mark-paid-1"} & buyer.forms()
+    await colleague.submit("accept-late-1", {"reference": "statement 9"})
+    assert "ship" in colleague.forms()

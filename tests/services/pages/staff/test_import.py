@@ -1,0 +1,48 @@
+"""Import and export in the back office, without JavaScript."""
+
+from __future__ import annotations
+
+import aiohttp
+
+from tests.services.orders.catalogue.import_export.files import WOOCOMMERCE
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import Visitor
+
+
+async def upload(staff: Visitor, content: str, **more: str) -> None:
+    form = aiohttp.FormData(staff.fields("import") | more)
+    form.add_field("file", content.encode(), filename="products.csv")
+    await staff.request("POST", staff.url, data=form)
+
+
+async def test_a_file_is_checked_imported_and_exported(pages: Pages) -> None:
+    staff = await (await pages.staff()).open("/staff/import")
+    await upload(staff, "PK")
+    assert "This is not a product file" in staff.text("[role=alert]")
+    await upload(staff, WOOCOMMERCE, dry_run="yes")
+    await staff.waits_for("The file is checked")
+    assert "Rows: 5 of 8. Refused: 3." in staff.text("#counts")
+    assert "Row 5: Set" in staff.text("#remarks")
+    assert (await (await pages.guest()).open("/products/sale")).status == 404
+    await pages.paid.stop_workers()
+    await staff.submit("start")
+    assert "Refresh" in (staff.headers or {})
+    assert staff.forms() >= {"stop"}
+    assert "import" not in staff.forms()
+    await staff.submit("stop")
+    await staff.submit("start")
+    pages.paid.start_worker()
+    await staff.waits_for("The import is done")
+    assert "4 new" in staff.text("#counts")
+    assert "Refresh" not in (staff.headers or {})
+    await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
+    assert "5,refused,grouped_product,Set," in staff.html
+    await staff.open("/staff/export")
+    assert "cap-co,Cap & Co," in staff.html
+
+    await upload(await staff.open("/staff/import"), "SKU,Stock\nsale,2\n", dry_run="yes")
+    await staff.waits_for("The file is checked")
+    assert "7 → 2" in staff.text("#changes")
+    assert "can buy: 1 of 1" in staff.text("#survey")
+    await staff.open(str(staff.page.select("a[href$='report.csv']")[0]["href"]))
+    assert "2,change,stock,sale,,7,2" in staff.html

@@ -1,0 +1,37 @@
+"""Staff switch invoices on and export them. A customer finds the invoice, and learns how long it is kept."""
+
+from __future__ import annotations
+
+from services.shared.auth.tokens import Role
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS
+
+
+async def test_from_the_sellers_details_to_the_export(pages: Pages) -> None:
+    staff, customer = await pages.staff(Role.ADMIN), await pages.customer()
+    assert "save" not in (await (await pages.staff()).open("/staff/invoices")).forms()
+    assert "New orders get no invoices" in (await staff.open("/staff/invoices")).text()
+    await staff.submit("save", {**ADDRESS, "name": "Shop Ltd"}, 422)
+    await staff.submit("save", {"vat_id": "de 123456789", "keep_years": 8})
+    assert "New orders get no invoices" not in staff.text()
+
+    await customer.buy({"cup": 2})
+    await customer.waits_for("Invoice 000001")
+    address = str(customer.page.select("#documents a")[0]["href"])
+    await customer.open(address)
+    assert "DE123456789" in customer.text("#seller")
+    assert "€25.00" in customer.text("#taxes tfoot")
+    assert (await customer.open(f"{address}/xml")).status == 200
+    assert (await (await pages.customer()).open(address)).status == 404
+    assert "8 years" in (await customer.open("/account/data")).text("#invoices-kept")
+
+    assert "Invoice 000001" in (await staff.open(f"/staff{address.partition('/documents')[0]}")).text("#documents")
+    await staff.submit("reissue", {"billing_postal_code": "x"}, 422)
+    assert staff.page.select("[name=billing_postal_code][aria-invalid]")
+    await staff.submit("reissue", {"billing_name": "Adah Right", "billing_postal_code": ADDRESS["postal_code"]})
+    await staff.open(str(staff.page.select("#documents a")[2]["href"]))
+    assert "Adah Right" in staff.text("#buyer")
+    await (await staff.open("/staff/invoices")).submit(
+        "export", {"issued_from": "2020-01-01", "issued_to": "2999-01-01"}
+    )
+    assert '"0","25.00","0.00","25.00"' in staff.html

@@ -1,0 +1,55 @@
+"""The phone call and the packing table in the back office."""
+
+from __future__ import annotations
+
+from services.orders.records.restores import RESTORE_KEY, Lost, Restore
+from services.shared.auth.tokens import Role
+from services.shared.store.ids import now_ms
+from services.shared.store.records import encode
+from tests.services.helpers.paid_shop import ADDRESS
+from tests.services.orders.test_delivery_addresses import paid_for
+from tests.services.pages.conftest import Pages
+
+
+async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages) -> None:
+    paid, staff = pages.paid, await pages.staff()
+    old, new = [await paid_for(paid, ship_to={**ADDRESS, "name": name}) for name in ("Zoë Quill", "张伟")]
+    awaited = await paid.placed()
+    await paid.did(paid.buyer, f"/v1/orders/{awaited['id']}/payments", {"provider": "bank_transfer"})
+    await staff.waits_for(awaited["number"], "#list-transfer")
+    assert "Bank transfer" in (await staff.open(f"/staff/orders/{awaited['id']}")).text("#payments")
+
+    await staff.open("/staff/packing")
+    assert staff.text("#counts") == "Orders to ship 2 Awaited bank transfers 1"
+    assert staff.text("#to-pack a") == f"{old['number']} {new['number']}"
+    await staff.submit(f"ship-{old['id']}")
+    assert staff.text("#to-pack a") == new["number"]
+
+    await staff.open("/staff/packing/slips?" + "&".join(f"order={one['id']}" for one in (old, new, awaited)))
+    assert "shipped already" in staff.text(f"#slip-{old['id']}")
+    assert "张伟" in staff.text(f"#slip-{new['id']}")
+    assert f"{awaited['number']} cannot be shipped" in staff.text()
+    assert "Tick from 1 to 50" in (await staff.open("/staff/packing/slips")).text()
+
+    await staff.open(f"/staff/orders/{old['id']}")
+    assert "A parcel is on its way." in staff.text("#waits")
+    await staff.submit("tracking-1", {"carrier": "Post", "tracking": "RM 1234 GB"})
+    assert "Zoë Quill" in (await staff.open("/staff/orders?q=rm1234gb")).text("table")
+    assert "No order has all" not in staff.text()
+    assert "Zoë Quill" in (await staff.open("/staff/orders?q=Mrs+Quill")).text("table")
+    assert "No order has all" in staff.text()
+
+
+async def test_an_admin_checks_the_shop_after_a_restore(pages: Pages) -> None:
+    admin = await pages.staff(Role.ADMIN)
+    left, doubtful, waiting = [await paid_for(pages.paid, ship_to=ADDRESS) for _ in range(3)]
+    lost = Lost(now_ms() - 3_600_000, now_ms() + 1)
+    await pages.store.put(RESTORE_KEY, encode(Restore(orders=lost, orders_ms=lost.until_ms)))
+    for path in ("/staff", "/staff/packing", "/staff/restore"):
+        assert "Orders: all changes between" in (await admin.open(path)).text("#restored")
+    await admin.submit(f"has-left-{left['id']}")
+    await (await admin.open(f"/staff/orders/{doubtful['id']}")).submit("hold")
+    await (await admin.open("/staff/restore")).submit("confirm")
+    assert admin.text("#to-pack a") == waiting["number"]
+    await (await admin.open(f"/staff/orders/{doubtful['id']}")).submit("release")
+    assert "ship" in admin.forms()

@@ -1,0 +1,178 @@
+"""The page of a product, its editor, and the categories."""
+
+from __future__ import annotations
+
+import io
+import re
+from collections.abc import Mapping
+from xml.etree import ElementTree
+
+import aiohttp
+
+from services.shared.auth.tokens import Role
+from services.tools.audit.run import audit
+from services.tools.seed.drawings import picture_for
+from tests.services.pages.conftest import Pages
+from tests.services.pages.visitor import ADDRESS, Visitor
+
+ODD_SKU = '茶 a/b%2F|c:1;"d"?#&+'
+
+
+def key(staff: Visitor, variant: str) -> str:
+    """Return the end of the names of a variant's fields."""
+    return next(str(one["id"])[4:] for one in staff.page.select(".variant strong") if one.get_text() == variant)
+
+
+async def follow(visitor: Visitor, selector: str, words: str = "") -> Visitor:
+    link = next(one for one in visitor.page.select(selector) if one.get_text().startswith(words))
+    return await visitor.open(str(link["href"]))
+
+
+async def upload(staff: Visitor, typed: Mapping[str, object], *files: bytes) -> int:
+    form = aiohttp.FormData()
+    for file in files:
+        form.add_field("file", io.BytesIO(file), filename="vase.png")
+    for name, value in staff.fields("save", {**typed, "file": None, "then": "upload"}).items():
+        form.add_field(name, value)
+    return (await staff.request("POST", staff.url, data=form)).status
+
+
+async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> None:
+    staff, guest = await (await pages.staff()).open("/staff/new-product"), await pages.guest()
+    await staff.submit("save", {"sku": "cup", "name": "A vase", "price": "1500", "currency": "JPY", "delta": 3}, 409)
+    assert staff.page.select("[name=sku][aria-invalid]")
+    await staff.submit("save", {"sku": "vase"})
+    await staff.submit("save", {"delta": -4, "brand": "Kiln"}, 409)
+    await staff.submit("save", {"delta": 2, "tax_class": "?"}, 422)
+    await staff.submit("save", {"tax_class": "standard"})  # the two pieces are not added again
+    assert (staff.text("#on-hand"), staff.fields("save")["brand"]) == ("5", "Kiln")
+
+    assert await upload(staff, {"description": "<p>Tall<script>x</script></p>"}, b"not a picture") == 422
+    assert await upload(staff, {"tags": "blue, glass"}, bytes(33 * 2**20)) == 413
+    assert await upload(staff, {}, picture_for("A cup"), picture_for("A lamp")) == 200
+    first, second = (name[4:] for name in staff.fields("save") if name.startswith("alt-"))
+    await staff.submit("save", {"then": f"earlier:{second}", f"alt-{second}": "From above", "former_price": "2000"})
+    assert staff.fields("save")["tags"] == "blue, glass"
+    await guest.open("/products/a-vase")
+    assert guest.text("#brand, #offer, #description") == "Kiln ¥1,500 Former price ¥2,000 Only 5 left Tall"
+    assert guest.page.select("img")[0]["alt"] == "From above"
+    await follow(guest, "#gallery li:last-child a")
+    async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as picture:
+        assert (first in picture.url.path, "immutable" in picture.headers["Cache-Control"]) == (True, True)
+    async with aiohttp.request("GET", picture.url) as again:
+        assert (again.content_type, again.cookies) == ("image/webp", {})
+
+    older = staff.fields("save", {"description": "Mine"})
+    await staff.submit("save", {"then": f"remove-picture:{first}", "is_active": None})
+    assert len(staff.page.select("#pictures img")) == 1
+    assert (await staff.request("POST", staff.url, data=older)).status == 412
+    assert staff.fields("save")["description"] == "Mine"
+    assert (await guest.open("/products/a-vase")).status == 404
+
+
+async def test_a_second_save_neither_undoes_a_colleague_nor_adds_pieces_twice(pages: Pages) -> None:
+    staff = await (await pages.staff()).open("/staff/new-product")
+    await staff.submit(
+        "save", {"name": "Shirt", "price": "10", "option-0": "Size", "values-0": "S\nM", "delta": 6}, 422
+    )
+    await staff.submit("save", {"delta": ""})
+    small, medium = key(staff, "S"), key(staff, "M")
+    mine = staff.fields("save", {"description": "Mine", f"price{medium}": "11.00", f"delta{small}": 3})
+    theirs = {f"price{small}": "15.00", f"is_active{medium}": None, "brand": "Kiln", f"price{medium}": "12.00"}
+    await staff.submit("save", theirs)
+    assert (await staff.request("POST", staff.url, data=mine)).status == 412
+    assert "The change of the stock is saved" in staff.html
+    saved = (await staff.submit("save")).fields("save")
+    assert [saved.get(name) for name in ("description", *theirs)] == ["Mine", "15.00", None, "Kiln", "11.00"]
+
+    # The answer to a save is lost. The form is sent again with a mistake, and then with or without another reason.
+    for reason in ("", "A delivery"):
+        lost = staff.fields("save", {f"delta{small}": 10})
+        await staff.request("POST", staff.url, data=lost)
+        assert (await staff.request("POST", staff.url, data=lost | {f"price{small}": "x"})).status == 422
+        await staff.request("POST", staff.url, data=staff.fields("save", {f"price{small}": "15", "reason": reason}))
+        await staff.submit("save")
+    await staff.submit("save", {f"sku{medium}": "shirt-S", f"delta{medium}": 100}, 422)  # not to the other's stock
+    assert re.findall("Available: ([0-9]+)", staff.text(".variant")) == ["23", "0"]
+
+
+async def test_a_guest_chooses_a_variant_and_orders_it_whatever_its_sku(pages: Pages) -> None:
+    staff, guest = await (await pages.staff()).open("/staff/new-product"), await pages.guest()
+    options = {"option-0": "Size", "values-0": "S\r\nM", "option-1": "Colour", "values-1": "Red\r\nBlue"}
+    await staff.submit("save", {"name": "Shirt", "price": "10", **options})
+    small, odd, gone = (key(staff, name) for name in ("S / Red", "M / Red", "S / Blue"))
+    typed = {f"sku{odd}": ODD_SKU, f"price{odd}": "12", f"delta{odd}": 4, f"is_counted{small}": None}
+    await staff.submit("save", {**typed, f"remove{gone}": "on"})
+
+    await guest.open("/products/shirt")
+    assert guest.text("#offer, .option li") == "€10.00 In stock S M Red Blue (Only in another combination)"
+    await follow(guest, ".option a", "Blue")
+    assert (guest.text("#offer, .option strong"), guest.forms()) == ("€10.00 Sold out M Blue", set())
+    await follow(guest, ".option a", "Red")
+    assert guest.text(".option .sold-out") == "Blue (Sold out)"
+    await guest.submit("add")
+    await guest.submit("update", {f"pieces:{ODD_SKU}": 2})
+    assert (await follow(guest, ".item a")).text("#offer") == "€12.00 Only 4 left"
+    await guest.open("/checkout")
+    await guest.submit("order", {**ADDRESS, "email": "ada@example.com", "way": "sandbox:tok_ok"})
+    assert "Shirt (M, Red)" in guest.text(".item")
+    await follow(await staff.open(f"/staff{guest.url.path}"), ".item a")
+    assert "Available: 2" in staff.text(".variant")
+
+
+async def test_an_order_outlives_its_variant_whatever_its_sku(pages: Pages) -> None:
+    staff, customer, sku = await pages.staff(Role.ADMIN), await pages.customer(), ODD_SKU + ",<i>password"
+    await (await staff.open("/staff/invoices")).submit("save", {**ADDRESS, "vat_id": "DE123456789", "keep_years": 8})
+    await staff.open("/staff/new-product")
+    await staff.submit("save", {"name": "<i>Bowl", "sku": sku, "price": "10", "delta": 9})
+    editor = staff.url.path
+    await customer.buy({"i-bowl": 4})
+    await customer.waits_for("Invoice 000001")
+    order = f"/staff{customer.url.path}"
+    await (await staff.open(editor)).submit("save", {"sku": "bowl", "is_counted": None, "is_active": None})
+
+    await (await staff.open(order)).submit(
+        "cancel-lines", {f"pieces:{sku}": 1, f"restocked:{sku}": 1, "reason": "one less"}
+    )
+    await staff.submit("ship")
+    await (await staff.open("/staff/new-product")).submit("save", {"name": "Dish", "sku": sku, "price": "99"})
+    editor = staff.url.path
+    await (await staff.open(order)).submit("return", {f"pieces:{sku}": 2, "reason": "too small"})
+    await staff.submit("approve-1", {"note": "yes"})
+    await staff.submit("receive-1", {"note": "both came"})
+    await staff.submit("refund", {f"reduction:{sku}": "x", "reason": "a scratch"}, 422)
+    assert staff.fields("refund")[f"reduction:{sku}"] == "x"
+    await staff.waits_for("Refunded €30.00", "#sums")
+    await (await staff.submit("refund", {f"reduction:{sku}": "1", "reason": "a scratch"})).waits_for("Refunded €31.00")
+    assert not staff.page.select("main i")
+    assert (await staff.open(editor)).text("#on-hand") == "8"
+
+    invoice = str(customer.page.select("#documents a")[0]["href"])
+    assert sku in (await customer.open(invoice)).text()
+    assert sku in ElementTree.fromstring((await customer.open(f"{invoice}/xml")).html).itertext()
+    assert (await audit(pages.store)).violations == []
+
+
+async def test_the_editor_shows_a_few_of_the_most_variants_and_keeps_the_others(pages: Pages) -> None:
+    staff = await (await pages.staff()).open("/staff/new-product")
+    sizes, colours = ("\n".join(map(str, range(count))) for count in (25, 10))
+    options = {"option-0": "Size", "values-0": sizes, "option-1": "Colour", "values-1": f"{colours}\nx"}
+    await staff.submit("save", {"name": "Shoe", "price": "10", **options}, 422)
+    await staff.submit("save", {"values-1": colours})
+    await staff.submit("save", {f"price{key(staff, '0 / 0')}": "11", "then": "variants:shoe-24-0"})
+    await staff.submit("save", {"currency": "KWD"}, 422)  # it has three decimals
+    await (await staff.open()).submit("save", {f"price{key(staff, '24 / 9')}": "12"})
+    for sku, price in (("0-0", "€11.00"), ("9-9", "€10.00"), ("24-9", "€12.00")):
+        assert (await staff.open(f"/products/shoe?sku=shoe-{sku}")).text(".price") == price
+
+
+async def test_categories_are_added_moved_and_removed(pages: Pages) -> None:
+    staff = await (await pages.staff()).open("/staff/categories")
+    for name in ("茶具", "DVDs & Men's"):
+        await staff.submit("add", {"name": name})
+    dvds, tea = (str(one["value"]) for one in staff.page.select("option")[1:])
+    await (await follow(staff, "#tree a", "茶具")).submit("save", {"name": "茶 / Tea", "parent_id": dvds})
+    await (await staff.open("/staff/variant?sku=cup")).submit("save", {f"in-{tea}": "on"})
+    assert (await staff.open("/products/cup")).text("#path") == "DVDs & Men's › 茶 / Tea"
+    await (await staff.open(f"/staff/categories?change={tea}")).submit("remove")
+    assert (staff.text("#tree"), (await staff.open("/products/cup")).text("#path")) == ("DVDs & Men's", "")

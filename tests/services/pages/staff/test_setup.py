@@ -1,0 +1,130 @@
+"""The shop's name, logo and legal texts, and the state of its first steps."""
+
+from __future__ import annotations
+
+import aiohttp
+
+import kvstore
+from services.contracts.shop import Alarm
+from services.orders.app import Settings
+from services.orders.records.alerts import raise_alarm
+from services.shared.auth.tokens import Role
+from services.shared.emails.smtp import SmtpMailer
+from services.tools.audit.run import audit
+from services.users.email_jobs import RESET
+from tests.services.helpers.mail_server import TAKEN, MailServer
+from tests.services.helpers.shop import Shop, problem
+from tests.services.orders.catalogue.import_export.files import imported
+from tests.services.orders.catalogue.test_images import RED, plain, saved
+from tests.services.pages.conftest import Pages
+
+
+async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) -> None:
+    admin, guest = await pages.staff(Role.ADMIN), await pages.guest(**{"Accept-Language": "zh"})
+    assert "Name and logo" in (await admin.open("/staff")).text("#next-steps")
+    assert "without real money" in (await admin.open("/staff/setup")).text("#step-payment")
+    form = aiohttp.FormData(admin.fields("name", {"name": "Tea & <Co>", "logo": None}))
+    form.add_field("logo", saved(plain(RED)), filename="logo.png")
+    await admin.request("POST", admin.url, data=form)
+    assert admin.text("#step-name .badge") == "Done"
+    assert (await guest.open("/privacy")).text(".brand") == "Tea & <Co>"
+    async with guest.session.get(f"{guest.url.origin()}{guest.page.select('.brand img')[0]['src']}") as logo:
+        assert (await logo.read())[1:4] == b"PNG"
+        assert "immutable" in logo.headers["Cache-Control"]
+    assert (await audit(pages.store)).is_clean
+    assert (await admin.submit("no-logo")).page.select(".logo") == []
+
+    late = await (await pages.staff(Role.ADMIN)).open("/staff/setup/terms/en")
+    await (await admin.open("/staff/setup/terms/en")).submit("save", {"text": "Our <terms>"})
+    assert (await late.submit("save", {"text": "Mine"}, 412)).text("textarea") == "Mine"
+    assert (await guest.open("/terms")).text("article p[lang=en]") == "Our <terms>"
+    for typed, shown in (("条款", "条款"), ("", "Our <terms>")):
+        await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": typed})
+        assert (await guest.open("/terms")).text("article p") == shown
+    assert admin.text("#step-texts .badge") == "To do"
+    answer = await pages.paid.shop.orders.put("/v1/shop", json={"name": "Mine"}, headers=pages.paid.staff.headers)
+    await problem(answer, 403, "forbidden")
+
+
+async def test_an_admin_chooses_the_emails_to_the_owner(pages: Pages) -> None:
+    admin = await (await pages.staff(Role.ADMIN)).open("/staff/setup")
+    assert admin.text("#step-owner .badge") == "To do"
+    await admin.submit("owner", {"email": "owner@example.com", "orders": None})
+    assert admin.text("#step-owner .badge") == "Done"
+    assert "orders" not in [box["name"] for box in admin.page.select("#step-owner [checked]")]
+    assert (await audit(pages.store)).is_clean
+    await raise_alarm(pages.store, Alarm.UNPAID_ORDERS)
+    assert "unpaid orders" in (await admin.open("/staff")).text("#attention")
+
+
+async def test_a_test_mail_counts_only_for_the_server_that_took_it(store: kvstore.Client) -> None:
+    async with (
+        MailServer.open() as server,
+        Shop(store, orders_settings=Settings(mailer=SmtpMailer(server.url))) as shop,
+    ):
+        admin = (await shop.admin()).headers
+
+        async def newest(at: Shop) -> dict[str, str] | None:
+            return (await (await at.orders.get("/v1/shop/setup", headers=admin)).json())["test_mail"]
+
+        await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
+        await shop.orders.put("/v1/shop/logo", data=saved(plain(RED)), headers=admin)
+        for answer, failure in (("550 no", "the server refuses the receiver with 550"), (TAKEN, "")):
+            server.answer = answer.__str__
+            await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
+            assert (await newest(shop))["failure"] == failure
+        ((_, mail),) = server.mails
+        assert mail["Subject"] == "A test mail from Tea"
+        assert '<img src="http://127.0.0.1:8000/logo?v=' in mail.get_body(("html",)).get_content()
+        await shop.users.post("/v1/password-resets", json={"email": (await shop.register()).email})
+        assert ">Tea</p>" in (await shop.outbox.next(RESET)).html
+        other = Settings(mailer=SmtpMailer(server.url.replace("shop@", "other@")))
+        async with Shop(store, orders_settings=other) as restarted:
+            assert await newest(restarted) is None
+
+
+async def test_tax_is_not_done_while_a_country_cannot_order(pages: Pages) -> None:
+    orders, staff = pages.paid.shop.orders, (await pages.paid.shop.admin()).headers
+    tables = {
+        "home": "DE",
+        "tax_rates": [{"countries": ["DE"], "tax_class": "standard", "rate": 19_000}],
+        "shipping_rates": [{"countries": ["DE", "CH"], "currency": "EUR", "price": 490}],
+    }
+    for exports in ([], ["CH"]):
+        assert (await orders.put("/v1/price-tables", json={**tables, "export_countries": exports}, headers=staff)).ok
+        assert (await (await orders.get("/v1/shop/setup", headers=staff)).json())["has_tax"] is bool(exports)
+
+
+async def test_imported_variants_can_be_bought_or_setup_says_why_not(pages: Pages) -> None:
+    await imported(
+        pages.store,
+        "Handle,Title,Variant SKU,Variant Price,Variant Taxable,Variant Tax Class,Variant Requires Shipping,"
+        "Variant Grams,Currency,Variant Inventory Qty,Variant Inventory Policy\n"
+        "bread,Bread,bread,10,false,,,,,1\nbook,Book,book,10,,reduced,,,,1\ncourse,Course,course,10,,,false,,,1\n"
+        "later,Later,later,10,,,,,,0,continue\ngone,Gone,gone,10,,,,,,0\n"
+        "anvil,Anvil,anvil,10,,,,9000,,1\nflag,Flag,flag,10,,,,,USD,1\n",
+    )
+    orders, admin = pages.paid.shop.orders, await pages.staff(Role.ADMIN)
+    tables = {
+        "home": "DE",
+        "tax_rates": [{"countries": ["DE", "AT"], "rate": 25_000}],
+        "shipping_rates": [{"countries": ["DE"], "currency": "EUR", "price": 500, "weight_max_g": 5000}],
+    }
+    assert (await orders.put("/v1/price-tables", json=tables, headers=pages.paid.staff.headers)).ok
+    for sku, total, tax in (("bread", 1500, 0), ("book", 1500, 300), ("course", 1000, 200), ("later", 1500, 300)):
+        quoted = await (await orders.post("/v1/quote", json={"lines": [{"sku": sku, "quantity": 1}]})).json()
+        assert (quoted["can_be_ordered"], quoted["total"], quoted["quote"].get("tax", 0)) == (True, total, tax), sku
+
+    survey = (await (await orders.get("/v1/shop/setup", headers=pages.paid.staff.headers)).json())["survey"]
+    assert {one["sku"]: one["code"] for one in survey["obstacles"]} == {
+        "anvil": "too_heavy", "book": "standard_rate", "flag": "no_shipping_currency", "gone": "sold_out",
+    }  # fmt: skip
+    assert survey["variants"] - survey["buyable"] == 3
+    await admin.open("/staff/setup")
+    assert admin.text("#step-tax .badge") == admin.text("#step-shipping .badge") == "To do"
+    while buttons := admin.page.select("#survey a"):  # each one opens a form that lacks only its figure
+        await admin.open(str(buttons[0]["href"]).partition("#")[0])
+        form = str(admin.page.select("details[open]")[0]["id"]).removeprefix("open-")
+        await admin.submit(form, {"rate" if form == "add-tax" else "price": "7"})
+        await admin.open("/staff/setup")
+    assert admin.text("#step-tax .badge") == admin.text("#step-shipping .badge") == "Done"

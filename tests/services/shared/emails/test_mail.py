@@ -1,0 +1,178 @@
+"""Mails from their templates to an SMTP server."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from functools import partial
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+from msgspec.structs import replace
+
+from services.orders.emails.template_values import EXAMPLES as OF_ORDERS
+from services.shared.emails import smtp
+from services.shared.emails.mailers import Mail, NotSent
+from services.shared.emails.options import open_mail
+from services.shared.emails.smtp import SmtpMailer
+from services.shared.emails.writing import Templates
+from services.shared.serving.serve import CannotServe
+from services.users.email_jobs import EXAMPLES as OF_USERS
+from tests.cluster.harness import until
+from tests.fakes.pki import Pki
+from tests.patience import PATIENCE_S
+from tests.services.helpers.mail_server import PASSWORD, MailServer
+
+EXAMPLES = OF_ORDERS | OF_USERS
+MAIL = Mail("7/ab", "notice", "ada@bücher.example", "", "订单\r\nBcc: eve@example.com", "你好\n.\nend\n", "<p>你好</p>")
+
+
+async def code_of(url: str, mail: Mail = MAIL) -> str:
+    with pytest.raises(NotSent) as raised:
+        await SmtpMailer(url).send(mail)
+    assert "ada" not in str(raised.value)
+    return raised.value.code
+
+
+def with_password(url: str, password: str = PASSWORD, scheme: str = "smtp") -> str:
+    return url.replace("smtp://", f"{scheme}://shop:{quote(password, safe='')}@")
+
+
+async def test_a_mail_arrives_as_text_and_html_at_one_receiver() -> None:
+    async with MailServer.open() as server:
+        encoded = "=?utf-8?q?a=0D=0ABcc:_eve@example.com?="
+        for mail in (MAIL, replace(MAIL, subject=encoded, to="zoë@example.com")):
+            await SmtpMailer(server.url).send(mail)
+        for to in ("a@example.com\r\nBcc: b@example.com", "a@example.com,b@example.com", "A <a@example.com>"):
+            assert await code_of(server.url, replace(MAIL, to=to)) == "mail_refused"
+    (to, first), (other, second) = server.mails
+    assert (to, other) == (["ada@xn--bcher-kva.example"], ["zoë@example.com"])
+    assert (first["Bcc"], second["Bcc"], first["Subject"]) == (None, None, "订单 Bcc: eve@example.com")
+    assert (first["From"], first["Message-ID"]) == ("Lamps <shop@lamps.example>", second["Message-ID"])
+    assert first["Date"]
+    assert [part.get_content().split() for part in first.iter_parts()] == [["你好", ".", "end"], ["<p>你好</p>"]]
+
+
+async def test_only_a_refusal_for_good_is_final_and_no_password_goes_out_in_clear() -> None:
+    async with MailServer.open() as server:
+        assert await code_of(with_password(server.url)) == "mailer_failed"  # it has no STARTTLS
+        assert server.logins == []
+        server.answer = lambda: "451 later, ada"
+        assert await code_of(server.url) == "mailer_failed"
+        for of_the_sender in ("554 5.7.1 <ada>: Relay access denied", "530 sign in first", "550 5.4.5 quota"):
+            server.answer = partial(str, of_the_sender)
+            assert await code_of(server.url) == "mailer_failed"
+        server.answer = lambda: "550 no ada here"
+        assert await code_of(server.url) == "mail_refused"
+    assert (await code_of(server.url), server.mails) == ("mailer_failed", [])
+
+
+@pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")
+@pytest.mark.parametrize("scheme", ["smtp", "smtps"])
+@pytest.mark.parametrize(
+    ("certificate", "trusted", "is_valid"),
+    [("proxy", "ca", True), ("proxy", "stranger", False), ("elsewhere", "ca", False), ("n1-expired", "ca", False)],
+)
+async def test_a_password_goes_only_to_a_server_with_a_valid_certificate(
+    pki: Pki, monkeypatch: pytest.MonkeyPatch, scheme: str, certificate: str, trusted: str, is_valid: bool
+) -> None:
+    files, tls = pki.files(certificate, trusted), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files.certificate, files.key)
+    monkeypatch.setenv("SSL_CERT_FILE", files.ca)
+    async with MailServer.open(tls, starts_tls=scheme == "smtp") as server:
+        if is_valid:
+            mailer = SmtpMailer(with_password(server.url, scheme=scheme))
+            await mailer.send(replace(MAIL, to="zoë@example.com"))
+            await mailer.send(MAIL)
+            assert (server.logins, len(server.mails)) == ([(PASSWORD, True)], 2)
+            assert await code_of(with_password(server.url, "wrong", scheme)) == "mailer_failed"
+        else:
+            with pytest.raises(NotSent, match="certificate verify failed"):
+                await SmtpMailer(with_password(server.url, scheme=scheme)).send(MAIL)
+            assert (server.logins, server.mails) == ([], [])
+
+
+async def test_mails_share_some_connections_which_may_end_at_any_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def are_closed() -> bool:
+        return all(one.transport is None for one in server.connections)
+
+    monkeypatch.setattr(smtp, "CONNECTIONS_MAX", 2)
+    async with MailServer.open() as server:
+        mailer = SmtpMailer(server.url)
+        await asyncio.gather(*(mailer.send(MAIL) for _ in range(6)))
+        assert (server.accepted, len(server.mails)) == (2, 6)
+        server.hang_up()
+        await mailer.send(MAIL)
+        monkeypatch.setattr(smtp, "_IDLE_S", 0.01)
+        server.hang_up()
+        await SmtpMailer(server.url).send(MAIL)
+        await until(are_closed, PATIENCE_S, "the end of the idle connection", poll_s=0.01)
+        assert len(server.mails) == 8
+
+
+@pytest.mark.parametrize("words", ["plain", "long words " * 200, "x" * 2000, "--=_part-- \x00 =41 订单 " * 30], ids=len)
+async def test_any_text_arrives_as_it_was_written(words: str) -> None:
+    text = f"{words}\n.\n..\n--=_part\nend \n"
+    async with MailServer.open() as server:
+        mailer = SmtpMailer(server.url.replace("Lamps", '"灯, Ltd."'))
+        await mailer.send(replace(MAIL, subject=words, text=text, html=text))
+        await mailer.send(replace(MAIL, text=text, html=""))
+    (_, both), (_, plain) = server.mails
+    assert (both["Subject"], both["From"].addresses[0].display_name, both.defects) == (words.strip(), "灯, Ltd.", [])
+    assert [part.get_content() for part in (*both.iter_parts(), plain)] == [text.replace("\n", "\r\n")] * 3
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "http://u:secret@host:25?from=A <a@b.example>",
+        "smtp://u:secret@host",
+        "smtp://u:secret/x@host?from=A <a@b.example>",
+        "smtp://u:secret@host?from=A <a@b.example>&tls=off",
+        "smtp://u:secret@host?from=A <a@b.example>&tsl=on",
+    ],
+)
+def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
+    with pytest.raises(CannotServe, match="bad_mail_url") as raised:
+        SmtpMailer(url)
+    assert "secret" not in str(raised.value)
+
+
+def test_an_address_of_the_shop_that_makes_no_link_is_refused() -> None:
+    with pytest.raises(CannotServe, match="SHOP_URL must be"):
+        open_mail({"shop_url": "lamps.example", "mail_directory": "", "mail_templates": None}, {})
+
+
+def test_each_mail_has_both_languages() -> None:
+    templates = Templates()
+    templates.check(EXAMPLES)
+    assert {templates.language_of(kind, "zh-CN") for kind in EXAMPLES} == {"zh"}
+    assert templates.language_of("order-paid", "../fr") == "en"
+
+
+def test_a_shop_replaces_a_template_and_adds_a_language(tmp_path: Path) -> None:
+    (tmp_path / "de").mkdir()
+    (tmp_path / "de/order-paid.txt").write_text("{{ number }} ist bezahlt\n\n{{ shop_name }}\n\nAnsehen:\n{{ link }}")
+    templates = Templates("<Lamps>", directory=tmp_path)
+    templates.check(EXAMPLES)
+    mail = templates.write("1", "order-paid", "a@example.com", "de-AT", EXAMPLES["order-paid"])
+    assert (mail.subject, "<Lamps>" in mail.text, "<Lamps>" in mail.html) == ("1234 ist bezahlt", True, False)
+    assert 'href="https://shop.example/"' in mail.html
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "words"),
+    [
+        ("en/order-paid.txt", "Paid\n\n{{ totl }}", "'totl' is undefined"),
+        ("en/order-paid.txt", "Paid\n\n{% if %}", "line 3 of en/order-paid.txt"),
+        ("en/order-paid.txt", "Only one line", "needs a line with the subject"),
+        ("en/order-payed.txt", "Paid\n\nThanks", "no mail uses"),
+        ("layout.html", "{{ 1 / 0 }}", "layout.html has an error"),
+    ],
+)
+def test_an_error_in_a_template_is_found_at_the_start(tmp_path: Path, name: str, text: str, words: str) -> None:
+    (tmp_path / "en").mkdir()
+    (tmp_path / name).write_text(text)
+    with pytest.raises(CannotServe, match=words):
+        Templates(directory=tmp_path).check(EXAMPLES)

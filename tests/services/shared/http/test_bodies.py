@@ -1,0 +1,201 @@
+"""Errors in request bodies are reported with a code and a JSON pointer. Bodies of answers are made from records."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import Mock
+
+import msgspec
+import pytest
+from aiohttp import StreamReader, web
+from aiohttp.test_utils import make_mocked_request
+from msgspec import Struct
+
+from services.contracts.orders import LINES_MAX
+from services.orders.api.products import SkuInput
+from services.orders.checkout.placement import OrderInput
+from services.shared.http.bodies import BODY_BYTES_MAX, BodyReader, RequestBody
+from services.shared.http.in_flight import STATE, State
+from services.shared.problems import Problem
+from services.shared.store.ids import Timestamp
+from services.shared.store.records import body_of, encode
+from tests.services.helpers.services_page import documents
+
+READER = BodyReader(OrderInput)
+
+
+class ThingRecord(Struct):
+    name: str
+    created_ms: int
+    owner: int = 0
+    note: str = ""
+    secret: str = "s"
+
+
+class ThingBody(Struct, rename={"owner": "user_id"}):
+    name: str
+    created_at: Timestamp
+    owner: int | None
+    note: str | None
+    count: int
+
+
+def test_a_body_takes_the_fields_of_its_record() -> None:
+    made = body_of(ThingBody, ThingRecord("cup", 1_735_689_600_123, note="blue"), count=2)
+    assert made == ThingBody("cup", "2025-01-01T00:00:00.123Z", None, "blue", 2)
+    assert b'"user_id":null' in encode(made)
+
+
+def line(text: str) -> bytes:
+    return b'{"lines":[{"sku":"first","quantity":1},' + text.encode() + b"]}"
+
+
+@pytest.mark.parametrize(
+    ("raw", "pointer", "code"),
+    [
+        (b"[]", "", "invalid_type"),
+        (b"null", "", "invalid_type"),
+        (b'{"lines":[]}', "/lines", "invalid_value"),
+        (b'{"lines":[' + b",".join([b'{"sku":"a","quantity":1}'] * (LINES_MAX + 1)) + b"]}", "/lines", "invalid_value"),
+        (line("7"), "/lines/1", "invalid_type"),
+        (line('{"sku":"a"}'), "/lines/1/quantity", "missing"),
+        (line('{"quantity":1}'), "/lines/1/sku", "missing"),
+        (line('{"sku":"a","quantity":0}'), "/lines/1/quantity", "invalid_value"),
+        (line('{"sku":"a","quantity":-3}'), "/lines/1/quantity", "invalid_value"),
+        (line('{"sku":"a","quantity":1000001}'), "/lines/1/quantity", "invalid_value"),
+        (line('{"sku":"a","quantity":%s}' % ("9" * 400)), "/lines/1/quantity", "invalid_value"),
+        (line('{"sku":"a","quantity":1.5}'), "/lines/1/quantity", "invalid_type"),
+        (line('{"sku":"a","quantity":1e400}'), "/lines/1/quantity", "invalid_value"),
+        (line('{"sku":"a","quantity":"1"}'), "/lines/1/quantity", "invalid_type"),
+        (line('{"sku":"a","quantity":true}'), "/lines/1/quantity", "invalid_type"),
+        (line('{"sku":"","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (line('{"sku":"a ","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (line('{"sku":"a\\n","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (line('{"sku":"..","quantity":1}'), "/lines/1/sku", "invalid_value"),
+        (line('{"sku":"%s","quantity":1}' % ("a" * 101)), "/lines/1/sku", "invalid_value"),
+        (line('{"sku":"a","quantity":1,"price":1}'), "/lines/1/price", "unknown_field"),
+        (b'{"lines":[{"sku":"a","quantity":1}],"a/b~c":1}', "/a~1b~0c", "unknown_field"),
+    ],
+)
+def test_invalid_body(raw: bytes, pointer: str, code: str) -> None:
+    with pytest.raises(Problem) as caught:
+        READER.decode(raw)
+    assert caught.value.code == "invalid_body"
+    assert [(field.pointer, field.code) for field in caught.value.errors] == [(pointer, code)]
+    assert caught.value.errors[0].message
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [b"", b"{", b"lines", b'{"lines":[}', b"\xff\xfe", b'{"lines":NaN}', line('{"sku":"a\\ud800","quantity":1}'),
+     b'{"lines":[{"sku":"\xff","quantity":1}]}', b'{"lines":[{"sku":"a","quantity":1}]} {}'],
+)  # fmt: skip
+def test_malformed_json(raw: bytes) -> None:
+    with pytest.raises(Problem) as caught:
+        READER.decode(raw)
+    assert caught.value.code == "malformed_json"
+
+
+def test_a_message_never_grows_with_the_body() -> None:
+    with pytest.raises(Problem) as caught:
+        READER.decode(b'{"%s":1}' % (b"x" * 60_000))
+    assert len(str(caught.value)) < 1000
+
+
+@pytest.mark.parametrize("text", [" - at `$", "contains unknown field `", "missing required field `", "`", "[1", ".a"])
+@pytest.mark.parametrize("end", ["", "x - at `$x"])
+def test_a_field_name_that_looks_like_an_error_text_costs_no_time(text: str, end: str) -> None:
+    name = text * ((BODY_BYTES_MAX - 100) // len(text)) + end
+    began_s = time.process_time()
+    with pytest.raises(Problem) as caught:
+        READER.decode(msgspec.json.encode({name: 1}))
+    assert time.process_time() - began_s < 0.25  # it takes 1 ms; a regular expression took 1 s and more
+    assert caught.value.code == "invalid_body"
+
+
+def test_no_pattern_of_the_api_needs_long_for_any_text() -> None:
+    """Strangers choose the texts that these patterns judge. A pattern that has to go back and forth could keep the
+    process busy for minutes."""
+    patterns = {(schema["pattern"], schema.get("maxLength", BODY_BYTES_MAX)) for schema in _texts_in(documents())}
+    assert len(patterns) > 10
+    for pattern, length in patterns:
+        judge = re.compile(pattern.removesuffix("$") + r"\Z").search
+        for part in ("a", "a-", "a.", 'W/"a",', "0000-"):
+            text = (part * length)[: length - 1] + "\x00"
+            began_s = time.process_time()
+            judge(text)
+            assert time.process_time() - began_s < 0.25, (pattern, part)
+
+
+def _texts_in(part: Any) -> Iterator[dict[str, Any]]:
+    """Yield all schemas of texts with a pattern."""
+    if isinstance(part, dict) and isinstance(part.get("pattern"), str):
+        yield part
+    for inner in part.values() if isinstance(part, dict) else part if isinstance(part, list) else ():
+        yield from _texts_in(inner)
+
+
+@pytest.mark.parametrize("name", ["", " ", "\t", "a\nb", "a\u202eb", "a\u2028", "\x7f", "x" * 256])
+def test_invisible_or_too_long_names_are_refused(name: str) -> None:
+    with pytest.raises(Problem) as caught:
+        BodyReader(SkuInput).decode(msgspec.json.encode({"name": name, "price": 1, "currency": "EUR"}))
+    assert caught.value.errors[0].pointer == "/name"
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("price", -1),
+        ("price", 1.5),
+        ("price", 10**12 + 1),
+        ("currency", "eur"),
+        ("currency", "EURO"),
+        ("currency", "EUR\n"),
+        ("name", None),
+    ],
+)
+def test_product_fields(field: str, value: object) -> None:
+    body = {"name": "A cup", "price": 1250, "currency": "EUR", field: value}
+    with pytest.raises(Problem) as caught:
+        BodyReader(SkuInput).decode(msgspec.json.encode(body))
+    assert caught.value.errors[0].pointer == f"/{field}"
+
+
+class _Line(RequestBody, frozen=True):
+    price: int = 0
+    parts: tuple[_Line, ...] = ()
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        b'{"price":100,"price":1}',
+        b' {"price":1, "\\u0070rice" :1}',
+        b'{"parts":[{},{"parts":[{"price":100,"parts":[],"price":1}]}]}',
+        b'{"parts":[' * 5000,
+    ],
+    ids=["plain", "escaped", "below", "deep"],
+)
+def test_a_name_that_comes_twice_and_endless_nesting_are_refused(raw: bytes) -> None:
+    reader = BodyReader(_Line)
+    with pytest.raises(Problem) as caught:
+        reader.decode(raw)
+    assert caught.value.code == "malformed_json"
+    assert reader.decode(b'{"price":1,"parts":[{"price":2},{"price":2}]}').price == 1
+
+
+async def test_a_client_that_leaves_before_its_whole_body_is_read_is_not_an_internal_error() -> None:
+    content = StreamReader(Mock(), BODY_BYTES_MAX, loop=asyncio.get_running_loop())
+    content.feed_data(b"{}")
+    content.feed_eof()
+    content.set_exception(ConnectionResetError("Connection lost"))  # aiohttp does this
+    app = web.Application()
+    app[STATE] = State()
+    request = make_mocked_request("POST", "/", {"Content-Type": "application/json"}, app=app, payload=content)
+    with pytest.raises(Problem) as raised:
+        await BodyReader(RequestBody).read(request)
+    assert raised.value.code == "malformed_request"

@@ -1,0 +1,118 @@
+"""The address of the client that sent a request, also behind proxies."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import make_mocked_request
+from multidict import CIMultiDict
+from structlog.testing import capture_logs
+
+from services.shared.http.client_addresses import (
+    PROXIES,
+    Proxies,
+    client_address,
+    counted_address,
+    counted_client,
+    user_agent,
+)
+
+
+def request_from(remote: str, *forwarded: str, agent: str = "", proxies: Sequence[str] | None = None) -> web.Request:
+    app = web.Application()
+    app[PROXIES] = Proxies(["10.0.0.0/8", "2001:db8:ffff::/48", "127.0.0.1", "::1"] if proxies is None else proxies)
+    headers = CIMultiDict([*(("X-Forwarded-For", value) for value in forwarded), ("User-Agent", agent)])
+    request = make_mocked_request("GET", "/", headers=headers, app=app)
+    return request.clone(remote=remote)
+
+
+@pytest.mark.parametrize(
+    ("remote", "forwarded", "address"),
+    [
+        ("203.0.113.7", "", "203.0.113.7"),
+        ("203.0.113.7", "198.51.100.1", "203.0.113.7"),  # anybody could have written that
+        ("127.0.0.1", "198.51.100.1", "198.51.100.1"),
+        ("::1", "2001:db8::1", "2001:db8::1"),
+        ("10.1.2.3", "198.51.100.1", "198.51.100.1"),
+        ("2001:db8:ffff::5", "198.51.100.1", "198.51.100.1"),
+        ("10.1.2.3", "192.0.2.66, 198.51.100.1", "198.51.100.1"),  # the client wrote the first address
+        ("10.1.2.3", "198.51.100.1, 10.9.9.9", "198.51.100.1"),
+        ("10.1.2.3", "10.9.9.8, 10.9.9.9", "10.9.9.8"),
+        ("10.1.2.3", "unknown", "10.1.2.3"),
+        ("10.1.2.3", ",", "10.1.2.3"),
+        ("10.1.2.3", "198.51.100.1, x, 10.9.9.9", "10.9.9.9"),
+        ("127.0.0.1", "::ffff:198.51.100.1", "198.51.100.1"),
+        ("127.0.0.1", "fe80::1%eth0", "fe80::1"),
+        ("127.0.0.1", "198.51.100.1:4711", "198.51.100.1"),  # some proxies add the port
+        ("127.0.0.1", "[2001:db8::1]:4711", "2001:db8::1"),
+        ("127.0.0.1", "[" * 8000, "127.0.0.1"),
+    ],
+)
+def test_the_address_of_a_client(remote: str, forwarded: str, address: str) -> None:
+    given = request_from(remote, forwarded) if forwarded else request_from(remote)
+    assert client_address(given) == address
+
+
+def test_a_header_that_comes_several_times_is_one_list() -> None:
+    assert client_address(request_from("10.1.2.3", "192.0.2.66", "198.51.100.1, 10.9.9.9")) == "198.51.100.1"
+
+
+def test_no_proxy_is_believed_unless_the_operator_names_it() -> None:
+    """A proxy on the same machine may pass the header on as the client wrote it."""
+    assert client_address(request_from("127.0.0.1", "198.51.100.1", proxies=())) == "127.0.0.1"
+    assert client_address(request_from("::1", "198.51.100.1", proxies=["127.0.0.0/8"])) == "::1"
+
+
+@pytest.mark.parametrize("network", ["0.0.0.0/0", "::/0", "nowhere", "10.0.0.0/33"])
+def test_a_network_that_names_nobody_or_everybody_is_refused(network: str) -> None:
+    with pytest.raises(ValueError, match=re.escape(network)):
+        Proxies([network])
+
+
+@pytest.mark.parametrize(
+    ("remote", "forwarded", "proxies", "cure"),
+    [
+        ("127.0.0.1", [], [], "let it set X-Forwarded-For, and add --trusted-proxy"),
+        ("127.0.0.1", ["198.51.100.1"], [], "add --trusted-proxy 127.0.0.1"),
+        ("10.1.2.3", ["198.51.100.1"], ["127.0.0.1"], "add --trusted-proxy 10.1.2.3"),
+        ("10.1.2.3", [], ["10.0.0.0/8"], "the trusted proxy 10.1.2.3 sends no X-Forwarded-For"),
+    ],
+)
+def test_a_proxy_whose_clients_all_count_as_one_is_logged_once(
+    remote: str, forwarded: list[str], proxies: list[str], cure: str
+) -> None:
+    request = request_from(remote, *forwarded, proxies=proxies)
+    with capture_logs() as logs:
+        assert {client_address(request) for _ in range(3)} == {remote}
+    assert [cure in line["why"] for line in logs] == [True]
+
+
+def test_a_rate_limit_counts_the_network_of_an_ipv6_client() -> None:
+    def counted(address: str) -> str:
+        return counted_client(request_from("127.0.0.1", address))
+
+    assert counted("2001:db8:1:200::1") == counted("2001:db8:1:2ff:ffff::1") != counted("2001:db8:1:300::1")
+    assert counted_client(request_from("127.0.0.1")) == "127.0.0.1"
+
+
+@pytest.mark.parametrize(
+    ("address", "counted"),
+    [
+        ("203.0.113.7", "203.0.113.7"),
+        ("2001:db8:1:2345:3:4:5:6", "2001:db8:1:2300::"),
+        ("::ffff:203.0.113.7", "203.0.113.7"),
+        ("64:ff9b::203.0.113.7", "203.0.113.7"),
+        ("127.0.0.1", None),
+        ("::1", None),
+        ("", None),
+    ],
+)
+def test_the_text_that_stands_for_a_client_address(address: str, counted: str | None) -> None:
+    assert counted_address(address) == counted
+
+
+def test_the_stored_user_agent_is_short_and_printable() -> None:
+    assert user_agent(request_from("127.0.0.1", agent="a\u009f\u202eb" + "x" * 500)) == "a??b" + "x" * 196

@@ -1,0 +1,92 @@
+"""Clients that keep idle connections open do not prevent a service from answering others."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from contextlib import ExitStack
+from pathlib import Path
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from services.shared.http import connections
+from services.shared.http.connections import BoundedRunner, outgoing
+from services.shared.serving.serve import listening
+from tests.cluster.harness import free_ports
+from tests.idle_connections import idle_connections
+from tests.kvstore.system.test_sockets import keeps_alive
+from tests.patience import PATIENCE_S
+from tests.services.helpers.processes import ServiceProcess
+
+
+@pytest.mark.parametrize("service", ["orders", "sandbox-psp"])
+async def test_a_thousand_idle_connections_do_not_stop_a_service(tmp_path: Path, service: str) -> None:
+    endpoints = f"127.0.0.1:{free_ports(1)[0]}" if service == "orders" else None
+    path = "/livez" if service == "orders" else "/nowhere"
+    process = ServiceProcess(service, endpoints, tmp_path, wait_for="/livez")
+    process.descriptors_max = 256
+    async with process, aiohttp.ClientSession() as session:
+        with idle_connections(f"127.0.0.1:{process.port}", 1000):
+            async with asyncio.timeout(PATIENCE_S):
+                async with session.get(process.url + path) as answer:
+                    assert answer.status == (200 if service == "orders" else 401)
+        assert "Too many open files" not in process.log()
+
+
+class Held:
+    """A server with room for two connections. It answers a request when `release` is set."""
+
+    def __init__(self) -> None:
+        self.release = asyncio.Event()
+        self.asked = asyncio.Event()
+        self.accepted: list[bool] = []
+
+    async def handle(self, request: web.Request) -> web.Response:
+        assert request.transport is not None
+        self.accepted.append(keeps_alive(request.transport.get_extra_info("socket")))
+        if request.path == "/held":
+            self.asked.set()
+            await self.release.wait()
+        return web.Response(text="answered")
+
+
+async def test_the_longest_idle_connection_makes_room(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(connections, "connections_max", lambda: 2)
+    held = Held()
+    app = web.Application()
+    app.router.add_route("*", "/{path:.*}", held.handle)
+    runner = BoundedRunner(app)
+    await runner.setup()
+    (port,) = free_ports(1)
+    await web.TCPSite(runner, "127.0.0.1", port).start()
+    try:
+        async with aiohttp.ClientSession(connector=outgoing()) as session, asyncio.timeout(PATIENCE_S):
+            first = asyncio.ensure_future(session.get(f"http://127.0.0.1:{port}/held"))
+            await held.asked.wait()
+            idle, writer = await asyncio.open_connection("127.0.0.1", port)
+            async with session.get(f"http://127.0.0.1:{port}/") as answer:
+                assert await answer.text() == "answered"
+            assert await idle.read() == b""  # it was closed to make room for the next connection
+            writer.close()
+            held.release.set()
+            async with await first as answer:
+                assert await answer.text() == "answered"
+        assert held.accepted == [True, True]
+    finally:
+        await runner.cleanup()
+
+
+async def test_a_busy_service_accepts_many_connections_in_each_turn_of_its_loop() -> None:
+    runner, turns = BoundedRunner(web.Application()), 0
+    async with listening(runner, "127.0.0.1", 0):
+        with ExitStack() as clients:
+            for _ in range(100):
+                clients.enter_context(socket.create_connection(runner.addresses[0]))
+            while len(runner.bounded_server.connections) < 100 and turns < 50:
+                await asyncio.sleep(0)
+                turns += 1
+    assert turns < 50

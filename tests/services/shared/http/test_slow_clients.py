@@ -1,0 +1,134 @@
+"""Clients that begin something and do not go on: a connection, a body, or reading an answer. Each costs only its own
+connection, and all others are served."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import pytest
+from aiohttp.test_utils import make_mocked_request
+from structlog.testing import capture_logs
+
+import kvstore
+from services.orders.api.event_stream import EventFeed
+from services.shared.auth.tokens import Caller, Role, Tokens
+from services.shared.http import connections, in_flight, streams
+from services.shared.http.slow_clients import SlowClients
+from services.shared.problems import Problem
+from services.shared.serving import runner
+from services.users.authentication.signing_keys import SigningKeys
+from tests.patience import PATIENCE_S
+from tests.services.helpers.raw_clients import service
+
+ANNOUNCED: Final = b"POST /things HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 12\r\n\r\n"
+BODY: Final = b'{"name":"a"}'
+
+
+@pytest.fixture(autouse=True)
+def no_lingering(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(runner, "LINGER_S", 0.0)
+
+
+async def test_clients_that_announce_a_body_and_send_none_keep_nobody_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 2)
+    monkeypatch.setattr(in_flight, "ARRIVING_MAX", 3)
+    async with service() as things:
+        silent = [await things.client(ANNOUNCED) for _ in range(8)]
+        # The oldest make room, and are told so.
+        assert [await client.status() for client in silent[:5]] == [408] * 5
+        assert (len(things.state.arriving), things.state.in_flight) == (3, 0)
+        honest = await things.client()
+        assert await honest.status(ANNOUNCED + BODY) == 200
+        assert await honest.status(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n") == 200
+        late = await things.client(ANNOUNCED)
+        assert await silent[5].status() == 408
+        assert await late.status(BODY) == 200  # its body came later than the headers
+        assert await silent[7].status(BODY) == 200
+        assert (len(things.state.arriving), things.state.in_flight) == (1, 0)
+
+
+async def test_a_body_has_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(in_flight, "BODY_TIMEOUT_S", 0.05)
+    async with service() as things:
+        assert await (await things.client(ANNOUNCED + BODY[:3])).status() == 408
+        assert things.state.in_flight == 0
+
+
+async def test_a_client_that_leaves_within_its_body_is_not_an_error_of_the_service() -> None:
+    async with service() as things:
+        with capture_logs() as logs:
+            client = await things.client(ANNOUNCED + BODY[:3])
+            async with asyncio.timeout(PATIENCE_S):
+                while not len(things.state.arriving):
+                    await asyncio.sleep(0)
+                client.writer.close()
+                while len(things.state.arriving) or things.state.in_flight:
+                    await asyncio.sleep(0)
+        assert logs == []
+
+
+async def test_too_many_requests_are_refused_also_if_their_bodies_come_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with service() as things:
+        client = await things.client(ANNOUNCED)
+        async with asyncio.timeout(PATIENCE_S):
+            while not len(things.state.arriving):
+                await asyncio.sleep(0)
+        monkeypatch.setattr(in_flight, "IN_FLIGHT_MAX", 0)
+        assert await client.status(BODY) == 503
+
+
+async def test_headers_have_a_time_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connections, "HEADERS_S", 0.05)
+    async with service() as things:
+        assert await (await things.client(b"GET /livez HTTP/1.1\r\nHost:")).status() == 0
+
+
+async def test_a_connection_without_a_request_makes_room_before_one_of_a_customer(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(connections, "connections_max", lambda: 2)
+    asked = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"
+    async with service() as things:
+        customer = await things.client()
+        assert await customer.status(asked) == 200
+        silent = await things.client()
+        assert await (await things.client()).status(asked) == 200
+        assert await silent.status() == 0
+        assert await customer.status(asked) == 200
+
+
+@pytest.mark.parametrize("name", ["UNREAD_S", "UNREAD_MAX"])
+async def test_answers_that_nobody_reads_are_given_up(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """There is a limit on the time, and one on the number of such clients."""
+    monkeypatch.setattr(connections, name, 0.05 if name == "UNREAD_S" else 1)
+    asked = b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n"
+    async with service() as things:
+        deaf = await things.client(asked)
+        await deaf.reader.readuntil(b"\r\n\r\n")  # the answer has begun
+        await (await things.client(asked)).reader.readuntil(b"\r\n\r\n")
+        async with asyncio.timeout(PATIENCE_S):
+            with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):
+                await deaf.reader.readexactly(20_000_000)
+
+
+async def test_the_longest_waiting_client_is_given_up_first() -> None:
+    given_up: list[str] = []
+    clients = SlowClients(2, 60.0)
+    for name in ("a", "b", "c"):
+        clients.begin(name, lambda name=name: given_up.append(name))  # type: ignore[misc]
+    clients.end("b")
+    clients.end("a")  # it is gone already
+    assert (given_up, len(clients)) == (["a"], 1)
+    assert clients.give_up_longest()
+    assert not clients.give_up_longest()
+    assert given_up == ["a", "c"]
+
+
+async def test_streams_leave_connections_for_other_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(streams, "connections_max", lambda: 1)
+    async with kvstore.connect("127.0.0.1:1") as store:
+        feed = EventFeed(store, Tokens(SigningKeys(store)), streams.Streams())
+        with pytest.raises(Problem) as caught:
+            await feed.stream(make_mocked_request("GET", "/"), Caller(7, Role.CUSTOMER), 1)
+    assert caught.value.code == "overloaded"

@@ -1,0 +1,138 @@
+"""Trace context: read from requests or created, written to the log, stored with jobs, and continued by them."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import re
+
+import pytest
+import structlog
+from aiohttp import web
+from aiohttp.test_utils import TestClient, TestServer
+
+import kvstore
+from kvstore import Again, JobRun
+from services.shared.api.endpoints import Api, Call, get
+from services.shared.auth.tokens import Tokens
+from services.shared.serving import app as web_app
+from services.shared.serving.app import new_app
+from services.shared.store.idempotency import Idempotency
+from services.shared.store.owners import Service
+from services.shared.telemetry import logs, tracing
+from services.shared.telemetry.logs import AccessLog
+from services.shared.work import jobs
+from services.shared.work.jobs import queue_of
+from services.shared.work.worker import Worker
+from services.users.authentication.signing_keys import SigningKeys
+from tests.patience import PATIENCE_S
+from tests.services.helpers.shop import plain_headers, problem
+
+THEIRS = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
+MADE = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-00\Z")
+
+
+@pytest.mark.parametrize(
+    ("header", "taken"),
+    [
+        (THEIRS, THEIRS),
+        # From a future version, the known fields are used.
+        (f"cc{THEIRS[2:]}", THEIRS),
+        (f"cc{THEIRS[2:]}-what-the-future-brings", THEIRS),
+        (f"{THEIRS}-no-field-of-today", None),
+        (f"ff{THEIRS[2:]}", None),
+        (THEIRS.upper(), None),
+        (THEIRS[:-1], None),
+        (f"{THEIRS}\n", None),
+        (f" {THEIRS}", None),
+        (f"00-{'0' * 32}-00f067aa0ba902b7-01", None),
+        (f"00-4bf92f3577b34da6a3ce929d0e0e4736-{'0' * 16}-01", None),
+        (f"cc{THEIRS[2:]}-{'x' * 1000}", None),
+        ("", None),
+        (None, None),
+    ],
+)
+def test_a_valid_trace_context_is_used_and_otherwise_a_new_one(header: str | None, taken: str | None) -> None:
+    trace = tracing.begin(header)
+    assert tracing.traceparent() == trace
+    if taken is None:
+        assert MADE.match(trace)
+        assert tracing.begin(header) != trace
+    else:
+        assert trace == taken
+    tracing.resume("")
+
+
+class Things:
+    def __init__(self, store: kvstore.Client) -> None:
+        self._store = store
+
+    @get("/later", {204: None})
+    async def later(self, call: Call) -> web.Response:
+        """Leave a job"""
+        await self._store.txn(success=[jobs.put(Service.ORDERS, "later", "1")])
+        return web.Response(status=204)
+
+    @get("/broken", {204: None})
+    async def broken(self, call: Call) -> web.Response:
+        """Fail"""
+        raise RuntimeError("as if")
+
+
+async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Client) -> None:
+    stream = io.BytesIO()
+    access_log = AccessLog("things", stream)
+    api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
+    api.add(Things(store), tag="Things")
+    client: TestClient[web.Request, web.Application] = TestClient(TestServer(new_app(store, api, access_log)))
+    async with client:
+        answer = await client.get("/later", headers={"traceparent": THEIRS})
+        assert answer.status == 204
+        # The next request on the same connection runs in the same task. It must not have the old context.
+        other = await client.get("/livez")
+        assert "traceparent" not in plain_headers(answer)
+        assert "traceparent" not in plain_headers(other)
+    access_log.flush()
+    lines = [json.loads(line) for line in stream.getvalue().splitlines()]
+    assert lines[0]["traceparent"] == THEIRS
+    assert MADE.match(lines[1]["traceparent"])
+
+    seen: list[tuple[str, str]] = []
+    done = asyncio.Event()
+
+    async def later(run: JobRun) -> None:
+        seen.append(("later", tracing.traceparent()))
+        if run.job.attempt == 0:
+            raise Again("not_yet", after_s=0.0)
+        assert await run.finish(success=[jobs.put(Service.ORDERS, "last", "1")])
+
+    async def last(run: JobRun) -> None:
+        seen.append(("last", tracing.traceparent()))
+        assert await run.finish()
+        done.set()
+
+    working = asyncio.create_task(Worker(store, queue_of(Service.ORDERS), {"later": later, "last": last}).run())
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            await done.wait()
+    finally:
+        working.cancel()
+        await asyncio.wait([working])
+    assert seen == [("later", THEIRS), ("later", THEIRS), ("last", THEIRS)]
+
+
+async def test_errors_are_logged_with_their_trace(store: kvstore.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    written: list[dict[str, object]] = []
+
+    def keep(logger: object, method: str, event: structlog.typing.EventDict) -> structlog.typing.EventDict:
+        written.append(dict(event))
+        raise structlog.DropEvent
+
+    monkeypatch.setattr(web_app, "log", structlog.wrap_logger(None, processors=[logs.with_trace, keep]))
+    api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, Service.ORDERS))
+    api.add(Things(store), tag="Things")
+    client: TestClient[web.Request, web.Application] = TestClient(TestServer(new_app(store, api)))
+    async with client:
+        await problem(await client.get("/broken", headers={"traceparent": THEIRS}), 500, "internal")
+    assert [(line["event"], line["traceparent"]) for line in written] == [("unexpected error", THEIRS)]
