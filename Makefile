@@ -87,7 +87,7 @@ lint: $(VENV)/installed-to-test
 	@$(BIN)/mypy kvstore services bench examples tests/kvstore/client/collection_types.py
 	@echo "python -m tests.prose"
 	@$(BIN)/python -m tests.prose
-	@$(BIN)/python -m tests.verify --refresh
+	@$(BIN)/python -m tests.campaigns.verify --refresh
 
 # NEAR='--since HEAD~3 --seconds 300' looks at more, which `python -m tests.affected --help` explains.
 check: lint
@@ -96,17 +96,17 @@ check: lint
 
 # Most tests wait a good deal of their time (for a disk, an election, an end of a lease), so there are more of them at
 # once than cores. Clusters of processes and the simulation need more of the processor, so only three run at a time.
-# If tests/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
+# If tests/support/time_limits.py ends a worker, the run ends. A new worker would begin with the same test, and hang again.
 SHARED := --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 test: $(VENV)/installed-to-test
 	@$(MAKE) --no-print-directory -j 2 _while-idle _clusters
 	@echo "pytest, six at a time: what is quick, and the pages in a browser"
-	@TMPDIR="$$($(BIN)/python -m tests.in_memory)" \
-	    $(BIN)/python -m pytest -n 6 $(SHARED) --ignore=tests/cluster --ignore=tests/simulation
+	@TMPDIR="$$($(BIN)/python -m tests.support.in_memory)" \
+	    $(BIN)/python -m pytest -n 6 $(SHARED) --ignore=tests/cluster --ignore=tests/campaigns/simulation
 
 _clusters:
 	@echo "pytest, three at a time: clusters and simulation. Meanwhile: lint"
-	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/simulation
+	@$(BIN)/python -m pytest -n 3 $(SHARED) tests/cluster tests/campaigns/simulation
 
 # This takes the CPU time that the clusters leave. It also compiles the tests, or each worker of pytest would do that.
 _while-idle:
@@ -118,28 +118,28 @@ docs: $(VENV)/installed-to-test
 	@$(BIN)/sphinx-build -q --fresh-env --fail-on-warning --keep-going -c docs/site . build/site
 	@echo "open build/site/index.html"
 
-# tests/verify/lines.py has the lines. These variables count only on the command line: some systems have a NAME of their own.
+# tests/campaigns/verify/lines.py has the lines. These variables count only on the command line: some systems have a NAME of their own.
 NAME :=
 SIZE :=
 FROM :=
 OPTIONS :=
 verify: $(VENV)/installed-to-test
-	@exec $(BIN)/python -m tests.verify $(NAME) $(if $(SIZE),--size $(SIZE)) $(if $(SEED),--seed $(SEED)) \
+	@exec $(BIN)/python -m tests.campaigns.verify $(NAME) $(if $(SIZE),--size $(SIZE)) $(if $(SEED),--seed $(SEED)) \
 	    $(if $(FROM),--from $(FROM)) --options='$(subst ','\'',$(OPTIONS))'
 
 # SEED=123 replays one run, SEEDS=1000 is a campaign; NODES=3 or 5 instead of both by turns; SIM='--shrink 123' or any
-# other options of the command, which `python -m tests.simulation --help` lists.
+# other options of the command, which `python -m tests.campaigns.simulation --help` lists.
 SEEDS ?= 1000
 NODES ?= both
 SIM ?= $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) --nodes $(NODES)
 sim: $(VENV)/installed-to-test
-	@echo "python -m tests.simulation $(SIM)"
-	@$(BIN)/python -m tests.simulation $(SIM)
+	@echo "python -m tests.campaigns.simulation $(SIM)"
+	@$(BIN)/python -m tests.campaigns.simulation $(SIM)
 
 # The other Stripe needs Python 3.14, so it has an environment of its own. If there is no such Python, micromamba gets one.
 STRIPE_PYTHON ?= python3.14
 STRIPE_WORLD := build/stripe/venv
-$(STRIPE_WORLD)/installed: tests/stripe_world/requirements.txt
+$(STRIPE_WORLD)/installed: tests/campaigns/stripe_world/requirements.txt
 	@echo "Installing a Stripe for tests into build/stripe"
 	@rm -rf build/stripe
 	@if $(STRIPE_PYTHON) -c '' 2> /dev/null; then $(STRIPE_PYTHON) -m venv $(STRIPE_WORLD); \
@@ -152,10 +152,10 @@ $(STRIPE_WORLD)/installed: tests/stripe_world/requirements.txt
 
 MINUTES ?= 20
 CHAOS_ALL := --minutes $(MINUTES) --seed $(or $(SEED),1) --out build/chaos $(CHAOS)
-# CHAOS='--limits product --nodes 5' adds options, which `python -m tests.chaos --help` lists.
+# CHAOS='--limits product --nodes 5' adds options, which `python -m tests.campaigns.chaos --help` lists.
 chaos: $(VENV)/installed-to-test
-	@echo "python -m tests.chaos $(CHAOS_ALL)"
-	@$(BIN)/python -m tests.chaos $(CHAOS_ALL)
+	@echo "python -m tests.campaigns.chaos $(CHAOS_ALL)"
+	@$(BIN)/python -m tests.campaigns.chaos $(CHAOS_ALL)
 
 BENCH ?= report
 bench: $(VENV)/installed-to-test

@@ -21,7 +21,7 @@ from typing import Final
 
 import pytest
 
-from tests.imports import ROOT, imported, modules, name_of
+from tests.support.imports import ROOT, imported, modules, name_of
 
 # The rest of the minute is for ruff, mypy and the start of pytest.
 SECONDS: Final = 35
@@ -30,9 +30,9 @@ MODULES_MAX: Final = 25
 # Each of these tests starts processes or simulates clusters for many seconds. They run only if they were changed.
 SLOW: Final = (
     "tests/cluster/",
-    "tests/simulation/test_slice.py",
-    "tests/hardships/",
-    "tests/fuzz/",
+    "tests/campaigns/simulation/test_slice.py",
+    "tests/campaigns/hardships/",
+    "tests/campaigns/fuzz/",
 )
 # It reads all sources, so it is near to every change of one.
 LAYERS: Final = "tests.repository.test_layers"

@@ -16,14 +16,14 @@ import structlog
 from hypothesis.internal.conjecture import engine
 
 from kvstore.cli import GC_THRESHOLDS
-from tests.environment import SECRETS, work_folder
-from tests.in_memory import use_short_segments
-from tests.length import length
-from tests.loops import CheckedLoop, IdleClockLoop
+from tests.support.environment import SECRETS, work_folder
+from tests.support.in_memory import use_short_segments
+from tests.support.length import length
+from tests.support.loops import CheckedLoop, IdleClockLoop
 
 if TYPE_CHECKING:
-    from tests.cluster.harness import ClusterProcesses
-    from tests.fakes.pki import Pki
+    from tests.support.fakes.pki import Pki
+    from tests.support.rig.cluster import ClusterProcesses
 
 # When a property test fails, Hypothesis looks for a smaller example. Without a limit this takes up to five minutes, so
 # the test would reach its own time limit and count as flaky. The next run goes on from the smallest example so far.
@@ -94,7 +94,7 @@ def _outside_the_checkout() -> Iterator[None]:
 @pytest.fixture(scope="session")
 def pki(tmp_path_factory: pytest.TempPathFactory) -> Pki:
     """Certificates of every kind, also wrong ones."""
-    from tests.fakes.pki import Pki  # slow to import, and few tests need it
+    from tests.support.fakes.pki import Pki  # slow to import, and few tests need it
 
     return Pki(tmp_path_factory.mktemp("pki"))
 
@@ -103,9 +103,9 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Pki:
 def tls_cluster(
     request: pytest.FixtureRequest, pki: Pki, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ClusterProcesses]:
-    """A running cluster that needs TLS. It has one node, or as many as `python -m tests.security` wants to attack."""
-    from tests.cluster.harness import ClusterProcesses
-    from tests.security.effort import effort_of
+    """A running cluster that needs TLS. It has one node, or as many as `python -m tests.campaigns.security` wants to attack."""
+    from tests.campaigns.security.effort import effort_of
+    from tests.support.rig.cluster import ClusterProcesses
 
     cluster = ClusterProcesses(
         tmp_path_factory.mktemp("cluster"),

@@ -28,8 +28,8 @@ from services.shared.auth.tokens import ISSUER, Audience, Role, Tokens
 from services.shared.store.records import encode
 from services.users.authentication.signing_keys import KeyRing
 from services.users.records import User
-from tests.patience import PATIENCE_S, until
-from tests.services.helpers.shop import signed
+from tests.support.patience import PATIENCE_S, until
+from tests.support.shop.shop import signed
 
 RING = KeyRing.new()
 KEY = RING.current

@@ -25,7 +25,7 @@ from bench.websystem import PRICE, SKU, STOCK
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.sealing import KEY_BYTES, DataKey
 from tests.bench.test_http import RING, Clock, header
-from tests.services.helpers.psp import Psp, a_payment
+from tests.support.shop.psp import Psp, a_payment
 
 
 def _is_installed() -> bool:

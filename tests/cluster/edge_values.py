@@ -36,9 +36,9 @@ from kvstore.cli import main as kvstore_command
 from kvstore.client.transport.url import _PARAMETERS
 from services.__main__ import main as services_command
 from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
-from tests.cluster.harness import ROOT, ClusterProcesses, free_ports
-from tests.environment import SECRETS
-from tests.patience import PATIENCE_S
+from tests.support.environment import SECRETS
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, ClusterProcesses, free_ports
 
 # "\udcff" is the byte 0xff, which is not UTF-8. No system passes a NUL to a program, but a URL may have "%00".
 TEXTS = ("", " ", "-", "0", "\udcff", "é\n", "%00", "x" * 70_000)

@@ -11,9 +11,9 @@ from functools import partial
 from pathlib import Path
 
 import kvstore
-from tests.cluster.harness import ROOT, free_base_port, free_ports, run_command, until
 from tests.cluster.test_processes import refusal
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, free_base_port, free_ports, run_command, until
 
 
 @asynccontextmanager

@@ -18,8 +18,8 @@ from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.state.storage.layout import CURRENT
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
-from tests.cluster.harness import ClusterProcesses, run_command, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, run_command, until
 
 RECORDS = 3000
 

@@ -14,8 +14,8 @@ import kvstore
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
 from kvstore.protocol import versions
-from tests.cluster.harness import ClusterProcesses, run_command, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, run_command, until
 
 
 async def test_a_compaction_leaves_no_gap_and_a_narrow_key_keeps_its_lease_in_a_restore(tmp_path: Path) -> None:

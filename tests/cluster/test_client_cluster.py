@@ -13,11 +13,11 @@ import pytest
 import kvstore
 from kvstore import Client
 from kvstore.client.transport.connection import ConnectionEvents, TcpConnector
-from tests.cluster.harness import ClusterProcesses
 from tests.kvstore.suites.client_suite import KvFactory
 from tests.kvstore.suites.lease_suite import LeaseSuite
 from tests.kvstore.suites.lock_suite import LockSuite
 from tests.kvstore.suites.watch_suite import WatchSuite
+from tests.support.rig.cluster import ClusterProcesses
 
 
 @pytest.fixture(scope="module")

@@ -14,8 +14,8 @@ import pytest
 import pytest_asyncio
 
 from kvstore.client.lock import lock_prefix
-from tests.cluster.harness import COMMAND, ROOT, ClusterProcesses, run_command, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, run_command, until
 
 # Two cores may be shared with much other work.
 

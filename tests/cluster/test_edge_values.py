@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 import kvstore
-from tests.cluster.harness import ROOT
-from tests.fakes.server import FakeCluster
+from tests.support.fakes.server import FakeCluster
+from tests.support.rig.cluster import ROOT
 
 # These have ended with a traceback once.
 KNOWN = r"--election-ms '60000'|import source 'a\.\.b|psp --data-dir '~|redis .*&key=0'"

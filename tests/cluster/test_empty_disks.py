@@ -11,9 +11,9 @@ import pytest
 import kvstore
 from kvstore.protocol import codec
 from kvstore.protocol.errors import Refused
-from tests.cluster.harness import ClusterProcesses, run_command, until
 from tests.cluster.test_processes import refusal
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, run_command, until
 
 
 def wipe(cluster: ClusterProcesses, *names: str) -> None:

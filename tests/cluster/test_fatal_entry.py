@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from kvstore import KvError
-from tests.cluster.harness import ClusterProcesses, run_command, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, run_command, until
 
-WITH_A_BUG = "tests.cluster.fatal_main"
+WITH_A_BUG = "tests.cluster.programs.fatal_main"
 
 
 async def test_a_cluster_goes_on_without_its_fatal_entry(tmp_path: Path) -> None:

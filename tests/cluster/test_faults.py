@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 from kvstore.protocol import codec
-from tests.chaos.cluster import ProxiedCluster
+from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.cluster.frames import read_of, value_in, write_of
-from tests.cluster.harness import ClusterProcesses, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, until
 
 
 class FaultyCluster(ClusterProcesses):
@@ -17,7 +17,7 @@ class FaultyCluster(ClusterProcesses):
         self.faults = path / "faults"
         self.faults.mkdir()
         environment = {"KVSTORE_TEST_FAULTS": str(self.faults)}
-        super().__init__(path, 3, main="tests.cluster.faulty_main", environment=environment)
+        super().__init__(path, 3, main="tests.cluster.programs.faulty_main", environment=environment)
 
 
 async def test_a_full_disk_refuses_writes_serves_reads_and_loses_nothing(tmp_path: Path) -> None:

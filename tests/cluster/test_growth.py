@@ -8,9 +8,9 @@ import shutil
 from pathlib import Path
 
 from kvstore import Client
-from tests.cluster.harness import ClusterProcesses, run_command, until
-from tests.length import length
-from tests.patience import PATIENCE_S
+from tests.support.length import length
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, run_command, until
 
 WRITERS = 8
 PAUSE_MAX_S = 3.0

@@ -11,8 +11,8 @@ from aiohttp import ClientSession
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore import Refused
-from tests.cluster.harness import ClusterProcesses, free_ports, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, free_ports, until
 
 
 class HttpCluster(ClusterProcesses):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from bench.watches import Options, measure
-from tests.cluster.harness import ClusterProcesses
+from tests.support.rig.cluster import ClusterProcesses
 
 
 async def test_each_watch_is_complete_and_in_order(tmp_path: Path) -> None:

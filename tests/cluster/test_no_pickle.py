@@ -19,9 +19,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.cluster.harness import ROOT, ClusterProcesses, until
-from tests.cluster.no_pickle_node import MARKER
-from tests.patience import PATIENCE_S
+from tests.cluster.programs.no_pickle_node import MARKER
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, ClusterProcesses, until
 
 # Enough for several flushes. After each, the log is cut, so with small limits a node that was away needs a snapshot.
 MISSED_WAVES, MISSED_PUTS, MISSED_BYTES = 20, 50, 1000
@@ -29,7 +29,9 @@ MISSED_WAVES, MISSED_PUTS, MISSED_BYTES = 20, 50, 1000
 
 async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
     marker = tmp_path / "unpickled"
-    cluster = ClusterProcesses(tmp_path, main="tests.cluster.no_pickle_node", environment={MARKER: str(marker)})
+    cluster = ClusterProcesses(
+        tmp_path, main="tests.cluster.programs.no_pickle_node", environment={MARKER: str(marker)}
+    )
     async with cluster, cluster.client() as client:
         for number in range(50):
             await client.put(b"before/%d" % number, b"x")
@@ -109,7 +111,7 @@ async def send(address: str, content: bytes) -> None:
 )
 def test_each_way_to_unpickle_writes_the_mark(tmp_path: Path, code: str) -> None:
     marker = tmp_path / "unpickled"
-    setup = f"import tests.cluster.no_pickle_node as node; node.poison(); data = {pickle.dumps(1)!r}"
+    setup = f"import tests.cluster.programs.no_pickle_node as node; node.poison(); data = {pickle.dumps(1)!r}"
     done = subprocess.run(
         [sys.executable, "-c", f"{setup}; {code}"],
         cwd=ROOT,

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import kvstore
 from kvstore.protocol import codec
-from tests.chaos.campaign import Chaos, Options
-from tests.chaos.cluster import ProxiedCluster
-from tests.chaos.faults import FollowerOneWay, HalfOpen, LeaderHearsNothing, LeaderUnheard
-from tests.chaos.proxy import HOLD
-from tests.chaos.schedule import plan
+from tests.campaigns.chaos.campaign import Chaos, Options
+from tests.campaigns.chaos.cluster import ProxiedCluster
+from tests.campaigns.chaos.faults import FollowerOneWay, HalfOpen, LeaderHearsNothing, LeaderUnheard
+from tests.campaigns.chaos.proxy import HOLD
+from tests.campaigns.chaos.schedule import plan
 from tests.cluster.frames import read_of, value_in, write_of
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 
 
 async def test_a_cut_off_leader_acknowledges_nothing_and_the_majority_goes_on(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """All nodes lose power at once, and every acknowledged write is still there when the power is back.
 
-Written data stays in the memory of a node's process until `fdatasync` returns (`tests/fakes/power_loss.py`). So a
+Written data stays in the memory of a node's process until `fdatasync` returns (`tests/support/fakes/power_loss.py`). So a
 SIGKILL discards exactly the unsynced data. RocksDB's files are not part of this: its state may be ahead of the log, and
 the node must mend that. All rounds use the same data, and the writers never stop. When the power fails, the real client
 sends pending writes again in their session, and they must not take effect twice.
@@ -27,11 +27,11 @@ import kvstore
 from kvstore.protocol.model import Member
 from kvstore.raft.membership.bootstrap import founding_id
 from kvstore.server.node import ServerOptions
-from tests.cluster.harness import free_ports, until
 from tests.cluster.histories import Ledger, everything, write
-from tests.cluster.power_loss_node import Disk, Report, StartEmbedded, StartNode, Zygote
-from tests.length import length
-from tests.patience import PATIENCE_S
+from tests.cluster.programs.power_loss_node import Disk, Report, StartEmbedded, StartNode, Zygote
+from tests.support.length import length
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import free_ports, until
 
 ROUNDS = length(short=5, long=20)
 CONTROL_ROUNDS = 3

@@ -17,8 +17,8 @@ import pytest
 
 import kvstore
 from kvstore import KvError, OutcomeUnknown
-from tests.cluster.harness import ROOT, ClusterProcesses, free_base_port, free_ports, run_command, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, ClusterProcesses, free_base_port, free_ports, run_command, until
 
 
 async def test_a_killed_leader_is_replaced_and_catches_up_when_it_returns(tmp_path: Path) -> None:

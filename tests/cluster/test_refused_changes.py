@@ -15,8 +15,8 @@ import pytest_asyncio
 from kvstore import Refused
 from kvstore.server.identity import DataDirectory, Meta
 from kvstore.system.env import SystemFiles
-from tests.cluster.harness import ClusterProcesses, free_ports, run_command, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, free_ports, run_command, until
 
 
 @pytest_asyncio.fixture

@@ -12,10 +12,10 @@ import aiohttp
 from services.shared.auth.ended_sessions import ended_of
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import keys_key
-from tests.chaos_shop.shop import Shop
-from tests.cluster.harness import run_command, until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.processes import command
+from tests.campaigns.chaos_shop.shop import Shop
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import run_command, until
+from tests.support.shop.processes import command
 
 
 async def shop_for_a_while(shop: Shop, seed: int) -> None:

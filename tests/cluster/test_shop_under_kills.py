@@ -1,6 +1,6 @@
 """The whole shop with kills and a provider that fails: a short version of `make verify NAME=chaos-shop`.
 
-`tests.chaos_shop.campaign` checks the result: everything that was acknowledged is still true, orders are confirmed
+`tests.campaigns.chaos_shop.campaign` checks the result: everything that was acknowledged is still true, orders are confirmed
 after the last fault, and the auditor finds nothing. There are no outages here, because they take too long.
 """
 
@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos_shop.campaign import Options, ShopChaos
-from tests.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Scene, Target, lane
-from tests.chaos_shop.outages import OUTAGES, schedule
+from tests.campaigns.chaos_shop.campaign import Options, ShopChaos
+from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Scene, Target, lane
+from tests.campaigns.chaos_shop.outages import OUTAGES, schedule
 
 
 async def test_the_shop_is_in_order_after_kills_and_failures(tmp_path: Path) -> None:

@@ -7,13 +7,13 @@ import resource
 from contextlib import ExitStack
 from pathlib import Path
 
-from tests.cluster.harness import ClusterProcesses, until
-from tests.idle_connections import idle_connections
-from tests.patience import PATIENCE_S
+from tests.support.idle_connections import idle_connections
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, until
 
 
 async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptors(tmp_path: Path) -> None:
-    cluster = ClusterProcesses(tmp_path, main="tests.cluster.small_limits")
+    cluster = ClusterProcesses(tmp_path, main="tests.cluster.programs.small_limits")
     for node in cluster.nodes.values():
         node.descriptors_max = 256
     async with cluster:
@@ -35,7 +35,7 @@ async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptor
 
 
 async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, main="tests.cluster.small_limits") as cluster:
+    async with ClusterProcesses(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
         name = await cluster.leader()
         node = cluster.nodes[name]
         assert node.process is not None

@@ -24,9 +24,9 @@ from msgspec import Raw
 import kvstore
 from kvstore import Client, NodeStatus, OutcomeUnknown, Range, RangeResult, Unavailable
 from kvstore.protocol import codec
-from tests.cluster.harness import ClusterProcesses
 from tests.cluster.histories import Ledger, everything, write
-from tests.length import length
+from tests.support.length import length
+from tests.support.rig.cluster import ClusterProcesses
 
 SEED = 20_261_122
 LASTS_S = length(short=10, long=90)
@@ -219,7 +219,7 @@ async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
         finally:
             node.close()
 
-    async with ClusterProcesses(tmp_path, main="tests.cluster.small_limits") as cluster:
+    async with ClusterProcesses(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
         clients = [kvstore.connect(cluster.endpoints, timeout_s=TIMEOUT_S) for _ in range(CLIENTS)]
         node_readers = [NodeReader(node.name, node.client_address) for node in cluster.nodes.values()]
         campaign = Campaign(cluster, ledger)

@@ -15,8 +15,8 @@ import pytest
 import kvstore
 from kvstore import KvError, Put, Refused, SyncClient, Unavailable
 from kvstore.client.sync import SyncTransaction
-from tests.cluster.harness import ClusterProcesses
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses
 
 
 @pytest.fixture(scope="module")

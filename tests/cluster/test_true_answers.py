@@ -14,8 +14,8 @@ import pytest
 
 import kvstore
 from kvstore.cli.main import run
-from tests.cluster.harness import ROOT, ClusterProcesses
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, ClusterProcesses
 
 
 @pytest.fixture(scope="module")

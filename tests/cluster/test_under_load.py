@@ -1,6 +1,6 @@
 """Faults of processes and members under load: a short version of `make chaos`.
 
-`tests.chaos.campaign` checks the results: each fault ends within its time limits, no process ends by
+`tests.campaigns.chaos.campaign` checks the results: each fault ends within its time limits, no process ends by
 itself, the histories of all clients are strictly serializable, every acknowledged write is there at the
 end, and the replicas are equal.
 """
@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.chaos import faults
-from tests.chaos.campaign import Chaos, Options
-from tests.chaos.faults import Fault
-from tests.chaos.schedule import plan
+from tests.campaigns.chaos import faults
+from tests.campaigns.chaos.campaign import Chaos, Options
+from tests.campaigns.chaos.faults import Fault
+from tests.campaigns.chaos.schedule import plan
 
 _PAUSES = ((faults.PauseLeader, 1.5), (faults.PauseFollower, 1.0), (faults.PauseAll, 1.0))
 _CLIENTS = ((faults.ResetClients, 1.5), (faults.Delay, 1.0))

@@ -16,13 +16,13 @@ from kvstore import Client, OutcomeUnknown, Unavailable
 from kvstore.backup.format import BackupWriter, Header
 from kvstore.protocol import versions
 from kvstore.protocol.model import Record
-from tests import patience
-from tests.cluster.harness import COMMAND, ROOT, ClusterProcesses, run_command, until
-from tests.length import length
-from tests.patience import PATIENCE_S
+from tests.support import patience
+from tests.support.length import length
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, run_command, until
 
 CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
-PREVIOUS = "tests.cluster.previous_version"
+PREVIOUS = "tests.cluster.programs.previous_version"
 WRITERS = 4
 # Between two writes. Without it, the writers take all cores.
 REST_S = 0.0 if CHECKOUT else length(short=0.01, long=0.0)

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.system import sockets
 from kvstore.system.env import TcpNetwork
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 HERE, THERE = "10.213.7.1", "10.213.7.2"
 CLIENT = "import socket, sys; there = socket.create_connection((sys.argv[1], int(sys.argv[2]))); sys.stdin.read()"

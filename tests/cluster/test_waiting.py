@@ -9,8 +9,8 @@ from pathlib import Path
 
 from kvstore import Lock
 from kvstore.client.lock import lock_prefix
-from tests.cluster.harness import COMMAND, ROOT, ClusterProcesses, until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, until
 
 # Calls give up after this time. The outage is several times as long.
 TIMEOUT_S, OUTAGE_S = 1.0, 4.0

@@ -29,16 +29,16 @@ from services.shared.work import jobs
 from services.tools.audit.run import audit
 from services.tools.seed.prices import COUPONS, TABLES
 from services.users.service import create_staff
-from tests.cluster.harness import ROOT, until
 from tests.compatibility.archive import RELEASES, Facts, pack
-from tests.environment import work_folder
-from tests.fakes.gateway import OwnGateway
-from tests.patience import PATIENCE_S
-from tests.services.helpers.busy_shop import be_busy
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.programs import with_programs
-from tests.services.helpers.shop import PASSWORD, Outbox, Person, compare_erased
-from tests.stores import embedded_store
+from tests.support.environment import work_folder
+from tests.support.fakes.gateway import OwnGateway
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, until
+from tests.support.shop.busy_shop import be_busy
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.programs import with_programs
+from tests.support.shop.shop import PASSWORD, Outbox, Person, compare_erased
+from tests.support.stores import embedded_store
 
 # The shop lives on this day. So its data are old for each test, and no test behaves differently when they get older.
 _LONG_AGO: Final = datetime(2025, 2, 1, tzinfo=UTC)

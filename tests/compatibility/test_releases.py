@@ -22,11 +22,11 @@ import kvstore
 from kvstore.cli.backup import restore
 from services.tools.audit.run import audit
 from tests.compatibility.archive import RELEASES, Facts, unpack
-from tests.fakes.gateway import OwnGateway
-from tests.imports import ROOT
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import compare_erased, problem
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway
+from tests.support.imports import ROOT
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import compare_erased, problem
+from tests.support.stores import embedded_store
 
 
 def test_this_version_has_its_archive_and_is_named_everywhere() -> None:

@@ -20,10 +20,10 @@ import pytest
 
 import kvstore
 from examples import tickets
-from tests.cluster.harness import ROOT, ClusterProcesses, free_ports, until
-from tests.fakes.gateway import OwnGateway
-from tests.patience import PATIENCE_S
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, ClusterProcesses, free_ports, until
+from tests.support.stores import embedded_store
 
 EXAMPLES = ROOT / "examples"
 HUGE_PRIME = 2**127 - 1  # the search for its factors never ends

@@ -14,10 +14,10 @@ import pytest
 from examples import tiny_client
 from examples.tiny_client import ADD, ANSWER, PUT, TXN, Client, Error
 from kvstore.protocol.errors import CODES
-from tests.cluster.harness import ClusterProcesses
-from tests.imports import imports
 from tests.kvstore.server.access.test_access import ALL, SECRET, served
-from tests.patience import PATIENCE_S
+from tests.support.imports import imports
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses
 
 PATH = Path(tiny_client.__file__)
 CLOSE_SESSION = [17]

@@ -18,12 +18,12 @@ import kvstore
 from kvstore import Client, OutcomeUnknown, StartupError, Unavailable
 from kvstore.embedded import EmbeddedClient, EmbeddedConnector
 from kvstore.system.env import Files, SystemFiles
-from tests.cluster.faulty_main import FullFiles
+from tests.cluster.programs.faulty_main import FullFiles
 from tests.kvstore.suites.client_suite import KvFactory
 from tests.kvstore.suites.lease_suite import LeaseSuite
 from tests.kvstore.suites.lock_suite import LockSuite
 from tests.kvstore.suites.watch_suite import WatchSuite
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 

@@ -27,7 +27,7 @@ from tests.kvstore.server.listeners import test_native
 from tests.kvstore.server.reads.watch_hub_setup import Asker
 from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of
-from tests.patience import until
+from tests.support.patience import until
 
 
 def test_each_caller_leaves_as_much_as_it_takes() -> None:

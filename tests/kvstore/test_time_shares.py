@@ -28,8 +28,8 @@ from kvstore.server.telemetry.metrics import registry_of
 from kvstore.server.writes import batcher
 from kvstore.system.meters import Meter
 from kvstore.work import _Stack
-from tests.fakes.gateway import OwnSandbox, RedisClient
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
+from tests.support.fakes.gateway import OwnSandbox, RedisClient
 
 # Work takes this many times as long as it is counted. So small requests are costly, and the tests are short.
 SLOWER = 10

@@ -23,7 +23,7 @@ from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import decoded, entry
-from tests.patience import PATIENCE_S, until
+from tests.support.patience import PATIENCE_S, until
 
 TOO_MUCH = answers.REFUSED + b"ERR this needs too much time"
 

@@ -36,10 +36,10 @@ from services.shared.serving.runner import GRACE_S
 from services.shared.telemetry.metrics import Metrics
 from services.shared.work.metrics import WorkMetrics
 from services.users.api.credit import stopped_metric
-from tests.cluster.harness import free_ports, run_command, until
-from tests.fakes.virtual_time import VirtualTime
-from tests.imports import ROOT
-from tests.patience import PATIENCE_S
+from tests.support.fakes.virtual_time import VirtualTime
+from tests.support.imports import ROOT
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import free_ports, run_command, until
 
 DEPLOY = ROOT / "deploy"
 UNITS = DEPLOY / "systemd"

@@ -10,7 +10,7 @@ from graphlib import CycleError, TopologicalSorter
 
 import pytest
 
-from tests.imports import ROOT, imported, imports, modules, name_of, sources, top
+from tests.support.imports import ROOT, imported, imports, modules, name_of, sources, top
 
 # The packages that each package may import, besides itself. A file directly in kvstore/ or services/ counts as one.
 # A single module of a package can be listed as "package.module".
@@ -105,7 +105,9 @@ def test_the_page_shows_the_layers(root: str, packages: dict[str, set[str]]) -> 
 def test_no_modules_import_each_other_in_a_circle(root: str) -> None:
     """Imports for the type checker count too, except in the simulation: all parts of its world name the world."""
     known = modules(root)
-    needs = {name: imported(path, known, with_types="tests.simulation" not in name) for name, path in known.items()}
+    needs = {
+        name: imported(path, known, with_types="tests.campaigns.simulation" not in name) for name, path in known.items()
+    }
     try:
         TopologicalSorter(needs).prepare()
     except CycleError as error:

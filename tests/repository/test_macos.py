@@ -14,9 +14,9 @@ import pytest
 
 from kvstore.system import disk
 from services.shared.private_files import sync_file
-from tests.fakes.macos.sitecustomize import F_FULLFSYNC, ONLY_LINUX, is_hidden
-from tests.imports import ROOT, name_of, sources
-from tests.patience import PATIENCE_S
+from tests.support.fakes.macos.sitecustomize import F_FULLFSYNC, ONLY_LINUX, is_hidden
+from tests.support.imports import ROOT, name_of, sources
+from tests.support.patience import PATIENCE_S
 
 # Only these files may name such a call. They choose by what the system has.
 CHOOSERS = {"kvstore/system/disk.py", "services/shared/private_files.py"}

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 
-from tests.imports import ROOT
-from tests.verify.code import git
-from tests.verify.lines import LINES
+from tests.campaigns.verify.code import git
+from tests.campaigns.verify.lines import LINES
+from tests.support.imports import ROOT
 
 # A command stands in backticks or quotes, at the start of a line, after a colon, or after a part of a shell command.
 _COMMAND = re.compile(r"""(?:[`"']|^ *|: |\|\| |&& |exec |busy |=1 )make ([a-z][a-z-]*)(?=[`"']| +#| +[A-Z]+=|$)""")
@@ -17,7 +17,7 @@ MENTIONS = [line for line in git(ROOT, "grep", "-InE", r"\bmake [a-z]").splitlin
 def test_each_named_target_exists() -> None:
     targets = set(re.findall(r"^([a-z][a-z-]*):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     assert [one for one in MENTIONS if set(_COMMAND.findall(one.split(":", 2)[2])) - targets] == []
-    assert len(targets) <= 14, "a campaign gets a line in tests/verify/lines.py, and not a target"
+    assert len(targets) <= 14, "a campaign gets a line in tests/campaigns/verify/lines.py, and not a target"
 
 
 def test_each_named_line_exists() -> None:

@@ -20,7 +20,7 @@ from packaging.specifiers import SpecifierSet
 
 import kvstore
 from kvstore.raft.engine import PYSYNCOBJ_VERSION
-from tests.imports import ROOT, imports, name_of, sources, top
+from tests.support.imports import ROOT, imports, name_of, sources, top
 
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT, BACKEND = PYPROJECT["project"], PYPROJECT["build-system"]["build-backend"]

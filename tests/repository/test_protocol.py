@@ -20,9 +20,9 @@ from kvstore.client.transport.session import _REFUSED_BEFORE_THE_LOG
 from kvstore.protocol import codec, errors, model
 from kvstore.protocol import intents as turns
 from kvstore.protocol.keys import key_bytes
-from tests.imports import ROOT
 from tests.kvstore.server.access.test_access import served
-from tests.patience import PATIENCE_S
+from tests.support.imports import ROOT
+from tests.support.patience import PATIENCE_S
 
 PAGE = ROOT / "docs/protocol.md"
 TEXT = PAGE.read_text(encoding="utf-8")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.imports import ROOT
+from tests.support.imports import ROOT
 
 FILES = subprocess.run(["git", "ls-files"], cwd=ROOT, check=True, capture_output=True, text=True).stdout.split()
 PAGES = [name for name in FILES if name.endswith(".md")]

@@ -8,10 +8,10 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.campaign import Campaign
-from tests.cluster.harness import run_command
-from tests.imports import ROOT
-from tests.services.helpers.processes import Process
+from tests.campaigns.runner import Campaign
+from tests.support.imports import ROOT
+from tests.support.rig.cluster import run_command
+from tests.support.shop.processes import Process
 
 # A file that imports the shop or starts one of its programs, and a program that is started in the checkout.
 _HAS_THE_SHOP = re.compile(r"""^from (tests\.)?services\b|["']services["'.]""", re.MULTILINE)
@@ -51,4 +51,4 @@ def test_no_file_starts_the_shop_in_the_checkout() -> None:
         if path != Path(__file__)
     }
     found = {name for name, text in texts.items() if _HAS_THE_SHOP.search(text) and _IN_THE_CHECKOUT.search(text)}
-    assert found <= _RUN_NO_SHOP, "give the program cwd=work_folder(), from tests/environment.py"
+    assert found <= _RUN_NO_SHOP, "give the program cwd=work_folder(), from tests/support/environment.py"

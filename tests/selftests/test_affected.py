@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests import affected, imports
+from tests import affected
 from tests.affected import Budget, changed_files, near_tests
+from tests.support import imports
 
 # A small repository. If these tests used the real one, they would fail whenever its imports change.
 FILES = {

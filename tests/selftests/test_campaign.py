@@ -12,7 +12,7 @@ from typing import Annotated, Literal
 import msgspec
 import pytest
 
-from tests.campaign import Campaign, Promise, clock, option, together
+from tests.campaigns.runner import Campaign, Promise, clock, option, together
 
 
 class Options(msgspec.Struct, frozen=True):

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.drill.buyers import Order, Waited, waited
-from tests.drill.traces import Trace, Traces
-from tests.drill.wires import is_tls, streams_of
+from tests.campaigns.drill.buyers import Order, Waited, waited
+from tests.campaigns.drill.traces import Trace, Traces
+from tests.campaigns.drill.wires import is_tls, streams_of
 
 HERE, THERE = "10.77.0.1", "10.77.0.2"
 

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from tests.fakes.files import (
+from tests.support.fakes.files import (
     SECTOR_BYTES,
     FaultyFile,
     FaultyFiles,
@@ -17,7 +17,7 @@ from tests.fakes.files import (
     keep_nothing,
     keep_random,
 )
-from tests.fakes.inode import HELD_ZEROES_BYTES
+from tests.support.fakes.inode import HELD_ZEROES_BYTES
 
 
 def create(files: FaultyFiles, path: str, content: bytes = b"") -> FaultyFile:

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from tests.fakes.network import FakeNetwork, VirtualTime, run
-from tests.fakes.virtual_time import CANCELLED_MAX
+from tests.support.fakes.network import FakeNetwork, VirtualTime, run
+from tests.support.fakes.virtual_time import CANCELLED_MAX
 
 # --- time -------------------------------------------------------------------------------------------------------------
 

@@ -11,11 +11,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from tests.mutation.accepted import FILE, Accepted, read_accepted
-from tests.mutation.mutants import Mutant, mutants_of
-from tests.mutation.reach import Measured, Reach, Reached
-from tests.mutation.scope import MODULES, NOT_AMONG_THEM, files_of_tests
-from tests.mutation.session import Result, Verdict
+from tests.campaigns.mutation.accepted import FILE, Accepted, read_accepted
+from tests.campaigns.mutation.mutants import Mutant, mutants_of
+from tests.campaigns.mutation.reach import Measured, Reach, Reached
+from tests.campaigns.mutation.scope import MODULES, NOT_AMONG_THEM, files_of_tests
+from tests.campaigns.mutation.session import Result, Verdict
 
 ROOT = Path(__file__).parents[2]
 TILL = textwrap.dedent(
@@ -68,8 +68,8 @@ import sys
 from pathlib import Path
 import msgspec
 from rich.console import Console
-from tests.mutation.campaign import Plan, run
-from tests.mutation.report import Display, print_sums
+from tests.campaigns.mutation.campaign import Plan, run
+from tests.campaigns.mutation.report import Display, print_sums
 
 console = Console(width=200)
 plan = Plan(("shop/till.py",), ("test_till.py",), Path("kept"), jobs=2)

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.faults.mutants import MUTANTS, Mutant
-from tests.simulation.report.mutation_table import BEGIN, END, Trial, recorded_seeds, row_of, try_all, write_table
-from tests.simulation.report.outcome import Counts, Options, Outcome
-from tests.simulation.report.pool import RAISED
+from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant
+from tests.campaigns.simulation.report.mutation_table import (
+    BEGIN,
+    END,
+    Trial,
+    recorded_seeds,
+    row_of,
+    try_all,
+    write_table,
+)
+from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
+from tests.campaigns.simulation.report.pool import RAISED
 
 EARLY, LATE, NEVER, RAISES = (
     Mutant(name, "G1a", "Breaks it.", lambda _patches: None) for name in ("early", "late", "never", "raises")

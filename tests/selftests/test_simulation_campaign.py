@@ -23,25 +23,25 @@ from rich.console import Console
 from kvstore import Client, StartupError, Unavailable
 from kvstore.server.node import ServerNode
 from kvstore.state.storage import layout
-from tests.length import length
-from tests.patience import PATIENCE_S
-from tests.simulation import __main__ as command
-from tests.simulation.checks import conduct
-from tests.simulation.checks.rules import RULES, Checks
-from tests.simulation.cluster.machine import DISK_FAILURES
-from tests.simulation.cluster.world import World, run
-from tests.simulation.faults.aims import AIMS
-from tests.simulation.faults.mutants import MUTANTS
-from tests.simulation.faults.nemesis import FAULTS, FULL_MAX_S, NEED_TWO
-from tests.simulation.report.autopsy import NodeState, autopsy, autopsy_of, replay_command
-from tests.simulation.report.campaign import Summary, campaign, nodes_of
-from tests.simulation.report.mutation_table import BEGIN, END, Trial, write_table
-from tests.simulation.report.outcome import Counts, Options, Outcome, Violation
-from tests.simulation.report.pool import DIED, HANGS, RAISED, outcomes
-from tests.simulation.report.shrink import shrink
-from tests.simulation.report.story import EVENTS_PER_TELLER, Story
-from tests.simulation.report.tap import tapped
-from tests.simulation.report.terminal import coloured
+from tests.campaigns.simulation import __main__ as command
+from tests.campaigns.simulation.checks import conduct
+from tests.campaigns.simulation.checks.rules import RULES, Checks
+from tests.campaigns.simulation.cluster.machine import DISK_FAILURES
+from tests.campaigns.simulation.cluster.world import World, run
+from tests.campaigns.simulation.faults.aims import AIMS
+from tests.campaigns.simulation.faults.mutants import MUTANTS
+from tests.campaigns.simulation.faults.nemesis import FAULTS, FULL_MAX_S, NEED_TWO
+from tests.campaigns.simulation.report.autopsy import NodeState, autopsy, autopsy_of, replay_command
+from tests.campaigns.simulation.report.campaign import Summary, campaign, nodes_of
+from tests.campaigns.simulation.report.mutation_table import BEGIN, END, Trial, write_table
+from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome, Violation
+from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, outcomes
+from tests.campaigns.simulation.report.shrink import shrink
+from tests.campaigns.simulation.report.story import EVENTS_PER_TELLER, Story
+from tests.campaigns.simulation.report.tap import tapped
+from tests.campaigns.simulation.report.terminal import coloured
+from tests.support.length import length
+from tests.support.patience import PATIENCE_S
 
 ROOT = Path(__file__).parents[2]
 
@@ -156,8 +156,8 @@ def test_ctrl_c_prints_the_results_so_far_and_leaves_no_process(ending: signal.S
     """Seeds 1 and 2 end. The others never do."""
     script = """
 import os, sys, time
-from tests.simulation import __main__ as command
-from tests.simulation.checks import conduct
+from tests.campaigns.simulation import __main__ as command
+from tests.campaigns.simulation.checks import conduct
 from tests.selftests.test_simulation_campaign import fine
 
 def run(options):
@@ -325,7 +325,7 @@ def test_the_command_on_the_page_prints_the_story_on_the_page() -> None:
     arguments = _arguments(replay)
     # A separate process, because the hash seed must be set when Python starts.
     ended = subprocess.run(
-        [sys.executable, "-m", "tests.simulation", *arguments], cwd=ROOT, capture_output=True, text=True
+        [sys.executable, "-m", "tests.campaigns.simulation", *arguments], cwd=ROOT, capture_output=True, text=True
     )
     assert ended.returncode == 1, ended.stdout[-1000:]
     lines = {line.rstrip() for line in ended.stdout.splitlines()}
@@ -376,7 +376,10 @@ def test_the_replay_command_names_every_option_that_is_not_the_default() -> None
     assert replay_command(Options(seed=8, nodes=5)) == "make sim SEED=8 NODES=5"
     special = Options(seed=8, nodes=3, duration_s=2.5, mutant="m", without=("kill", "power loss"))
     said = replay_command(special)
-    assert said == "python -m tests.simulation --seed 8 --nodes 3 --duration 2.5 --mutant m --without 'kill,power loss'"
+    assert (
+        said
+        == "python -m tests.campaigns.simulation --seed 8 --nodes 3 --duration 2.5 --mutant m --without 'kill,power loss'"
+    )
 
 
 # --- stories ----------------------------------------------------------------------------------------------------------
@@ -571,7 +574,7 @@ def test_shrinking_finds_the_one_kind_of_fault_that_matters() -> None:
 def _arguments(replay: str) -> list[str]:
     import shlex
 
-    return shlex.split(replay.partition("tests.simulation ")[2])
+    return shlex.split(replay.partition("tests.campaigns.simulation ")[2])
 
 
 def test_a_run_without_a_violation_is_not_shrunk() -> None:

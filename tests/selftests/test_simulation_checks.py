@@ -28,12 +28,8 @@ from kvstore.raft.reads import ReadIndex
 from kvstore.raft.wire.messages import AppendReply, ReadAck, VoteReply
 from kvstore.state.machine import Machine
 from kvstore.state.sessions import Sessions
-from tests.fakes.files import FaultyFile, FaultyFiles, keep_random
-from tests.fakes.storage import MemoryDisk
-from tests.kvstore.raft.cluster import PayloadList
-from tests.kvstore.raft.fixtures import Answer, configuration, data
-from tests.simulation.checks.answers import Answers
-from tests.simulation.checks.checked_cluster import (
+from tests.campaigns.simulation.checks.answers import Answers
+from tests.campaigns.simulation.checks.checked_cluster import (
     CheckedCluster,
     breaks,
     running,
@@ -41,10 +37,14 @@ from tests.simulation.checks.checked_cluster import (
     violates,
     with_uncommitted,
 )
-from tests.simulation.checks.ledger import Ledger, check_change
-from tests.simulation.checks.process import Watch
-from tests.simulation.checks.rules import DIGEST_ENTRIES
-from tests.simulation.report.outcome import Counts
+from tests.campaigns.simulation.checks.ledger import Ledger, check_change
+from tests.campaigns.simulation.checks.process import Watch
+from tests.campaigns.simulation.checks.rules import DIGEST_ENTRIES
+from tests.campaigns.simulation.report.outcome import Counts
+from tests.kvstore.raft.cluster import PayloadList
+from tests.kvstore.raft.fixtures import Answer, configuration, data
+from tests.support.fakes.files import FaultyFile, FaultyFiles, keep_random
+from tests.support.fakes.storage import MemoryDisk
 
 # --- a healthy cluster ------------------------------------------------------------------------------------------------
 

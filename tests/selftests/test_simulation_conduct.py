@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvstore.raft.wire.messages import RequestVote
+from tests.campaigns.simulation.checks.checked_cluster import running, say, violates
 from tests.kvstore.raft.fixtures import Answer
-from tests.simulation.checks.checked_cluster import running, say, violates
 
 
 def test_cuts_crashes_and_hand_overs_break_no_rule() -> None:

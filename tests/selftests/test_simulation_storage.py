@@ -10,8 +10,8 @@ import pytest
 
 from kvstore.protocol.errors import StartupError
 from kvstore.state.storage.storage import Storage, StorageFailed
-from tests.fakes.files import FaultyFiles, Stopped, keep_everything, keep_random
-from tests.simulation.cluster.storage import CHECKPOINT_PARTS, PARTS_MAX, FileStorage
+from tests.campaigns.simulation.cluster.storage import CHECKPOINT_PARTS, PARTS_MAX, FileStorage
+from tests.support.fakes.files import FaultyFiles, Stopped, keep_everything, keep_random
 
 
 def put(storage: Storage, *keys: bytes, value: bytes = b"value") -> None:

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.loops import CheckedLoop
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Shop
-from tests.stores import embedded_store
+from tests.support.loops import CheckedLoop
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Shop
+from tests.support.stores import embedded_store
 
 FAILS_AND_HANGS = """
 import asyncio, os, pytest, subprocess
@@ -41,7 +41,7 @@ def test_it(hangs_at_its_end):
 def test_a_teardown_that_hangs_after_a_failure_ends_with_both_reasons(tmp_path: Path) -> None:
     (tmp_path / "test_it.py").write_text(FAILS_AND_HANGS)
     ended = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "tests.time_limits", "--time-limit", "2", str(tmp_path)],
+        [sys.executable, "-m", "pytest", "-p", "tests.support.time_limits", "--time-limit", "2", str(tmp_path)],
         env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(Path(__file__).parents[2])},
         cwd=tmp_path, capture_output=True, text=True, timeout=PATIENCE_S,
     )  # fmt: skip

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.imports import ROOT
-from tests.patience import PATIENCE_S
-from tests.verify import NOT_RUN, page
-from tests.verify.__main__ import parse
-from tests.verify.code import Checkout, git
-from tests.verify.lines import LINES, Line
-from tests.verify.page import Row
-from tests.verify.runner import LIMIT_S, Run, verify
+from tests.campaigns.verify import NOT_RUN, page
+from tests.campaigns.verify.__main__ import parse
+from tests.campaigns.verify.code import Checkout, git
+from tests.campaigns.verify.lines import LINES, Line
+from tests.campaigns.verify.page import Row
+from tests.campaigns.verify.runner import LIMIT_S, Run, verify
+from tests.support.imports import ROOT
+from tests.support.patience import PATIENCE_S
 
 GOOD = Line("good", "{size} things, seed {seed}", "echo {size} {seed} >> build/runs", ("tests/good.py",), 1, 10)
 OTHER = Line("other", "all", "echo other >> build/runs", ("other",), 1)
@@ -29,8 +29,8 @@ _WAIT = "until test -e build/go; do sleep 0.01; done"
 WAITS = OTHER._replace(name="waits", command=f"setsid sh -c 'echo $$ > build/pid; {_WAIT}' & {_WAIT}")
 _RUNNER = """
 import pathlib, signal, sys
-from tests.verify.lines import Line
-from tests.verify.runner import Run, verify
+from tests.campaigns.verify.lines import Line
+from tests.campaigns.verify.runner import Run, verify
 signal.signal(signal.SIGINT, signal.default_int_handler)
 verify(pathlib.Path(sys.argv[1]), eval(sys.argv[2]), Run(grace_s=0.0))
 """
@@ -183,10 +183,15 @@ def test_the_real_lines_name_what_exists_and_the_page_has_them_all() -> None:
             path = ROOT / module.replace(".", "/")
             assert path.with_suffix(".py").exists() or (path / "__main__.py").exists()
     names = re.findall(r"^\| `(\S+)` \|", (ROOT / page.PAGE).read_text(), re.MULTILINE)
-    assert names == [line.name for line in LINES], "run `python -m tests.verify --refresh`"
+    assert names == [line.name for line in LINES], "run `python -m tests.campaigns.verify --refresh`"
 
 
 def test_the_simulation_depends_on_its_helpers_but_not_on_the_shop_or_the_docs() -> None:
     files = Checkout(ROOT).files_of(next(line for line in LINES if line.name == "sim"))
-    assert {"kvstore/raft/node.py", "tests/workloads/bank.py", "tests/fakes/files.py", "constraints.txt"} <= files
+    assert {
+        "kvstore/raft/node.py",
+        "tests/support/workloads/bank.py",
+        "tests/support/fakes/files.py",
+        "constraints.txt",
+    } <= files
     assert [name for name in files if name.startswith(("services/", "docs/"))] == []

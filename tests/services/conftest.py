@@ -10,17 +10,17 @@ import pytest
 from argon2 import PasswordHasher
 
 import kvstore
-from tests.cluster.harness import ClusterProcesses
-from tests.security.effort import effort_of
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.programs import with_programs
-from tests.services.helpers.shop import Shop
-from tests.stores import embedded_store
+from tests.campaigns.security.effort import effort_of
+from tests.support.rig.cluster import ClusterProcesses
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.programs import with_programs
+from tests.support.shop.shop import Shop
+from tests.support.stores import embedded_store
 
 
 @pytest.fixture
 def attacked(request: pytest.FixtureRequest) -> ClusterProcesses | None:
-    """The running nodes, if `python -m tests.security` attacks them."""
+    """The running nodes, if `python -m tests.campaigns.security` attacks them."""
     return request.getfixturevalue("tls_cluster") if effort_of(request.config).nodes else None
 
 

@@ -47,15 +47,15 @@ from services.shared.work import jobs
 from services.tools.audit.run import audit
 from services.users import orders_service
 from services.users.records import EVENTS, SESSIONS
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.job_runs import decode_job, run_of
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import PASSWORD, Clock, Person, Shop, compare_erased, problem, signed
 from tests.services.shared.events.test_delivery import running as delivering
 from tests.services.users.test_administration import block, give
 from tests.services.users.test_erasure import erase
-from tests.stores import embedded_store
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.job_runs import decode_job, run_of
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import PASSWORD, Clock, Person, Shop, compare_erased, problem, signed
+from tests.support.stores import embedded_store
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 

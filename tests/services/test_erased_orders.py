@@ -16,11 +16,11 @@ from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.psp import API_KEY
-from tests.services.helpers.shop import PASSWORD, Person, compare_erased, problem
 from tests.services.test_between_services import quick, restored, soon
-from tests.stores import embedded_store
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.psp import API_KEY
+from tests.support.shop.shop import PASSWORD, Person, compare_erased, problem
+from tests.support.stores import embedded_store
 
 __all__ = ["quick"]
 DAY_MS = 24 * 3_600_000

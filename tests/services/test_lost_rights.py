@@ -15,9 +15,9 @@ from services.shared.api.uploads import Media
 from services.shared.auth.tokens import Role
 from services.tools.seed.prices import INVOICING
 from services.users import app as users
-from tests.services.helpers.shop import Person, Shop, problem
 from tests.services.orders.catalogue.test_images import RED, plain, saved
 from tests.services.users.test_administration import block, give
+from tests.support.shop.shop import Person, Shop, problem
 
 CUP = {"name": "A cup", "price": 0, "currency": "EUR"}
 # Changes that are not commands. All others are guarded by `idempotency.py`.

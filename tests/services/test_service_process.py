@@ -12,9 +12,9 @@ import aiohttp
 import pytest
 
 from services.users.authentication.signing_keys import SigningKeys
-from tests.cluster.harness import ClusterProcesses, free_ports, until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.processes import ServiceProcess, command
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, free_ports, until
+from tests.support.shop.processes import ServiceProcess, command
 
 PASSWORD = "correct horse battery staple"
 

@@ -28,16 +28,16 @@ from services.shared.serving.app import operators_app
 from services.shared.work.worker import Worker
 from services.users.command import create_staff as create_staff_command
 from services.users.service import create_staff
-from tests.cluster.harness import ROOT
-from tests.services.helpers.event_history import check_every_change_has_its_event
-from tests.services.helpers.order_picture import draw
-from tests.services.helpers.page_lines import Shell, functions_of, lines_of
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
-from tests.services.helpers.services_page import DOCS, PAGES, PICTURE, documents, written
+from tests.support.rig.cluster import ROOT
+from tests.support.shop.event_history import check_every_change_has_its_event
+from tests.support.shop.order_picture import draw
+from tests.support.shop.page_lines import Shell, functions_of, lines_of
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
+from tests.support.shop.services_page import DOCS, PAGES, PICTURE, documents, written
 
 TEXT = "\n".join((DOCS / name).read_text(encoding="utf-8") for name in PAGES)
-REWRITE = "run `python -m tests.services.helpers.services_page`"
+REWRITE = "run `python -m tests.support.shop.services_page`"
 
 
 @pytest.mark.parametrize("name", PAGES)

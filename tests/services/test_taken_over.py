@@ -34,11 +34,11 @@ from services.shared.work import jobs
 from services.tools.rights import RIGHTS
 from services.users.authentication.signing_keys import SigningKey
 from services.users.email_jobs import KIND, RESET
-from tests.environment import SECRETS
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.programs import as_program
-from tests.services.helpers.shop import Person, Shop
 from tests.services.pages.conftest import SECRET, Pages
+from tests.support.environment import SECRETS
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.programs import as_program
+from tests.support.shop.shop import Person, Shop
 
 OWNERS = {"users": Service.USERS, "orders": Service.ORDERS, "worker": Service.ORDERS, "pages": None}
 _TOKEN = re.compile(r"eyJ[\w-]+\.[\w-]+\.[\w-]+")

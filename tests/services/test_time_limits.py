@@ -24,7 +24,7 @@ from services.users.authentication import passwords
 from services.users.authentication.passwords import Passwords, check_length
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.throttle import AttemptCounter, Rule, Throttle
-from tests.services.helpers.shop import signed
+from tests.support.shop.shop import signed
 
 OFFICE = "192.0.2.1"
 

@@ -36,9 +36,9 @@ from kvstore.state.storage.layout import M_FORMAT
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system import disk
 from kvstore.system.env import SystemChance, SystemClock, SystemFiles
-from tests.cluster.harness import until
 from tests.kvstore.backup.test_take import restored as restored_file
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 
 HOUR_MS = 3_600_000
 

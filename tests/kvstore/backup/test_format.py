@@ -30,9 +30,9 @@ from kvstore.state.machine import Machine
 from kvstore.state.storage.layout import record_of
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemChance, SystemFiles
-from tests.fakes.files import FaultyFiles, Keep, Stopped, keep_everything, keep_nothing
-from tests.fakes.storage import MemoryDisk
-from tests.stores import embedded_store
+from tests.support.fakes.files import FaultyFiles, Keep, Stopped, keep_everything, keep_nothing
+from tests.support.fakes.storage import MemoryDisk
+from tests.support.stores import embedded_store
 
 ALONE = (Member(EMBEDDED_NODE, "", "", "", True),)
 

@@ -19,7 +19,7 @@ from kvstore.cli.main import run
 from kvstore.protocol.model import AccessKey, AccessSecret
 from kvstore.state.access.rights import Rights
 from tests.kvstore.backup.test_follow import Site, quick_followers, site
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 __all__ = ["quick_followers", "site"]
 

@@ -17,9 +17,9 @@ from kvstore.backup import follow as backup_follower
 from kvstore.backup.directory import DirectoryWriter
 from kvstore.cli.main import run
 from kvstore.protocol import versions
-from tests.cluster.harness import until
 from tests.kvstore.backup.test_follow import Site, quick_followers
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 
 pytestmark = pytest.mark.usefixtures(quick_followers.__name__)
 

@@ -12,7 +12,7 @@ import pytest
 from kvstore import Client, OutcomeUnknown
 from kvstore.cli.main import run
 from tests.kvstore.server.access.test_access import served
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 
 class Shell:

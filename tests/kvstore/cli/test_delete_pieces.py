@@ -13,7 +13,7 @@ from kvstore.cli.options import Connection
 from kvstore.protocol import model
 from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.protocol.model import Delete, DeleteResult, Put
-from tests.stores import embedded_store
+from tests.support.stores import embedded_store
 
 ALL = (b"", b"")
 

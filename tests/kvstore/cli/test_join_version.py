@@ -16,7 +16,7 @@ from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import Member
 from kvstore.server.node import ServerNode, ServerOptions
 from tests.kvstore.server.fakes import RecordingLog
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 LEARNER = Member("n2", "n2:1", "n2:2", "id", False)
 OPTIONS = ServerOptions(name="n2", data_dir="n2", peer_listen="n2:1", client_listen="n2:2")

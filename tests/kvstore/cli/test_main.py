@@ -35,7 +35,7 @@ from kvstore.protocol.errors import (
     error_for,
 )
 from kvstore.server.node import ServerOptions
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 
 def test_peers_are_names_with_one_address_or_two() -> None:

@@ -15,9 +15,9 @@ import redis
 from kvstore.cli.main import run
 from kvstore.redis.importer.pages import Command
 from kvstore.redis.importer.transfer import Server, Transfer
-from tests.fakes.gateway import OwnGateway
 from tests.kvstore.redis.real import needs_redis, redis_server
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway
+from tests.support.stores import embedded_store
 
 pytestmark = needs_redis
 

@@ -19,7 +19,7 @@ import kvstore
 from kvstore import Client, Position, RecordMismatch
 from kvstore.client.values import Values
 from kvstore.protocol.model import Record
-from tests.stores import embedded_store
+from tests.support.stores import embedded_store
 
 
 @dataclass

@@ -21,10 +21,10 @@ import kvstore
 from kvstore import SyncClient
 from kvstore.client import loop_thread
 from kvstore.system.env import SystemFiles
-from tests.imports import ROOT
 from tests.kvstore.client.test_loops import FakeCluster, in_a_child
 from tests.kvstore.client.test_loops import cluster as cluster
-from tests.patience import PATIENCE_S, block_until
+from tests.support.imports import ROOT
+from tests.support.patience import PATIENCE_S, block_until
 
 
 def threads() -> list[threading.Thread]:

@@ -17,8 +17,8 @@ import kvstore
 from kvstore import Client, SyncClient, Unavailable
 from kvstore.protocol import codec
 from kvstore.system import env
-from tests.fakes.server import FakeCluster, FakeStore
-from tests.patience import PATIENCE_S, block_until
+from tests.support.fakes.server import FakeCluster, FakeStore
+from tests.support.patience import PATIENCE_S, block_until
 
 
 @pytest.fixture

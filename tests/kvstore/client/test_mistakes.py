@@ -13,7 +13,7 @@ import pytest
 import kvstore
 from kvstore import Add, Client, Put, Refused, SyncTransaction, Txn
 from kvstore.protocol import model
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 
 @pytest.fixture

@@ -13,9 +13,9 @@ from kvstore import Client
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.codec import RawBatchItem
 from kvstore.state.machine import DATA, Machine
-from tests.fakes.server import FakeCluster, FakeStore, Store
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory
+from tests.support.fakes.server import FakeCluster, FakeStore, Store
+from tests.support.fakes.storage import MemoryDisk
 
 
 class MachineStore:

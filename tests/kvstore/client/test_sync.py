@@ -26,7 +26,7 @@ from kvstore.client.lock import Election, lock_prefix
 from kvstore.client.sync import SyncElection, SyncTransaction, SyncWatch
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.watch import Watch
-from tests.patience import PATIENCE_S, block_until
+from tests.support.patience import PATIENCE_S, block_until
 
 # Nothing listens at this address.
 NOWHERE = ("127.0.0.1:1",)

@@ -29,8 +29,8 @@ from kvstore.protocol.model import (
     TxnResult,
     key_after,
 )
-from tests.fakes.server import FakeStore
 from tests.kvstore.suites.client_suite import refused
+from tests.support.fakes.server import FakeStore
 
 
 class _Store:

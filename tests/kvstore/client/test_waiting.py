@@ -13,8 +13,8 @@ from kvstore.client.arguments import checked_timeout
 from kvstore.client.lease import keep_alive
 from kvstore.client.lock import Election, lock_prefix
 from kvstore.protocol.model import DoneResult, LeaseResult, PutResult, RangeResult, Record, TxnResult
-from tests.fakes.virtual_time import VirtualTime
-from tests.simulation.cluster.loop import VirtualLoop
+from tests.campaigns.simulation.cluster.loop import VirtualLoop
+from tests.support.fakes.virtual_time import VirtualTime
 
 T = TypeVar("T")
 CALL_S, WATCH_S = 5.0, 5.0

@@ -16,8 +16,8 @@ from kvstore.client.watch import WINDOW_BYTES, Stream, Watch, What
 from kvstore.protocol import codec
 from kvstore.protocol.errors import InternalError, KvError, Refused
 from kvstore.protocol.model import DoneResult, ErrorResult, Event, Record
-from tests.fakes.network import VirtualTime
-from tests.simulation.cluster.loop import VirtualLoop
+from tests.campaigns.simulation.cluster.loop import VirtualLoop
+from tests.support.fakes.network import VirtualTime
 
 TIMEOUT_S = 5.0
 

@@ -14,10 +14,10 @@ from kvstore.console import app, sessions
 from kvstore.console.app import serving
 from kvstore.console.pages import PAGES
 from kvstore.console.sessions import Sessions
-from tests.fakes.pki import Pki
 from tests.kvstore.console.visitor import ADMIN, console, one_node, visiting
 from tests.kvstore.server.access.test_access import ALL
-from tests.patience import PATIENCE_S
+from tests.support.fakes.pki import Pki
+from tests.support.patience import PATIENCE_S
 
 
 async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path: Path) -> None:

@@ -10,10 +10,10 @@ from playwright.async_api import async_playwright, expect
 
 from kvstore import Put
 from kvstore.console import monitor
-from tests.browser import NARROW, NO_CHROMIUM, QUIET, WIDE, chromium
 from tests.kvstore.console.visitor import console, one_node
 from tests.kvstore.server.access.test_access import ALL
-from tests.patience import PATIENCE_S
+from tests.support.browser import NARROW, NO_CHROMIUM, QUIET, WIDE, chromium
+from tests.support.patience import PATIENCE_S
 
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 

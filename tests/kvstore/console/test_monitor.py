@@ -13,10 +13,10 @@ import kvstore
 from kvstore.console import monitor as monitoring
 from kvstore.console.monitor import ClusterView, Monitor
 from kvstore.console.pages import PAGES
-from tests.cluster.harness import ClusterProcesses
 from tests.kvstore.console.visitor import console, one_node, visiting
 from tests.kvstore.server.access.test_access import ALL, SECRET
-from tests.patience import PATIENCE_S, until
+from tests.support.patience import PATIENCE_S, until
+from tests.support.rig.cluster import ClusterProcesses
 
 
 @pytest.fixture

@@ -16,9 +16,9 @@ from kvstore.client.transport.url import parse_cluster
 from kvstore.console.app import serving
 from kvstore.console.sessions import Sessions
 from kvstore.protocol.model import Member
-from tests.cluster.harness import free_ports
 from tests.kvstore.server.access.test_access import ALL, SECRET, Served, served
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import free_ports
 
 ADMIN = f"{ALL.name}:{SECRET}"
 

@@ -13,7 +13,7 @@ from kvstore import Client, Refused
 from kvstore.protocol import limits, model
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Add, Compare, Delete, Put, Range, Relation, Target, Txn
-from tests.fakes.server import FakeCluster
+from tests.support.fakes.server import FakeCluster
 
 
 @pytest.fixture

@@ -11,9 +11,9 @@ from kvstore.raft.members import Configuration
 from kvstore.raft.membership.roster import Roster, own_identity
 from kvstore.raft.wire.transport import Identity
 from kvstore.state.machine import DATA, Machine
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of, entry
+from tests.support.fakes.storage import MemoryDisk
 
 PUT = model.Put(b"k", b"")
 

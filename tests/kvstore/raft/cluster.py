@@ -26,9 +26,9 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import Message
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment
-from tests.fakes.files import FaultyFiles, Keep, keep_nothing
-from tests.fakes.network import FakeNetwork, VirtualTime, run
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, ELECTION_MIN_S, Answer, Lines, configuration
+from tests.support.fakes.files import FaultyFiles, Keep, keep_nothing
+from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 
 M = TypeVar("M")
 

@@ -26,7 +26,7 @@ from kvstore.raft.members import Configuration
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, Message
 from kvstore.raft.wire.outbox import Outbox
-from tests.fakes.files import FaultyFiles
+from tests.support.fakes.files import FaultyFiles
 
 M = TypeVar("M")
 

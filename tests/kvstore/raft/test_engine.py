@@ -17,7 +17,7 @@ from kvstore.raft import engine as engine_module
 from kvstore.raft.engine import PYSYNCOBJ_VERSION, Engine, PickleRefused
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import SystemClock
-from tests.fakes.files import FaultyFiles
+from tests.support.fakes.files import FaultyFiles
 
 
 def make_engine(name: str = "a", others: tuple[str, ...] = ("b", "c"), applied: int = 0) -> tuple[Engine, list[Any]]:

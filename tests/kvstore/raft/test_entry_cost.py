@@ -9,9 +9,9 @@ from types import FrameType
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import APPLY_TOGETHER_S, RaftNode
 from kvstore.raft.wire.connection import Connection
-from tests.fakes.network import VirtualTime
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import Answer
+from tests.support.fakes.network import VirtualTime
 
 ENTRIES = 100
 COUNTED = {

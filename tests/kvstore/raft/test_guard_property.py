@@ -35,9 +35,9 @@ from kvstore.raft.wire.messages import (
     TimeoutNow,
     VoteReply,
 )
-from tests.fakes.files import FaultyFiles, keep_random
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, NOOP, Lone, data
-from tests.length import length
+from tests.support.fakes.files import FaultyFiles, keep_random
+from tests.support.length import length
 
 
 class Entry(NamedTuple):

@@ -21,9 +21,9 @@ from kvstore.raft.timer import SOONEST_S, Alarm
 from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Identity
 from kvstore.system.env import Environment
-from tests.fakes.files import FaultyFiles
-from tests.fakes.network import FakeNetwork, VirtualTime
 from tests.kvstore.raft.fixtures import Lines
+from tests.support.fakes.files import FaultyFiles
+from tests.support.fakes.network import FakeNetwork, VirtualTime
 
 
 def environment(time: VirtualTime) -> Environment:

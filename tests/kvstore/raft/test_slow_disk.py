@@ -7,9 +7,9 @@ import pytest
 from kvstore.raft import flush
 from kvstore.raft.log import wal
 from kvstore.raft.node import RaftNode
-from tests.fakes.network import run
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Answer
+from tests.support.fakes.network import run
 
 
 def slow(cluster: Cluster, sync_s: float) -> RaftNode:

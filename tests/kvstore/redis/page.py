@@ -28,10 +28,10 @@ from kvstore.redis.gateway.requests import ARGUMENT_BYTES_MAX
 from kvstore.redis.reply import REPLY_BYTES_MAX
 from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
 from kvstore.work import WORK_US_MAX
-from tests.cluster.harness import ROOT
-from tests.fakes.gateway import OwnGateway, RedisClient
-from tests.marks import filled
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway, RedisClient
+from tests.support.marks import filled
+from tests.support.rig.cluster import ROOT
+from tests.support.stores import embedded_store
 
 PAGE: Final = ROOT / "docs" / "redis.md"
 LIST: Final = Path(__file__).with_name("commands.txt")

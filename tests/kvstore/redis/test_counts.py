@@ -15,9 +15,9 @@ from kvstore.redis.run import run_all
 from kvstore.redis.storage import counts, elements, table
 from kvstore.redis.storage.database import GARBAGE, Shared, decode_record
 from kvstore.redis.storage.table import NAME_BYTES_MAX, Large
-from tests.checkers.redis_records import check_records
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 from tests.kvstore.redis.test_state import Node, block
+from tests.support.checkers.redis_records import check_records
 
 
 def words(*parts: bytes | str | int) -> list[bytes]:

@@ -16,10 +16,10 @@ from kvstore.redis.internal import expiry
 from kvstore.redis.storage import counts, cuts, elements, stream_blocks, table
 from kvstore.redis.storage.database import decode_record
 from kvstore.redis.storage.table import Large
-from tests.checkers.redis_records import check_records
 from tests.kvstore.redis.alike import both, random_commands
 from tests.kvstore.redis.fakes import ROOT, Store
 from tests.kvstore.redis.test_state import Node, block
+from tests.support.checkers.redis_records import check_records
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 
 from tests.kvstore.redis.page import PAGE, PARTS, names
 from tests.kvstore.redis.real import needs_redis, redis_server
-from tests.marks import filled
+from tests.support.marks import filled
 
 VERSION = b"redis_version:7.0.15"
 

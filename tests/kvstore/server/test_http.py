@@ -15,7 +15,7 @@ from kvstore.server.telemetry.http import HttpListener
 from kvstore.server.telemetry.metrics import Observed
 from kvstore.system.env import system_environment
 from tests.kvstore.server.fakes import RecordingLog
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 LIVEZ = b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n"
 OK_BYTES = b"ok\n"

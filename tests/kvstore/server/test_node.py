@@ -28,7 +28,7 @@ from kvstore.server.reads.reads import Reads, Waiting
 from kvstore.server.writes.maintenance import Maintenance
 from kvstore.system.env import Environment, Log, SystemFiles, system_environment
 from tests.kvstore.server.fakes import Answers, FakeRaft, RecordingLog, World, time_shares, virtual_environment
-from tests.patience import PATIENCE_S, until
+from tests.support.patience import PATIENCE_S, until
 
 OURS = founding_id(["n1", "n2"], "token")
 

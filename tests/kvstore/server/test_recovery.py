@@ -18,11 +18,11 @@ from kvstore.server.identity import read_meta
 from kvstore.server.recovery import LOOK_MAX_S, LOOK_S, SOON_S, Recovery
 from kvstore.system.env import LoopScheduler
 from kvstore.system.shortage import errno_in, lacked_by
-from tests.fakes.files import FaultyFiles
-from tests.fakes.network import run
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import Lines
 from tests.kvstore.server.fakes import World, virtual_environment
+from tests.support.fakes.files import FaultyFiles
+from tests.support.fakes.network import run
 
 # --- failures that pass -----------------------------------------------------------------------------------------------
 

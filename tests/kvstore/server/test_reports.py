@@ -27,8 +27,8 @@ from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.system.env import system_environment
 from kvstore.system.pauses import LoopPauses
-from tests.fakes.virtual_time import VirtualTime
 from tests.kvstore.server.fakes import RecordingLog
+from tests.support.fakes.virtual_time import VirtualTime
 
 HOUR_MS = 3600 * 1000
 

@@ -7,8 +7,8 @@ from typing import Any
 from kvstore.protocol import codec, versions
 from kvstore.protocol.model import Range, Read
 from kvstore.state.machine import DATA, Machine
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import decoded, entry
+from tests.support.fakes.storage import MemoryDisk
 
 
 class StateNode:

@@ -17,9 +17,9 @@ from kvstore.protocol.model import Compare, Delete, Put, Range, Relation, SortBy
 from kvstore.state import mvcc, txn
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage.layout import HEADER_BYTES
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import code_of, decoded, entry, in_range
-from tests.length import length
+from tests.support.fakes.storage import MemoryDisk
+from tests.support.length import length
 
 LARGE_BYTES = HEADER_BYTES + 20
 KEYS = [b"%02d" % number for number in range(24)]

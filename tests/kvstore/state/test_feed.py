@@ -14,8 +14,8 @@ from kvstore.state import feed
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage import layout
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import entry
+from tests.support.fakes.storage import MemoryDisk
 
 NO_LIMIT = 10**9
 

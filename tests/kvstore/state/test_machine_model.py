@@ -53,8 +53,8 @@ from kvstore.state import mvcc, sessions
 from kvstore.state.machine import DATA, MEMBERS, NOOP, Machine
 from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.state.storage.storage import RocksStorage
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import Call, Model, bare, decoded, entry
+from tests.support.fakes.storage import MemoryDisk
 
 KEYS = [b"a", b"a\x00", b"a\x00\xff", b"ab", b"b", b"n/1", b"n/2", b"\xff", b"\xff\xff"]
 keys = st.sampled_from(KEYS)

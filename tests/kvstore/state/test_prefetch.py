@@ -25,8 +25,8 @@ from kvstore.state import mvcc
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.prefetch import named_keys
 from kvstore.state.storage import layout
-from tests.fakes.storage import MemoryDisk, MemoryStorage
 from tests.kvstore.state.model import decoded, entry
+from tests.support.fakes.storage import MemoryDisk, MemoryStorage
 
 
 class Counted:

@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from kvstore.protocol.model import Add, Append, Compare, Delete, Put, Range, Relation, SortBy, Target, Txn, append_key
 from kvstore.state.machine import DATA, Machine
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import Model, bare, decoded, entry
-from tests.length import length
+from tests.support.fakes.storage import MemoryDisk
+from tests.support.length import length
 
 KEYS = [b"a", b"b", b"c", b"d"]
 # Some keys are those that an append will want.

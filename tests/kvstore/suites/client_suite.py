@@ -26,7 +26,7 @@ from kvstore.protocol.model import (
     TXN_OPERATIONS_MAX,
     VALUE_BYTES_MAX,
 )
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 KvFactory = Callable[[], Awaitable[Client]]
 

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from kvstore import Add, Client, Put
-from tests.cluster.harness import until
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, refused
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 
 # The shortest allowed time to live, and how late the end may come: the leader looks once a
 # second, and then proposes it.

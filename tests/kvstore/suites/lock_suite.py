@@ -23,7 +23,7 @@ from kvstore import (
 from kvstore.client.lock import lock_prefix
 from kvstore.protocol.model import LEASE_KEYS_MAX, TXN_OPERATIONS_MAX
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, drop_connections, refused
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 
 class LockSuite(ClientSuite):

@@ -10,7 +10,7 @@ import pytest
 from kvstore import Add, Client, Delete, Event, Put, Unavailable, Watch
 from kvstore.client.watch import WINDOW_BYTES
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, drop_connections, refused
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 
 async def take(events: AsyncIterator[Event], count: int) -> list[Event]:

@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from kvstore.system.descriptors import ALL_SHARES, LIMIT_MAX, shares_of
-from tests.cluster.harness import ROOT, limited
+from tests.support.rig.cluster import ROOT, limited
 
 
 @pytest.mark.parametrize("limit", [160, 256, 1024, 4096, LIMIT_MAX])

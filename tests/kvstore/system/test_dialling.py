@@ -21,7 +21,7 @@ import uvloop
 from kvstore.system import dialling
 from kvstore.system.dialling import AddressInfo, Dialler
 from kvstore.system.env import TcpNetwork
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 
 class Greeter(asyncio.Protocol):

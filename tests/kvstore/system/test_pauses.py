@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.system.pauses import TICK_S, LoopPauses
-from tests.fakes.virtual_time import VirtualTime
+from tests.support.fakes.virtual_time import VirtualTime
 
 
 class Thread(VirtualTime):

@@ -18,8 +18,8 @@ from services.__main__ import main as services
 from services.shared.emails.mailers import FileMailer, Mail
 from services.tools.sandbox_psp.books import Books
 from services.tools.supervisor import Output
-from tests.imports import name_of, sources
 from tests.kvstore.system.test_paths import options_of
+from tests.support.imports import name_of, sources
 
 HELPERS = {"kvstore/system/private.py", "services/shared/private_files.py"}
 MAKES = re.compile(r"open\(|mkdir\(|makedirs\(|touch\(|write_text\(|write_bytes\(|copy\w+\(")

@@ -19,7 +19,7 @@ from kvstore.system.sockets import (
     UNACKNOWLEDGED_MAX_S,
     keep_alive,
 )
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 OPTIONS = {
     "TCP_KEEPIDLE": KEEP_ALIVE_IDLE_S,

@@ -19,7 +19,7 @@ from services.shared.problems import Problem
 from services.users.email_index import email_key
 from services.users.records import User, encode, user_key
 from services.users.throttle import MAIL_ACCOUNT
-from tests.services.helpers.shop import PASSWORD, Shop, problem
+from tests.support.shop.shop import PASSWORD, Shop, problem
 
 # --- emails -----------------------------------------------------------------------------------------------------------
 

@@ -10,10 +10,10 @@ from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.shared.events.signatures import new_secret, sign
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import problem
 
 
 async def test_a_forged_webhook_changes_nothing(paid: PaidShop) -> None:

@@ -19,11 +19,11 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.job_runs import write_of
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import PASSWORD, problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.job_runs import write_of
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import PASSWORD, problem
 
 AN_HOUR_MS = 3_600_000
 

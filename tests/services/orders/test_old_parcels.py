@@ -12,9 +12,9 @@ from services.orders.payments import reconciliation_rounds
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.helpers.paid_shop import PaidShop
 from tests.services.orders.invoices.test_invoices import run_job
 from tests.services.orders.test_delivery_addresses import erased, has_address, paid_for, parcel, path_of
+from tests.support.shop.paid_shop import PaidShop
 
 
 async def test_an_old_parcel_completes_its_order_and_frees_the_address(

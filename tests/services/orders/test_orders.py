@@ -18,7 +18,7 @@ import kvstore
 from services.orders.app import create_app
 from services.orders.checkout.placement import OrderInput
 from services.shared.store.ids import Ids, parse_order_number
-from tests.services.helpers.shop import Person, Shop, problem, signed
+from tests.support.shop.shop import Person, Shop, problem, signed
 
 
 @pytest.fixture

@@ -21,10 +21,10 @@ from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs as work_jobs
 from services.tools.audit.run import Report, audit
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.psp import API_KEY
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.psp import API_KEY
 
 SEED: Final = 1
 ACTORS: Final = 8

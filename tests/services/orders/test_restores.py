@@ -19,14 +19,14 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
 from services.tools.audit.run import audit
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY
-from tests.services.helpers.shop import Outbox, Person, problem
 from tests.services.orders.fulfilment.test_holds import SALE, guest_order, is_held, sold, to_pack
 from tests.services.test_between_services import restored
-from tests.stores import embedded_store
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.psp import API_KEY
+from tests.support.shop.shop import Outbox, Person, problem
+from tests.support.stores import embedded_store
 
 
 @asynccontextmanager

@@ -24,10 +24,10 @@ from services.shared.http.in_flight import STATE, State
 from services.shared.http.responses import NOTES, Notes
 from services.shared.http.streams import HEARTBEAT_S, STREAMS_EACH_MAX, Streams
 from services.users.authentication.signing_keys import SigningKeys
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import problem
 
 
 @pytest.fixture

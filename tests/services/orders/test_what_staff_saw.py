@@ -7,8 +7,8 @@ from typing import Any
 from aiohttp import ClientResponse
 
 from services.tools.audit.run import audit
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import problem
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import problem
 
 CUP = [{"sku": "cup", "quantity": 1}]
 

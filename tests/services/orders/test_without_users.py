@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.embedded import EmbeddedClient
 from services.shared.auth.public_keys import JWKS_PATH
-from tests.services.helpers.shop import Shop
+from tests.support.shop.shop import Shop
 
 HOME = {"name": "Ada", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}
 

@@ -16,9 +16,9 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import PersonalData, keys_key
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
 
 
 def started(store: kvstore.Client) -> asyncio.Task[None]:

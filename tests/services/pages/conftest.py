@@ -19,12 +19,12 @@ from services.pages.visitor import visit
 from services.pages.visitor.visit import Site
 from services.shared.auth.tokens import Role
 from services.users.service import create_staff
-from tests.patience import PATIENCE_S
 from tests.services.conftest import attacked, cheap_hashes, store
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.programs import as_program
-from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.visitor import Visitor
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.programs import as_program
+from tests.support.shop.shop import PASSWORD
 
 __all__ = ["attacked", "cheap_hashes", "store"]
 SECRET = "a secret that only the tests of the pages have"

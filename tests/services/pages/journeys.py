@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from playwright.sync_api import Locator, Page, expect
 
-from tests.patience import block_until
 from tests.services.pages.running import Running
+from tests.support.patience import block_until
 
 _TABS_MAX = 200  # no page has more controls
 _PASSWORD = "seven quiet herons"

@@ -15,11 +15,11 @@ from pathlib import Path
 from PIL import Image
 from playwright.sync_api import Page, expect
 
-from tests.browser import NARROW, NO_CHROMIUM, WIDE, chromium
-from tests.cluster.harness import ROOT
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import Running, running
+from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
+from tests.support.rig.cluster import ROOT
 
 PICTURES = ROOT / "docs" / "pictures"
 _OF_README = {"shop": "light", "order": "light", "staff-order": "dark"}  # and the demo, during a sale

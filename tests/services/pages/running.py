@@ -17,9 +17,9 @@ from honcho.environ import parse_procfile
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from services.shared.private_files import access_key
-from tests.browser import QUIET, WIDE, chromium
-from tests.cluster.harness import ROOT, free_base_port, free_ports
-from tests.patience import PATIENCE_S, block_until
+from tests.support.browser import QUIET, WIDE, chromium
+from tests.support.patience import PATIENCE_S, block_until
+from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 Each case takes a request that would be valid, and puts a hostile value into its path, its query, a header or its body.
 The requests come from the routes, the API documents and the forms, so new ones are tried without a change here.
-`python -m tests.security hostile-input --minutes 1` tries many more.
+`python -m tests.campaigns.security hostile-input --minutes 1` tries many more.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ from kvstore.system.env import system_environment
 from services.shared.auth.tokens import Role
 from services.shared.events.signatures import sign
 from services.shared.http.connections import BoundedRunner
-from tests.cluster.harness import ROOT
+from tests.campaigns.security.effort import effort_of
 from tests.kvstore.server.fakes import RecordingLog
-from tests.patience import PATIENCE_S
-from tests.security.effort import effort_of
-from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
 
 TEXTS = [
     *(b"", b" ", b"\0", b"\xff", b"\xed\xa0\x80", b"..", b"/", b"%", b"{}", b"[", b'"', b"a\r\nb", b"-1", b"0", b"nan"),

@@ -9,12 +9,12 @@ import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Page, Response, expect
 
-from tests.browser import NARROW, NO_CHROMIUM, WIDE, chromium
-from tests.length import length
-from tests.patience import block_until
 from tests.services.pages import journeys
 from tests.services.pages.journeys import Person
 from tests.services.pages.running import Running, running
+from tests.support.browser import NARROW, NO_CHROMIUM, WIDE, chromium
+from tests.support.length import length
+from tests.support.patience import block_until
 
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 

@@ -7,8 +7,8 @@ from aiohttp import web
 from yarl import URL
 
 from services.pages.visitor import sent_forms
-from tests.services.helpers.many_products import COOKIE_SKUS, SKUS
 from tests.services.pages.conftest import Pages
+from tests.support.shop.many_products import COOKIE_SKUS, SKUS
 
 
 async def test_a_link_of_a_stranger_cannot_have_a_page_compressed(pages: Pages) -> None:

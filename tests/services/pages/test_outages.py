@@ -13,10 +13,10 @@ import pytest
 import kvstore
 from services.pages.visitor import backend, visit
 from services.shared.auth.tokens import Role
-from tests.patience import PATIENCE_S, until
-from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
+from tests.support.patience import PATIENCE_S, until
+from tests.support.shop.shop import PASSWORD
 
 NO_ACCOUNTS, NO_ORDERS = "Accounts are not available", "Products, carts and orders are not available"
 

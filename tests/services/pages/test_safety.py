@@ -19,10 +19,10 @@ from services.pages.visitor.cookie import needs_secure
 from services.shared.auth.tokens import Role
 from services.shared.serving.serve import CannotServe
 from services.users.service import rotate_keys
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.shop import PASSWORD
 
 SCRIPT = '"><script>alert(1)</script>%(x)s{{7*7}}'
 

@@ -22,11 +22,11 @@ from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.sending import EVERYWHERE, send, webhook_session
 from services.shared.events.signatures import new_secret
 from services.shared.telemetry import tracing
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import PASSWORD
 
 ADDRESS = "OTEL_EXPORTER_OTLP_ENDPOINT"
 Record = Callable[..., None]

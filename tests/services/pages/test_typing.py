@@ -12,9 +12,9 @@ from services.pages.visitor.backend import Refusal
 from services.shared.auth.tokens import Role
 from services.shared.http.limits import Limit
 from services.shared.problems import PROBLEMS
-from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
+from tests.support.shop.shop import PASSWORD
 
 ADA, BOB = "ada@example.com", "bob@example.com"
 FROM_OUR_PAGE = {"Sec-Fetch-Site": "same-origin"}

@@ -10,9 +10,9 @@ import aiohttp
 from bs4 import BeautifulSoup, Tag
 from yarl import URL
 
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import PASSWORD
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.shop import PASSWORD
 
 ADDRESS = {"name": "Zoë O'Neil", "line1": "12 Bell Yard", "city": "London", "postal_code": "WC2A 2JR", "country": "GB"}
 

@@ -13,8 +13,8 @@ from aiohttp import test_utils, web
 from kvstore.system.tls.certificates import server_context
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.http.connections import outgoing
-from tests.fakes.pki import Pki
 from tests.services.shared.emails.test_mail import MAIL, MailServer, NotSent, with_password
+from tests.support.fakes.pki import Pki
 
 
 @pytest.mark.filterwarnings("ignore:Session.login_data is deprecated")

@@ -16,8 +16,8 @@ import kvstore
 from services.shared.events.signatures import secret_of, sign
 from services.shared.local_shop import FIRST
 from services.shared.private_files import SECRETS, access_key, secret
-from tests.services.helpers.psp import WEBHOOK_SECRET
-from tests.services.helpers.shop import Shop, problem
+from tests.support.shop.psp import WEBHOOK_SECRET
+from tests.support.shop.shop import Shop, problem
 
 VARIABLES = ("SANDBOX_PSP_API_KEY", "SANDBOX_PSP_WEBHOOK_SECRETS")
 

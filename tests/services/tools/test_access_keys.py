@@ -16,8 +16,8 @@ from services.shared.private_files import ADMIN, access_key
 from services.tools.access_keys import give_access
 from services.tools.command import access, audit, seed
 from services.users.command import rotate_master_key
-from tests.imports import ROOT
 from tests.kvstore.server.access.test_access import ALL, SECRET, code_of, served
+from tests.support.imports import ROOT
 
 
 def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

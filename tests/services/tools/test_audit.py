@@ -18,10 +18,10 @@ from services.tools.audit.command import COULD_NOT, check_both_are_there, print_
 from services.tools.audit.findings import CODES, KEPT_OF_CODE_MAX, Violation
 from services.tools.audit.run import CannotAudit, Report, audit
 from services.users import orders_service
-from tests.services.helpers.busy_shop import FixedBooks, Snapshot, take_snapshot
-from tests.services.helpers.damages import DAMAGES, Damage, Damaged
-from tests.services.helpers.shop import Shop
 from tests.services.users.test_erasure import erase
+from tests.support.shop.busy_shop import FixedBooks, Snapshot, take_snapshot
+from tests.support.shop.damages import DAMAGES, Damage, Damaged
+from tests.support.shop.shop import Shop
 
 
 @pytest.fixture(scope="module")

@@ -21,10 +21,10 @@ from services.pages.demo.local_cluster import DemoFailed, LocalCluster, _runs_kv
 from services.shared.local_shop import USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.master_keys import MASTER_KEY
-from tests.cluster.harness import ROOT, free_base_port, free_ports
-from tests.length import length
-from tests.patience import PATIENCE_S
-from tests.services.helpers.processes import ServiceProcess, WorkerProcess
+from tests.support.length import length
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, free_base_port, free_ports
+from tests.support.shop.processes import ServiceProcess, WorkerProcess
 
 KILL_TO_ORDER_MS_MAX = 3000  # the promise is a median of half of that, which a single run cannot prove
 
@@ -113,7 +113,7 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
     users_port = free_base_port(other_than=base_port)
     for has_keys in length(short=(True,), long=(False, True)):
         if has_keys and Path("/bin/ps").exists():
-            monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/fakes/macos"), prepend=":")
+            monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/fakes/macos"), prepend=":")
         # Before the demo has created the keys in the store, no service is ready.
         wait_for = "/livez" if has_keys else "/readyz"
         async with (

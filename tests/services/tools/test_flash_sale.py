@@ -15,9 +15,9 @@ from services.pages.demo.controls import ControlRefused, Controls, Sale
 from services.pages.demo.demo_controls import DemoControls
 from services.pages.demo.local_cluster import DevCluster, DevNode
 from services.tools.demo.flash_sale import FlashSale, SaleOptions, checked
-from tests.cluster.harness import ClusterProcesses, until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, until
+from tests.support.shop.paid_shop import PaidShop
 
 
 async def test_a_sale_sells_exactly_its_stock(store: kvstore.Client, tmp_path: Path) -> None:

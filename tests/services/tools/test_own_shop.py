@@ -19,12 +19,12 @@ from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 import kvstore
 from services.tools.own_shop.__main__ import check_payments, read_settings
-from tests.browser import NO_CHROMIUM, QUIET, WIDE, chromium
-from tests.cluster.harness import ROOT, free_base_port, free_ports
-from tests.patience import PATIENCE_S, block_until
-from tests.services.helpers.mail_server import MailServer
 from tests.services.pages.journeys import Person
 from tests.services.pages.test_in_chromium import RUN_AXE
+from tests.support.browser import NO_CHROMIUM, QUIET, WIDE, chromium
+from tests.support.patience import PATIENCE_S, block_until
+from tests.support.rig.cluster import ROOT, free_base_port, free_ports
+from tests.support.shop.mail_server import MailServer
 
 GUIDE = (ROOT / "docs" / "shop.md").read_text(encoding="utf-8")
 NAMED = {" ".join(words.split()) for words in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}

@@ -29,9 +29,9 @@ from services.orders.providers.provider import (
 from services.tools.sandbox_psp.connection_faults import ConnectionFaults
 from services.tools.sandbox_psp.failures import CARDS, OF_ANSWERS, TOKENS, Failure, Failures, Plan, Settings
 from services.tools.sandbox_psp.records import OperationKind
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.psp import API_KEY, Psp, a_payment, of
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.psp import API_KEY, Psp, a_payment, of
 
 EUR = {"amount": 100, "currency": "EUR"}
 NOT_ACTED_ON = (Failure.TIMEOUT_BEFORE, Failure.ERROR_BEFORE, Failure.RESET_BEFORE)

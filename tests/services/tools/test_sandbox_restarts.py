@@ -31,10 +31,10 @@ from services.shared.serving.serve import CannotServe
 from services.tools.sandbox_psp.failures import Failure, Settings
 from services.tools.sandbox_psp.journal import FILE_NAME, Journal, JournalDamaged
 from services.tools.sandbox_psp.process import run, settings_of
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.processes import ServiceProcess
-from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET, Psp, a_payment, of, psp_options
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.processes import ServiceProcess
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp, a_payment, of, psp_options
 
 
 async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:

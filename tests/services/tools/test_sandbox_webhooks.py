@@ -14,7 +14,7 @@ from standardwebhooks import Webhook
 
 from services.orders.providers.provider import Capture, Operation, Refund, RequiresAction, Void
 from services.tools.sandbox_psp import webhooks
-from tests.services.helpers.psp import WEBHOOK_SECRET, Psp, a_payment, of
+from tests.support.shop.psp import WEBHOOK_SECRET, Psp, a_payment, of
 
 
 async def test_each_change_has_a_webhook(tmp_path: Path) -> None:

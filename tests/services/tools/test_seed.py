@@ -25,11 +25,11 @@ from services.tools.seed.people import user
 from services.tools.seed.products import product
 from services.users.email_index import EMAILS
 from services.users.records import NEWEST, ROLES
-from tests.cluster.harness import ClusterProcesses
-from tests.services.helpers.indexes import check_indexes
-from tests.services.helpers.processes import command
-from tests.services.helpers.shop import Shop
 from tests.services.orders.catalogue.test_images import RED, give
+from tests.support.rig.cluster import ClusterProcesses
+from tests.support.shop.indexes import check_indexes
+from tests.support.shop.processes import command
+from tests.support.shop.shop import Shop
 
 PASSWORD = "walk-the-shop-42"
 

@@ -14,7 +14,7 @@ from services.shared.store.audit_log import KEPT_S, entries_of
 from services.shared.store.owners import Service
 from services.users.records import erased_key, user_key
 from services.users.service import create_staff, rotate_keys
-from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
 async def read(shop: Shop, path: str, person: Person) -> Any:

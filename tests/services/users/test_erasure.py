@@ -28,9 +28,9 @@ from services.users.records import (
     sessions_of,
     user_key,
 )
-from tests.services.helpers.job_runs import decode_job
-from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 from tests.services.users.test_recovery import no_jobs
+from tests.support.shop.job_runs import decode_job
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 ME = "/v1/users/me"
 NAME = "Augusta Ada King"

@@ -7,8 +7,8 @@ import pytest
 from services.contracts.email_addresses import email_or_none
 from services.users.email_jobs import NOTICE_PASSWORD, mail_job
 from services.users.throttle import MAIL_ACCOUNT, MAIL_NOTICE
-from tests.services.helpers.shop import PASSWORD, Shop
 from tests.services.users.test_recovery import ask_reset, complete, mailed_token, no_jobs
+from tests.support.shop.shop import PASSWORD, Shop
 
 
 async def test_a_mail_has_nothing_that_a_user_has_written(shop: Shop) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from services.users.authentication.credentials import Checked, Credentials, read_user, stored_user, write_user
 from services.users.records import email_change_key, user_key
-from tests.services.helpers.shop import PASSWORD, Shop, problem
+from tests.support.shop.shop import PASSWORD, Shop, problem
 
 ME = "/v1/users/me"
 NEW = "a rather different password"

@@ -10,7 +10,7 @@ import pytest
 
 from services.users.accounts.address_list import ADDRESSES_MAX
 from services.users.records import addresses_of
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.shop import Person, Shop, problem
 
 ME = "/v1/users/me"
 HOME = {"name": "Ada", "line1": "12 St James's Square", "city": "London", "country": "GB", "postal_code": "SW1Y 4JH"}

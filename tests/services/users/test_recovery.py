@@ -18,8 +18,8 @@ from services.shared.work import jobs
 from services.users.email_index import find_account
 from services.users.email_jobs import KIND, TOKEN_TTL_S, mail_job
 from services.users.records import email_change_key, mailed_of, sessions_of
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import PASSWORD, Person, Shop, plain_headers, problem
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.shop import PASSWORD, Person, Shop, plain_headers, problem
 
 NEW = "a quite different phrase"
 

@@ -22,8 +22,8 @@ from services.users.authentication.second_factor import ENROLS_WITHIN_S, STEP_S
 from services.users.authentication.sessions import STAFF_LIFE_S
 from services.users.service import reset_second_factor
 from services.users.throttle import MAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_name
-from tests.services.helpers.shop import PASSWORD, Person, Shop, compare_erased, problem
-from tests.stores import embedded_store
+from tests.support.shop.shop import PASSWORD, Person, Shop, compare_erased, problem
+from tests.support.stores import embedded_store
 
 FACTOR = "/v1/users/me/second-factor"
 NEW_PASSWORD = "five red green bicycles"

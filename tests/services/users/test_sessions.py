@@ -19,7 +19,7 @@ from services.users.authentication.passwords import Passwords
 from services.users.authentication.sessions import GRACE_S, IDLE_S, LIFE_S, SESSIONS_MAX
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import sessions_of
-from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 

@@ -7,9 +7,6 @@ from typing import Any
 from services.shared.auth.tokens import Role
 from services.users.email_jobs import split_token
 from services.users.records import mailed_key
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 from tests.services.users.test_administration import block, give, is_signed_in
 from tests.services.users.test_recovery import (
     NEW,
@@ -22,6 +19,9 @@ from tests.services.users.test_recovery import (
     no_jobs,
     sign_in_status,
 )
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
 async def test_mails_from_before_an_account_was_secured_give_nothing(shop: Shop) -> None:

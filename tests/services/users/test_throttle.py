@@ -22,7 +22,7 @@ from services.users.throttle import (
     AttemptCounter,
     Throttle,
 )
-from tests.services.helpers.shop import PASSWORD, Shop, plain_headers, problem
+from tests.support.shop.shop import PASSWORD, Shop, plain_headers, problem
 
 
 async def records(store: kvstore.Client) -> tuple[kvstore.Record, ...]:

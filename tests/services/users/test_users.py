@@ -24,7 +24,7 @@ from services.users.authentication.passwords import (
     is_weak,
 )
 from services.users.records import user_key
-from tests.services.helpers.shop import PASSWORD, Shop, problem
+from tests.support.shop.shop import PASSWORD, Shop, problem
 
 ADA = {"email": "Ada@Example.com", "password": PASSWORD, "name": "Ada", "age": 36}
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import kvstore
-from tests.stores import embedded_store
+from tests.support.stores import embedded_store
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from typing import Any
 
 import kvstore
 from kvstore import Job, JobRun, ParkedJob
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 
 QUEUE = kvstore.Queue(b"queue/")
 DONE = b"done/"

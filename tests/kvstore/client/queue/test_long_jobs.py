@@ -32,7 +32,7 @@ from tests.kvstore.client.queue.helpers import (
 from tests.kvstore.client.queue.test_typed import counts_become
 from tests.kvstore.client.queue.test_typed import working as working_on
 from tests.kvstore.client.queue.test_workers import OWNERS, Held, put, requests_of, shares_become
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
 
 MEMBERS = QUEUE.workers_prefix + b"member/"
 

@@ -17,8 +17,8 @@ import pytest
 import kvstore
 from kvstore import SyncTransaction, Transaction, TypedJob, TypedQueue
 from kvstore.protocol.model import VALUE_BYTES_MAX
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 
 
 @dataclass

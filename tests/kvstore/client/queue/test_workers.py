@@ -13,7 +13,6 @@ import pytest
 
 import kvstore
 from kvstore import Job, JobRun, Worker
-from tests.cluster.harness import until
 from tests.kvstore.client.queue.helpers import (
     DONE,
     QUEUE,
@@ -25,7 +24,8 @@ from tests.kvstore.client.queue.helpers import (
     running,
     working,
 )
-from tests.patience import PATIENCE_S
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
 
 OWNERS = QUEUE.workers_prefix + b"owner/"
 

@@ -14,14 +14,7 @@ import pytest
 
 import kvstore
 from kvstore import AddResult, Client, OutcomeUnknown, Unavailable
-from tests.fakes.server import (
-    FakeCluster,
-    answer,
-    apply_and_close,
-    apply_and_fail,
-    close,
-    fail,
-)
+from tests.support.fakes.server import FakeCluster, answer, apply_and_close, apply_and_fail, close, fail
 
 ACTIONS = (
     *[answer] * 12,

@@ -18,8 +18,8 @@ import kvstore
 from kvstore import SyncClient, Unavailable
 from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.pool import LinkState
-from tests.fakes.server import FakeCluster
-from tests.patience import PATIENCE_S, until
+from tests.support.fakes.server import FakeCluster
+from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
 

@@ -12,8 +12,8 @@ import pytest
 import kvstore
 from kvstore import OutcomeUnknown, Refused
 from kvstore.client.transport.pool import Link, LinkState
-from tests.fakes.server import FakeCluster, FakeStore, apply_and_lose
-from tests.patience import PATIENCE_S, until
+from tests.support.fakes.server import FakeCluster, FakeStore, apply_and_lose
+from tests.support.patience import PATIENCE_S, until
 
 
 @pytest.fixture

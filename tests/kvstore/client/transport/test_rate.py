@@ -19,10 +19,10 @@ from kvstore.protocol import codec, model
 from kvstore.server.listeners.native import NativeListener
 from kvstore.server.replies import ClientConnection, Reply
 from kvstore.shares import ADMINS
-from tests.fakes.network import FakeNetwork, run
+from tests.campaigns.simulation.cluster.clients import SimulatedConnector
+from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.kvstore.server.fakes import RecordingLog, World, time_shares, virtual_environment
-from tests.simulation.cluster.clients import SimulatedConnector
-from tests.simulation.cluster.loop import VirtualLoop
+from tests.support.fakes.network import FakeNetwork, run
 
 ADDRESS = "n1:7421"
 T = TypeVar("T")

@@ -14,7 +14,7 @@ from kvstore.client.transport import call as client_call
 from kvstore.protocol import codec
 from kvstore.protocol.codec import Write
 from kvstore.protocol.errors import UNAVAILABLE_CODES
-from tests.fakes.server import (
+from tests.support.fakes.server import (
     Action,
     FakeCluster,
     FakeNode,
@@ -26,7 +26,7 @@ from tests.fakes.server import (
     fail,
     swallow,
 )
-from tests.patience import until
+from tests.support.patience import until
 
 pytestmark = pytest.mark.idle_clock
 

@@ -17,8 +17,8 @@ from kvstore.client.transport.connection import TcpConnector
 from kvstore.client.transport.pool import LinkState, Route
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import codec
-from tests.fakes.server import FakeCluster, FakeNode, answer, fail
-from tests.patience import PATIENCE_S, until
+from tests.support.fakes.server import FakeCluster, FakeNode, answer, fail
+from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
 

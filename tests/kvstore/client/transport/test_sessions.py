@@ -18,16 +18,8 @@ from kvstore.protocol import codec
 from kvstore.protocol.codec import Answer, ClientFrame, Failure, Read, Write
 from kvstore.protocol.model import CloseSession, ErrorResult, KeepLease, KeepSession, OpenSession, Put
 from kvstore.state.sessions import ANSWERS_MAX
-from tests.fakes.server import (
-    FakeCluster,
-    FakeNode,
-    answer,
-    apply_and_close,
-    close,
-    fail,
-    swallow,
-)
-from tests.patience import PATIENCE_S, until
+from tests.support.fakes.server import FakeCluster, FakeNode, answer, apply_and_close, close, fail, swallow
+from tests.support.patience import PATIENCE_S, until
 
 pytestmark = pytest.mark.idle_clock
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from kvstore.client.transport.frames import SILENT_POLLS_MAX, ClientProtocol
 from kvstore.protocol.codec import StatusRequest
-from tests.fakes.network import VirtualTime
-from tests.simulation.cluster.loop import VirtualLoop
+from tests.campaigns.simulation.cluster.loop import VirtualLoop
+from tests.support.fakes.network import VirtualTime
 
 SILENCE_S = 2.0
 

@@ -19,9 +19,9 @@ from pysyncobj.tcp_connection import CONNECTION_STATE, TcpConnection
 from kvstore.protocol.errors import InternalError, OutcomeUnknown, StartupError
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendReply, MalformedMessage
-from tests.fakes.stock_engine import Stock
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import ELECTION_MIN_S, Answer, append, data
+from tests.support.fakes.stock_engine import Stock
 
 # --- 8: a command that raises -----------------------------------------------------------------------------------------
 

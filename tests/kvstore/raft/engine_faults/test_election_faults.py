@@ -7,9 +7,9 @@ import pytest
 from pysyncobj.config import FAIL_REASON
 
 from kvstore.raft.wire.messages import PreVote, RequestVote, VoteReply
-from tests.fakes.stock_engine import Stock
 from tests.kvstore.raft.cluster import Cluster
 from tests.kvstore.raft.fixtures import ELECTION_MAX_S, Answer, HandClock, Lone
+from tests.support.fakes.stock_engine import Stock
 
 
 @pytest.fixture

@@ -23,11 +23,11 @@ from kvstore.raft.log.sync import VERY_SLOW_S
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.node import APPLY_TOGETHER_S
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, ReadProbe, RequestVote, TermNotice, VoteReply
-from tests.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
-from tests.fakes.stock_engine import NOOP as STOCK_NOOP
-from tests.fakes.stock_engine import Stock
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, Lone, acked, append, data
+from tests.support.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
+from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
+from tests.support.fakes.stock_engine import Stock
 
 # The stock engine leaves its metadata file to the garbage collector.
 pytestmark = pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")

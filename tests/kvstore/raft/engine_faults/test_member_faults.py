@@ -7,10 +7,10 @@ from pysyncobj.node import Node, TCPNode
 
 from kvstore.protocol.model import Member
 from kvstore.raft.wire.messages import AppendReply, PreVote, PreVoteReply, RequestVote, VoteReply
-from tests.fakes.stock_engine import NOOP as STOCK_NOOP
-from tests.fakes.stock_engine import Stock, membership_change
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, Answer, Lone, append, configuration, data
+from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
+from tests.support.fakes.stock_engine import Stock, membership_change
 
 
 def newcomer(name: str) -> Member:

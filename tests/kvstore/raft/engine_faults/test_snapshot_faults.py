@@ -16,10 +16,10 @@ from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.raft.fsm import Checkpoint
 from kvstore.raft.wire.messages import AppendReply
 from kvstore.raft.wire.outbox import PEER_TURN_BYTES_MAX
-from tests.fakes.stock_engine import NOOP as STOCK_NOOP
-from tests.fakes.stock_engine import Stock
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, image_of
 from tests.kvstore.raft.fixtures import NOOP, Answer, Lone, acked, append, configuration, data
+from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
+from tests.support.fakes.stock_engine import Stock
 
 MEMBERS = [Node(name) for name in "abc"]
 

@@ -10,7 +10,7 @@ import pytest
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.log.record_format import FORMAT_VERSION, SegmentHeader, encode_segment_header
 from kvstore.raft.log.wal import Wal
-from tests.fakes.files import FaultyFiles, Stopped, keep_everything
+from tests.support.fakes.files import FaultyFiles, Stopped, keep_everything
 
 DIRECTORY = "data/wal"
 

@@ -13,7 +13,7 @@ import pytest
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, decode_segment_header
 from kvstore.raft.log.wal import Wal
-from tests.fakes.files import FaultyFiles, Stopped, keep_prefix, keep_random
+from tests.support.fakes.files import FaultyFiles, Stopped, keep_prefix, keep_random
 
 DIRECTORY = "data/wal"
 SEGMENT_BYTES = 500

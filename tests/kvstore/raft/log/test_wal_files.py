@@ -14,8 +14,8 @@ import pytest
 
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Files, SystemFiles
-from tests.fakes.files import FaultyFiles, Stopped, keep_everything, keep_prefix, keep_random
-from tests.fakes.power_loss import PowerLossFiles
+from tests.support.fakes.files import FaultyFiles, Stopped, keep_everything, keep_prefix, keep_random
+from tests.support.fakes.power_loss import PowerLossFiles
 
 # --- all three behave the same while nothing fails --------------------------------------------------------------------
 
@@ -326,7 +326,7 @@ def test_without_sync_nothing_ever_reaches_the_disk(tmp_path: Path) -> None:
 WRITER = """
 import sys
 from kvstore.raft.log.wal import Wal
-from tests.fakes.power_loss import PowerLossFiles
+from tests.support.fakes.power_loss import PowerLossFiles
 
 wal = Wal.open(PowerLossFiles(sync_does_nothing=sys.argv[2] == "control"), sys.argv[1], node_id="n", segment_bytes=3000)
 print("opened", wal.last_index, flush=True)

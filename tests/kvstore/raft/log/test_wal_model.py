@@ -17,8 +17,16 @@ from hypothesis import HealthCheck, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from kvstore.raft.log.wal import Wal
-from tests.fakes.files import FaultyFiles, Keep, Stopped, keep_everything, keep_nothing, keep_prefix, keep_random
-from tests.length import length
+from tests.support.fakes.files import (
+    FaultyFiles,
+    Keep,
+    Stopped,
+    keep_everything,
+    keep_nothing,
+    keep_prefix,
+    keep_random,
+)
+from tests.support.length import length
 
 DIRECTORY = "data/wal"
 

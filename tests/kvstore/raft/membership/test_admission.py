@@ -20,10 +20,10 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.connection import HANDSHAKE_BYTES_MAX, Hello
 from kvstore.raft.wire.messages import AppendEntries, Message, PreVoteReply, ReadProbe, RequestVote, TermNotice
 from kvstore.raft.wire.transport import Identity, Purpose, Transport
-from tests.fakes.network import run
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer
 from tests.kvstore.raft.fixtures import NOOP, configuration, data
 from tests.kvstore.raft.membership.test_membership import add, has_caught_up, identified, promote, remove
+from tests.support.fakes.network import run
 
 FAR = (1 << 61, 1 << 61)
 OWN_KEY = proofs.NodeKey(bytes(32))

@@ -13,8 +13,8 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration
 from kvstore.raft.membership.changes import PROMOTE_BEHIND_MAX, TELL_AGAIN_S, Changes
 from kvstore.raft.wire.messages import Message, TimeoutNow
-from tests.fakes.files import FaultyFiles
 from tests.kvstore.raft.fixtures import NOOP, SEGMENT_BYTES, Answer, Lines, configuration, data
+from tests.support.fakes.files import FaultyFiles
 
 NEW = Member("d", "d:1", "d:2", "id-d", False)
 Proposed = Callable[[Any, KvError | None], None]

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.protocol.errors import StartupError
 from kvstore.raft.snapshot.state_directory import StateDirectory
-from tests.fakes.files import FaultyFiles, Stopped
+from tests.support.fakes.files import FaultyFiles, Stopped
 
 
 def write(files: FaultyFiles, path: str, content: bytes) -> None:

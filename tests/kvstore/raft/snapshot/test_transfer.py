@@ -15,8 +15,8 @@ from kvstore.raft.snapshot.messages import CHUNK_BYTES
 from kvstore.raft.snapshot.receiver import SYNC_BYTES, SnapshotReceiver
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Purpose
-from tests.fakes.files import FaultyFile
 from tests.kvstore.raft.snapshot.world import MIB, Node, World
+from tests.support.fakes.files import FaultyFile
 
 SIZE_BYTES = 3 * MIB
 

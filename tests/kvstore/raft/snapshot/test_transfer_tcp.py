@@ -16,7 +16,7 @@ from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemFiles, TcpNetwork
 from tests.kvstore.raft.snapshot.world import MIB, FileMachine, some_files
-from tests.patience import until
+from tests.support.patience import until
 
 
 class Node:

@@ -14,8 +14,8 @@ from kvstore.raft.fsm import Checkpoint, EntryKind
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, Files
-from tests.fakes.files import FaultyFiles
-from tests.fakes.network import FakeNetwork, VirtualTime, run
+from tests.support.fakes.files import FaultyFiles
+from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 
 META = "META"
 MIB = 1024 * 1024

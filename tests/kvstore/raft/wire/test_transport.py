@@ -16,7 +16,7 @@ from kvstore.raft.wire.connection import Connection, Identity, Purpose
 from kvstore.raft.wire.transport import START_S, Transport
 from kvstore.system.env import Environment, SystemFiles
 from kvstore.system.tls.transport import oldest_of_busiest_host
-from tests.fakes.network import FakeNetwork, VirtualTime, run
+from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 
 FRAME_BYTES_MAX = 64 * 1024
 

@@ -12,9 +12,9 @@ import pytest
 from kvstore.raft.wire.transport import START_S, Identity, Transport
 from kvstore.system.env import Environment, SystemFiles
 from kvstore.system.tls.transport import Tls
-from tests.fakes.network import FakeNetwork, VirtualTime, run
-from tests.fakes.pki import Pki
 from tests.kvstore.raft import cluster as raft_cluster
+from tests.support.fakes.network import FakeNetwork, VirtualTime, run
+from tests.support.fakes.pki import Pki
 
 
 class Node:

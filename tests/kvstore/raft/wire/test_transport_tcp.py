@@ -16,7 +16,7 @@ from kvstore.protocol.errors import StartupError
 from kvstore.raft.wire.transport import HANDSHAKE_S, Identity, Transport
 from kvstore.system.dialling import AddressInfo, Dialler
 from kvstore.system.env import Environment, LoopScheduler, SystemClock, SystemFiles, TcpNetwork
-from tests.patience import PATIENCE_S, until
+from tests.support.patience import PATIENCE_S, until
 
 
 class Node:

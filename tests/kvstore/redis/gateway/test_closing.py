@@ -19,13 +19,13 @@ import pytest
 from kvstore import accept_tls
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway
-from tests.fakes.gateway import OwnGateway
-from tests.fakes.pki import Pki
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
 from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
 from tests.kvstore.server.access.test_access import SECRET
-from tests.patience import PATIENCE_S, until
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.pki import Pki
+from tests.support.patience import PATIENCE_S, until
+from tests.support.stores import embedded_store
 
 INCR = b"INCR n\r\n"
 SCRIPT = b"EVAL \"redis.call('INCR', 'n')\" 0\r\n"

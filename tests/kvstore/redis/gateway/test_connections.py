@@ -14,13 +14,13 @@ from redis import Redis
 
 from kvstore.protocol.addresses import split_address
 from kvstore.system.descriptors import shares_of
-from tests.fakes.gateway import OwnGateway
-from tests.fakes.pki import Pki
-from tests.idle_connections import idle_connections
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
 from tests.kvstore.system.test_sockets import keeps_alive
-from tests.patience import PATIENCE_S
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway
+from tests.support.fakes.pki import Pki
+from tests.support.idle_connections import idle_connections
+from tests.support.patience import PATIENCE_S
+from tests.support.stores import embedded_store
 
 
 async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> None:

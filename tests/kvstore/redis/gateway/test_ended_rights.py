@@ -14,7 +14,7 @@ from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.protocol.addresses import split_address
 from kvstore.redis.gateway.gateway import Gateway, connect_to
 from tests.kvstore.server.access.test_access import ALL, SECRET, served
-from tests.patience import PATIENCE_S, until
+from tests.support.patience import PATIENCE_S, until
 
 
 @asynccontextmanager

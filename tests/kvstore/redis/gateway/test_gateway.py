@@ -20,10 +20,10 @@ from kvstore.protocol.errors import OutcomeUnknown, Refused, Unavailable
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.redis.gateway.store import error_reply
-from tests.cluster.harness import until
-from tests.fakes.gateway import Command, OwnGateway, OwnSandbox
-from tests.patience import PATIENCE_S
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.stores import embedded_store
 
 
 @asynccontextmanager

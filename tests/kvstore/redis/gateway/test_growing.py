@@ -15,11 +15,11 @@ from kvstore.redis.gateway import connection
 from kvstore.redis.gateway.scripts.runs import Done, More, Outcome, Part, Question, Run, Task, carry_out
 from kvstore.redis.gateway.scripts.sandbox import TOGETHER_S, Answer, Sandboxes
 from kvstore.redis.gateway.store import TIMEOUT_S
-from tests.fakes.gateway import Command, OwnGateway, OwnSandbox, RedisClient
 from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.test_state import ROOT, block
 from tests.kvstore.server.listeners.test_relay import NAMES, Cluster, running
+from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox, RedisClient
 
 # --- in the sandbox ---------------------------------------------------------------------------------------------------
 

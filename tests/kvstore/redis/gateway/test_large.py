@@ -18,11 +18,11 @@ from kvstore.redis.internal import uploads
 from kvstore.redis.node import commands
 from kvstore.redis.registry import ADDS_NOTHING
 from kvstore.state.access.keys import NODE
-from tests.fakes.gateway import OwnGateway, RedisClient
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.server.writes.test_quota import Setup
 from tests.kvstore.state.model import Call
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway, RedisClient
+from tests.support.stores import embedded_store
 
 Clients = tuple[RedisClient, RedisClient]
 KEYS = [b"k%d" % number for number in range(200)]

@@ -18,7 +18,7 @@ from kvstore.redis.commands import keys
 from kvstore.redis.gateway.replies import split
 from tests.kvstore.redis.gateway.test_gateway import gateway
 from tests.kvstore.redis.real import needs_redis, redis_server
-from tests.stores import embedded_store
+from tests.support.stores import embedded_store
 
 # Each letter is a random argument. A capital is a key, which mostly has the type that the command needs.
 KEYS = {

@@ -10,7 +10,7 @@ import aiohttp
 
 from kvstore.protocol.errors import Unavailable
 from tests.kvstore.redis.gateway.test_gateway import gateway
-from tests.stores import embedded_store
+from tests.support.stores import embedded_store
 
 
 async def test_a_gateway_is_ready_while_it_can_use_its_cluster(tmp_path: Path) -> None:

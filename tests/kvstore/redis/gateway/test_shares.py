@@ -22,9 +22,9 @@ from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.requests import Requests
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.descriptors import shares_of
-from tests.fakes.gateway import OwnSandbox, _encode
 from tests.kvstore.server.access.test_access import ALL, SECRET, served
-from tests.patience import PATIENCE_S, until
+from tests.support.fakes.gateway import OwnSandbox, _encode
+from tests.support.patience import PATIENCE_S, until
 
 READ_BYTES = 256 * 1024
 

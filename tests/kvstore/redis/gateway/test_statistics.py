@@ -24,8 +24,8 @@ from kvstore.state.storage import layout
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call
-from tests.patience import until
-from tests.stores import embedded_store
+from tests.support.patience import until
+from tests.support.stores import embedded_store
 
 _COMMANDS = (
     "SET k v | SET k v PX 20 | DEL k | PEXPIRE k 5 | PEXPIRE k 90 | PERSIST k | RENAME k j | MOVE k 11 | SADD k a | "

@@ -16,9 +16,9 @@ from kvstore.client.transport.session import FollowedCall
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import DEFERS, Block, CommandsResult, RunCommands
 from kvstore.redis.gateway.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
-from tests.fakes.gateway import OwnGateway
-from tests.patience import until
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway
+from tests.support.patience import until
+from tests.support.stores import embedded_store
 
 
 class SilentClient:

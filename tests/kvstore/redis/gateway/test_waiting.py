@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from redis.exceptions import ResponseError
 
-from tests.cluster.harness import until
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.patience import PATIENCE_S
-from tests.stores import embedded_store
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.stores import embedded_store
 
 READS = "XREADGROUP GROUP g me BLOCK 0 STREAMS s >"
 

@@ -19,9 +19,9 @@ from kvstore.server.access import admin_keys
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import LoopScheduler, SystemClock, SystemFiles, system_environment
-from tests.fakes.server import CLUSTER_ID, FakeCluster, FakeNode
 from tests.kvstore.server.fakes import RecordingLog
-from tests.patience import PATIENCE_S, until
+from tests.support.fakes.server import CLUSTER_ID, FakeCluster, FakeNode
+from tests.support.patience import PATIENCE_S, until
 
 SECRET = "s" * 32
 ALL = model.SetAccess("ops", True, admin=True, secret=hash_of(SECRET))

@@ -12,8 +12,8 @@ from kvstore.protocol.model import ANYBODY, SetAccess
 from kvstore.protocol.secret import hash_of
 from kvstore.server.access.admin_keys import ORDER_VALID_MS, AdminKeys, order
 from kvstore.state.access.keys import NODE, Access
-from tests.fakes.files import FaultyFiles
 from tests.kvstore.server.fakes import RecordingLog, World
+from tests.support.fakes.files import FaultyFiles
 
 HASH = hash_of("s" * 32)
 FIRST = SetAccess("ops", True, admin=True, secret=HASH)

@@ -18,10 +18,10 @@ from kvstore.server.listeners.certificate import WARN_S, NodeCertificate
 from kvstore.server.node import ServerNode
 from kvstore.system.tls import certificates
 from kvstore.system.tls.certificates import CertificateFiles
-from tests.fakes.pki import Pki
 from tests.kvstore.server.fakes import FakeRaft, RecordingLog, World, virtual_environment
 from tests.kvstore.server.test_node import node_of
-from tests.patience import PATIENCE_S, until
+from tests.support.fakes.pki import Pki
+from tests.support.patience import PATIENCE_S, until
 
 Serve = Callable[..., AbstractAsyncContextManager[ServerNode]]
 

@@ -16,8 +16,8 @@ from kvstore.server.listeners.throttle import HELD_BYTES_MAX, HOLD_S
 from kvstore.server.replies import ClientConnection, Reply
 from kvstore.shares import ADMINS
 from kvstore.system.rate_limited_log import LOG_EVERY_S
-from tests.fakes.network import FakeNetwork, run
 from tests.kvstore.server.fakes import RecordingLog, World, time_shares, virtual_environment
+from tests.support.fakes.network import FakeNetwork, run
 
 ADDRESS = "127.0.0.1:7421"
 PUT = Raw(codec.encode_request(model.Put(b"k", b"v")))

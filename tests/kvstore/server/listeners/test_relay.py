@@ -24,13 +24,13 @@ from kvstore.server.listeners import relay as relay_module
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.state.access.keys import NODE, Access
 from kvstore.system.env import Environment
-from tests.fakes.files import FaultyFiles
-from tests.fakes.network import FakeNetwork, VirtualTime, run
-from tests.fakes.pki import Pki
+from tests.campaigns.simulation.cluster.clients import BALANCER, BalancedConnector, SimulatedConnector
+from tests.campaigns.simulation.cluster.loop import VirtualLoop
+from tests.campaigns.simulation.cluster.storage import FileStorage
 from tests.kvstore.server.fakes import RecordingLog
-from tests.simulation.cluster.clients import BALANCER, BalancedConnector, SimulatedConnector
-from tests.simulation.cluster.loop import VirtualLoop
-from tests.simulation.cluster.storage import FileStorage
+from tests.support.fakes.files import FaultyFiles
+from tests.support.fakes.network import FakeNetwork, VirtualTime, run
+from tests.support.fakes.pki import Pki
 
 T = TypeVar("T")
 NAMES = ("n1", "n2", "n3")

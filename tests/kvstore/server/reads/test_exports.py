@@ -23,9 +23,9 @@ from kvstore.protocol.model import ErrorResult, ExportPage, Member, Record
 from kvstore.server.reads.exports import EXPORTS_MAX, IDLE_S, Exports
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage.storage import OpenStorage, RocksStorage, StorageFailed
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.server.fakes import World, virtual_environment
 from tests.kvstore.state.model import entry
+from tests.support.fakes.storage import MemoryDisk
 
 COUNT = 10
 

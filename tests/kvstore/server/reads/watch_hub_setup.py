@@ -13,9 +13,9 @@ from kvstore.server.listeners import native
 from kvstore.server.reads.watch import WatchHub
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.machine import DATA, Machine
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.server.fakes import FakeRaft, World, time_shares, virtual_environment
 from tests.kvstore.state.model import entry
+from tests.support.fakes.storage import MemoryDisk
 
 WINDOW = model.WATCH_WINDOW_BYTES_MIN
 

@@ -15,11 +15,11 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.model import Add, Block, Put, RunCommands, Txn
 from kvstore.server.writes import screening
 from kvstore.server.writes.quota import Quota
-from tests.fakes.server import FakeCluster, FakeNode
 from tests.kvstore.server.access.test_access import ALL, Served, code_of, served
 from tests.kvstore.server.reads.watch_hub_setup import Asker
 from tests.kvstore.state.model import code_of as code_in
-from tests.patience import until
+from tests.support.fakes.server import FakeCluster, FakeNode
+from tests.support.patience import until
 
 LARGE = bytes(500_000)
 

@@ -35,8 +35,8 @@ from kvstore.protocol.model import (
 )
 from kvstore.state.access.keys import Access
 from kvstore.state.machine import DATA, UNAUTHENTICATED, Machine
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.model import Call, code_of, decoded, entry, in_range
+from tests.support.fakes.storage import MemoryDisk
 
 # All keys of up to two letters. `!`, `c` and `z` follow the letters of which prefixes and ranges are made. So every gap
 # between two prefixes has a key.

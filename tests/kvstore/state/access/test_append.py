@@ -33,10 +33,10 @@ from kvstore.protocol.model import (
 )
 from kvstore.state.access.keys import NODE, Access
 from kvstore.state.machine import Machine
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of
-from tests.stores import embedded_store
+from tests.support.fakes.storage import MemoryDisk
+from tests.support.stores import embedded_store
 
 LOG, ENTRY, NEW = b"order/audit/", b"order/audit/1", b"order/audit/2"
 RETENTION_MS = 60_000

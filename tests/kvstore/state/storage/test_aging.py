@@ -26,8 +26,8 @@ from kvstore.state.storage import gaps, storage, tombstones
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system import compactor
 from kvstore.work import Slices
-from tests.fakes.storage import MemoryStorage
 from tests.kvstore.state.node import StateNode
+from tests.support.fakes.storage import MemoryStorage
 
 
 @pytest.fixture

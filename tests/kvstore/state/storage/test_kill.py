@@ -11,9 +11,9 @@ from threading import Timer
 
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage.storage import RocksStorage
-from tests.fakes.storage import MemoryDisk
 from tests.kvstore.state.storage.victim import payload_of
-from tests.length import length
+from tests.support.fakes.storage import MemoryDisk
+from tests.support.length import length
 
 ROOT = Path(__file__).parents[4]
 KILLS = length(short=4, long=10)

@@ -17,9 +17,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule, run_stat
 
 from kvstore.protocol.errors import StartupError
 from kvstore.state.storage.storage import RocksStorage
-from tests.fakes.files import FaultyFiles, Stopped, keep_random
-from tests.fakes.storage import MemoryDisk
-from tests.simulation.cluster.storage import FileStorage
+from tests.campaigns.simulation.cluster.storage import FileStorage
+from tests.support.fakes.files import FaultyFiles, Stopped, keep_random
+from tests.support.fakes.storage import MemoryDisk
 
 keys = st.binary(min_size=1, max_size=3).map(lambda key: bytes(byte & 0x83 for byte in key))
 values = st.binary(max_size=3)

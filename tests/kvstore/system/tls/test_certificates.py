@@ -18,7 +18,7 @@ from cryptography.x509.oid import NameOID
 
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.system.tls.certificates import POLL_S, CertificateFiles, Kept, client_context, node_contexts
-from tests.fakes.pki import Pki
+from tests.support.fakes.pki import Pki
 
 
 @pytest.fixture

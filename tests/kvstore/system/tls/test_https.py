@@ -12,7 +12,7 @@ import uvloop
 from aiohttp import ClientSession, WSMsgType, web
 
 import kvstore
-from tests.fakes.pki import Pki
+from tests.support.fakes.pki import Pki
 
 LARGE = bytes(range(256)) * 4000
 

@@ -15,9 +15,9 @@ from kvstore.protocol.errors import KvError
 from kvstore.system.env import Environment, SystemFiles, TcpNetwork, connect, listen
 from kvstore.system.tls.certificates import node_contexts
 from kvstore.system.tls.transport import HANDSHAKE_S, Acceptor, Tls
-from tests.fakes.network import FakeNetwork, VirtualTime, run
-from tests.fakes.pki import Pki
-from tests.patience import until
+from tests.support.fakes.network import FakeNetwork, VirtualTime, run
+from tests.support.fakes.pki import Pki
+from tests.support.patience import until
 
 PLAIN_ANSWER = b"use TLS"
 

@@ -27,12 +27,12 @@ from kvstore.state.access.keys import NODE, Access
 from kvstore.system.tls import certificates, trust
 from kvstore.system.tls.certificates import CertificateFiles, client_context, node_contexts
 from kvstore.system.tls.x509 import shown_by
-from tests.cluster.harness import GREETING
-from tests.fakes.pki import Pki
 from tests.kvstore.raft.wire import test_transport_certificates as peers
 from tests.kvstore.server.access.test_access import Served, code_of, served
 from tests.kvstore.server.listeners.test_certificate import client
-from tests.patience import PATIENCE_S, until
+from tests.support.fakes.pki import Pki
+from tests.support.patience import PATIENCE_S, until
+from tests.support.rig.cluster import GREETING
 
 DAY_S = 86400
 

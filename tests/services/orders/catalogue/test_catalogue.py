@@ -9,7 +9,7 @@ import pytest
 
 import kvstore
 from services.orders.catalogue.search.words import words_of
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.shop import Person, Shop, problem
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.owners import Service
 from services.tools.audit.run import audit
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.shop import Person, Shop, problem
 
 CUP = "/v1/products/cup"
 RED, BLUE, WHITE = (200, 30, 30), (30, 30, 200), (255, 255, 255)

@@ -19,7 +19,7 @@ from services.orders.catalogue.search import search
 from services.orders.catalogue.search.search import ProductSearch, ProductsQuery
 from services.orders.records.products import product_key
 from services.shared.problems import Problem
-from tests.services.helpers.shop import Shop, problem
+from tests.support.shop.shop import Shop, problem
 
 
 async def add(catalogue: Catalogue, name: str, *variants: VariantInput, stock: int = 0, **fields: Any) -> None:

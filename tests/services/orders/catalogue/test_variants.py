@@ -22,10 +22,10 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.owners import Service
 from services.tools.audit.run import audit
-from tests.services.helpers.indexes import check_indexes
-from tests.services.helpers.many_products import SKUS
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import Shop, problem
+from tests.support.shop.indexes import check_indexes
+from tests.support.shop.many_products import SKUS
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import Shop, problem
 
 PRODUCTS = "/v1/catalogue/products"
 ODD = "a/b {0} 100%2F,茶?#+"

@@ -18,10 +18,10 @@ from services.orders.records import orders as records
 from services.orders.records.alerts import recent_alarms
 from services.orders.records.unpaid_counts import ORDERS_KEY
 from services.tools.audit.run import audit
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import Outbox, Person, problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import Outbox, Person, problem
 
 TRANSFER, CASH, PAGE = ({"provider": name} for name in ("bank_transfer", "cash_on_delivery", "sandbox_page"))
 CARD, DECLINED = {"token": "tok_ok"}, {"token": "tok_declined"}

@@ -26,7 +26,7 @@ from services.orders.checkout.carts import (
     read_cart,
 )
 from services.shared.store.ids import Ids
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.shop import Person, Shop, problem
 
 
 @pytest.fixture

@@ -13,7 +13,7 @@ from services.orders.app import Settings
 from services.orders.catalogue.limits import Limits
 from services.orders.records.orders import decode_order, order_key, user_order_key
 from services.shared.store.records import encode
-from tests.services.helpers.shop import Shop, problem
+from tests.support.shop.shop import Shop, problem
 
 DAY_S = 24 * 3600
 

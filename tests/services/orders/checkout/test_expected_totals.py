@@ -12,7 +12,7 @@ from services.orders.app import Settings
 from services.orders.checkout.carts import CARTS_MAX
 from services.orders.order.order_store import OrderStore
 from services.orders.rules import cancellation_rules
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.shop import Person, Shop, problem
 
 
 async def put_product(shop: Shop, staff: Person, **fields: Any) -> None:

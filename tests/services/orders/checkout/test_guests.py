@@ -20,10 +20,10 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.tools.audit.run import audit
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import Person, problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import Person, problem
 
 CONTACT = {"email": "ada@example.com", "language": "zh"}
 OFFICE = {**ADDRESS, "name": "Engines Ltd"}

@@ -18,9 +18,9 @@ from typing import Any
 import aiohttp
 
 from services.shared.auth.tokens import Role
-from tests.cluster.harness import ClusterProcesses
-from tests.services.helpers.processes import ServiceProcess
-from tests.services.helpers.shop import NO_BUDGET, trusted_key
+from tests.support.rig.cluster import ClusterProcesses
+from tests.support.shop.processes import ServiceProcess
+from tests.support.shop.shop import NO_BUDGET, trusted_key
 
 BUYERS = 64
 STOCK = 500

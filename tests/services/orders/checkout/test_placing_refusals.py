@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.services.helpers.shop import Shop, problem
+from tests.support.shop.shop import Shop, problem
 
 LINES = [{"sku": "cup", "quantity": 1}]
 

@@ -13,10 +13,10 @@ from services.contracts.shop import Alarm
 from services.orders.emails import budget, sending
 from services.orders.records.alerts import recent_alarms
 from services.orders.records.orders import Order
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Outbox, Person, problem
 from tests.services.orders.checkout.test_budget import CARD, CASH, TRANSFER, order, set_budget
 from tests.services.orders.emails.test_order_emails import QUEUE, count_becomes, ordered, prove
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Outbox, Person, problem
 
 
 @pytest.fixture

@@ -16,10 +16,10 @@ from services.orders.rules.notifications import Notice, OrderMail, is_outdated, 
 from services.shared.emails.mailers import Mail, NotSent
 from services.shared.store.owners import Service
 from services.shared.work.jobs import MAIL_JOB, queue_of
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import Outbox, Person
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import Outbox, Person
 
 QUEUE = queue_of(Service.ORDERS, MAIL_JOB)
 CARD = {"token": "tok_ok"}

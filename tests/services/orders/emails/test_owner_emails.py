@@ -15,11 +15,11 @@ from services.orders.records.public_events import EVENT_LOG, shop_news
 from services.orders.records.settings import StoredOwner, alarm_key, owner_write
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.helpers.job_runs import decode_job
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Outbox, problem
 from tests.services.orders.emails.test_order_emails import CARD, QUEUE, ordered
 from tests.services.orders.fulfilment.test_holds import sold
+from tests.support.shop.job_runs import decode_job
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Outbox, problem
 
 
 async def summaries(store: kvstore.Client) -> list[dict[str, object]]:

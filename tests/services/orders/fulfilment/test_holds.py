@@ -19,12 +19,12 @@ from services.tools.audit.run import audit
 from services.users.authentication.credentials import read_user
 from services.users.public_events import OLD_BLOCKS_SENT, send_old_blocks
 from services.users.records import user_key
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.fake_stripe import RETURN_URL, fake_stripe, signed
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.psp import API_KEY
-from tests.services.helpers.shop import Person, problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.fake_stripe import RETURN_URL, fake_stripe, signed
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.psp import API_KEY
+from tests.support.shop.shop import Person, problem
 
 SALE: dict[str, Any] = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
 

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import problem
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import problem
 
 
 def goods(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:

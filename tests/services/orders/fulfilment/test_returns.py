@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import problem
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import problem
 
 
 def cups(quantity: int, sku: str = "cup") -> list[dict[str, Any]]:

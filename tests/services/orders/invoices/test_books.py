@@ -22,9 +22,9 @@ from services.orders.records.orders import OrderLine, order_key
 from services.orders.rules.draft import Draft
 from services.shared.store.records import encode
 from services.tools.audit.invoices import differences
-from tests.length import length
 from tests.services.orders.invoices.random_sales import SELLERS
 from tests.services.orders.rules.order_rules import ORDER_ID, SKUS, OrderRules
+from tests.support.length import length
 
 _RATES: Final = (100_000, 50_000, 0)  # the amounts of these orders are a few cents
 

@@ -11,9 +11,9 @@ from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Charge
 from services.orders.rules import payment_rules, reconciliation_rules
 from services.tools.audit.run import audit
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import problem
 from tests.services.orders.invoices.test_invoices import exported, paid, sold
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import problem
 
 __all__ = ["paid"]
 

@@ -21,10 +21,10 @@ from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
-from tests.services.helpers.job_runs import decode_job, run_of
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import problem
 from tests.services.orders.invoices.test_invoices import ADDRESS, all_jobs, exported, paid, run_job, sold
+from tests.support.shop.job_runs import decode_job, run_of
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import problem
 
 __all__ = ["paid"]
 

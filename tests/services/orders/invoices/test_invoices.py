@@ -38,13 +38,13 @@ from services.shared.work import jobs
 from services.shared.work.worker import Handler
 from services.tools.audit.run import audit
 from services.tools.seed.prices import INVOICING, TABLES
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import problem
 from tests.services.orders.invoices.random_sales import documents_of_a_sale
 from tests.services.test_between_services import restored
-from tests.stores import embedded_store
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import problem
+from tests.support.stores import embedded_store
 
 ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "10115", "city": "Berlin", "country": "DE"}
 CUPS = [{"sku": "cup", "quantity": 2}]

@@ -11,8 +11,8 @@ import kvstore
 from services.orders.records.orders import EventRecord, event_key, order_key, part_key
 from services.orders.rules import fulfilment_rules
 from services.shared.store.records import encode
-from tests.services.helpers.paid_shop import ADDRESS
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.paid_shop import ADDRESS
+from tests.support.shop.shop import Person, Shop, problem
 
 SKUS = 20
 RETURNS = 3

@@ -21,10 +21,10 @@ from services.orders.rules.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.staff import search
 from services.shared.problems import Problem
 from services.tools.audit.run import audit
-from tests.services.helpers.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, each, stock_all
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import problem
 from tests.services.orders.test_delivery_addresses import erased
+from tests.support.shop.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, each, stock_all
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import problem
 
 WHY = "😀" * 500
 

@@ -9,8 +9,8 @@ from services.orders.records.orders import decode_order, order_key
 from services.orders.records.public_events import EVENT_LOG
 from services.orders.records.unpaid_counts import COUNTS
 from services.shared.store.records import encode
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Shop
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Shop
 
 CUPS = {"lines": [{"sku": "cup", "quantity": 2}]}
 

@@ -11,11 +11,11 @@ import pytest
 from demo.sandbox.adapter import SandboxProvider
 from services.orders.providers.provider import ProviderRefused, Result, Void
 from services.tools.audit.run import audit
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
-from tests.services.helpers.shop import problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
+from tests.support.shop.shop import problem
 
 
 async def _is_paid_once(paid: PaidShop, order: dict[str, Any]) -> None:

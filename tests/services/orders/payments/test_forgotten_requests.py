@@ -9,9 +9,9 @@ import pytest
 import kvstore
 from services.orders.providers.provider import Capture, Refund
 from services.tools.sandbox_psp.webhooks import Webhooks
-from tests.services.helpers.fake_stripe import RETURN_URL, fake_stripe
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY
+from tests.support.shop.fake_stripe import RETURN_URL, fake_stripe
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.psp import API_KEY
 
 
 @pytest.fixture(autouse=True)

@@ -19,9 +19,9 @@ from services.shared.auth.tokens import mailbox_hash
 from services.shared.store.ids import now_ms, timestamp
 from services.tools.audit.run import audit
 from services.tools.seed.prices import INVOICING
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import problem
 from tests.services.orders.providers.test_methods import PARCEL, Body, codes_become, path
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import problem
 
 
 @pytest.fixture

@@ -16,12 +16,12 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.tools.audit.run import audit
 from services.tools.sandbox_psp.webhooks import Webhooks
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.job_runs import decode_job, run_of, write_of
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
-from tests.services.helpers.shop import problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.job_runs import decode_job, run_of, write_of
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
+from tests.support.shop.shop import problem
 
 SHIPMENT = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}
 

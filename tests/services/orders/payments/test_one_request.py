@@ -19,10 +19,10 @@ from services.shared.events.signatures import sign
 from services.shared.http.in_flight import STATE
 from services.shared.store.ids import now_ms
 from services.tools.audit.run import audit
-from tests.patience import until
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.psp import WEBHOOK_SECRET
-from tests.services.helpers.shop import problem
+from tests.support.patience import until
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.psp import WEBHOOK_SECRET
+from tests.support.shop.shop import problem
 
 
 def sale(token: str = "tok_ok", **more: str) -> dict[str, Any]:

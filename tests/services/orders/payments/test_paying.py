@@ -22,12 +22,12 @@ from services.shared.work import jobs
 from services.tools.audit.run import audit
 from services.tools.sandbox_psp import rules as sandbox_rules
 from services.tools.sandbox_psp.records import ChargeStatus
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.job_runs import decode_job
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET
-from tests.services.helpers.shop import problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.job_runs import decode_job
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
+from tests.support.shop.shop import problem
 
 
 async def test_an_order_is_paid_shipped_delivered_and_completed(paid: PaidShop) -> None:

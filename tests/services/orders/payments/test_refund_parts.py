@@ -17,8 +17,8 @@ from services.orders.records.orders import OrderLine
 from services.orders.rules import cancellation_rules, fulfilment_rules, payment_rules
 from services.orders.rules.draft import Draft
 from services.orders.rules.refund_parts import Refunded
-from tests.length import length
 from tests.services.orders.rules.order_rules import SKUS, OrderRules
+from tests.support.length import length
 
 
 @contextmanager

@@ -44,11 +44,11 @@ from services.shared.store.records import encode
 from services.tools.audit.run import audit
 from services.tools.reconcile_credit import reconcile_credit
 from services.users.credit import CreditLedger, LedgerClosed
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import CREDIT_SECRETS, problem
 from tests.services.test_between_services import restored, soon
 from tests.services.users.test_erasure import erase
-from tests.stores import embedded_store
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import CREDIT_SECRETS, problem
+from tests.support.stores import embedded_store
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.ids import timestamp
 from services.tools.audit.run import audit
-from tests.services.helpers.shop import NO_BUDGET, Person, Shop, problem
+from tests.support.shop.shop import NO_BUDGET, Person, Shop, problem
 
 TABLES: dict[str, Any] = {
     "home": "DE",

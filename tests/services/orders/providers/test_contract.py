@@ -33,9 +33,9 @@ from services.orders.providers.provider import (
     request_key,
 )
 from services.shared.store.ids import ID_MAX
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.psp import API_KEY, WEBHOOK_SECRET, Psp
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp
 
 
 class SandboxRig(Rig):

@@ -22,12 +22,12 @@ from services.orders.records.unpaid_counts import ORDERS_KEY
 from services.shared.store.ids import now_ms
 from services.tools.audit.run import audit
 from services.tools.sandbox_psp.webhooks import Webhooks
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY
-from tests.services.helpers.shop import problem
 from tests.services.orders.test_delivery_addresses import erased, has_address, jobs_of
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.psp import API_KEY
+from tests.support.shop.shop import problem
 
 Body = dict[str, Any]
 PARCEL = {"lines": [{"sku": "cup", "quantity": 2}], "carrier": "Post", "tracking": "P"}

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import kvstore
 from demo.sandbox.adapter import CARD
 from services.orders.providers.pace import Pace
-from tests.services.helpers.paid_shop import PaidShop
+from tests.support.shop.paid_shop import PaidShop
 
 
 @pytest.mark.idle_clock

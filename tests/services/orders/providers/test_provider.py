@@ -38,8 +38,8 @@ from services.orders.providers.provider import (
     request_key,
 )
 from services.shared.events.signatures import TOLERANCE_S, new_secret, sign
-from tests.cluster.harness import free_ports
-from tests.services.helpers.psp import Psp, a_payment, of
+from tests.support.rig.cluster import free_ports
+from tests.support.shop.psp import Psp, a_payment, of
 
 NOW_S = 1_800_000_000.5
 BODY = b'{"id":"evt_1"}'

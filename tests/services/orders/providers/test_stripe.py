@@ -30,9 +30,9 @@ from services.orders.providers.provider import (
 from services.orders.providers.stripe import ANSWER_BYTES_MAX, open_stripe
 from services.shared.store.ids import now_ms
 from services.tools.audit.run import audit
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.fake_stripe import (
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.fake_stripe import (
     RETURN_URL,
     FakeStripe,
     StripeRig,
@@ -42,8 +42,8 @@ from tests.services.helpers.fake_stripe import (
     paid_at,
     signed,
 )
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import problem
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import problem
 
 
 @pytest.fixture

@@ -48,9 +48,9 @@ from services.tools.audit.findings import Findings
 from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
 from services.tools.audit.order_indexes import attention_index_key, number_of, state_index_key
 from services.tools.audit.stock import PRODUCT_CHECKS, ProductStock, Promised
-from tests.services.helpers.job_runs import decode_job, write_of
 from tests.services.orders.order_events import checked_operations
 from tests.services.orders.rules.order_shelf import Account, Bank, Shelf
+from tests.support.shop.job_runs import decode_job, write_of
 
 ORDER_ID = 12
 STOCK = 100

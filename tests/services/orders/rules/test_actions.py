@@ -7,8 +7,8 @@ from typing import Any
 
 import kvstore
 from services.contracts.orders import LINES_MAX
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Person, Shop, problem
 
 
 async def test_an_order_says_what_each_caller_can_do(store: kvstore.Client, tmp_path: Path) -> None:

@@ -16,8 +16,8 @@ from services.contracts.states import OrderState
 from services.orders.rules import fulfilment_rules, payment_rules
 from services.orders.rules.draft import Draft
 from services.orders.rules.refund_parts import NO_PURPOSE, taken_from
-from tests.length import length
 from tests.services.orders.rules.order_rules import ADDRESS, OrderRules
+from tests.support.length import length
 
 
 def run_rules(examples: int = 150) -> None:

@@ -12,7 +12,7 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, attention_key, order_key
 from services.orders.rules.draft import ATTENTION_CODES_MAX, Draft, FullOrder
 from services.tools.audit.run import audit
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.shop import Person, Shop, problem
 
 
 def full_order(order: Order) -> FullOrder:

@@ -27,11 +27,11 @@ from services.shared.store.ids import ID_MAX, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.work import jobs
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import problem
 from tests.services.orders.invoices.test_invoices import run_job
 from tests.services.orders.test_delivery_addresses import erased, paid_for, parcel, path_of
 from tests.services.test_between_services import restored
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import problem
 
 
 async def write_orders(store: kvstore.Client, ids: range) -> None:

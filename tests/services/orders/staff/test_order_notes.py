@@ -12,11 +12,11 @@ from services.orders.staff.notes import NOTES_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
 from services.tools.audit.run import audit
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Shop, problem
 from tests.services.orders.test_delivery_addresses import erased, path_of
 from tests.services.shared.store.test_audit_log import log
 from tests.services.users.test_erasure import everything
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Shop, problem
 
 TEXT = "Mrs Lovelace called.\nShe is in hospital until May."
 

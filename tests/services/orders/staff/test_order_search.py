@@ -13,7 +13,7 @@ from services.orders.records.orders import Order, OrderLine, order_key, order_st
 from services.orders.staff.search import SCANNED_MAX
 from services.shared.store.ids import Ids, first_id, order_number, parse_moment, timestamp
 from services.shared.store.records import encode
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.shop import Person, Shop, problem
 
 DAY_MS = 24 * 3600 * 1000
 NOON = "2026-03-01T12:00:00Z"

@@ -14,8 +14,8 @@ from services.orders.records.orders import Order, order_key, order_state_key
 from services.orders.staff import statistics
 from services.shared.store.ids import first_id, order_number, timestamp
 from services.shared.store.records import encode, read_ranges
-from tests.services.helpers.shop import Shop, problem
 from tests.services.orders.staff.test_order_search import NOON, keep, moment
+from tests.support.shop.shop import Shop, problem
 
 PATH = "/v1/order-statistics"
 NOON_MS = moment(NOON)

@@ -12,9 +12,9 @@ import kvstore
 from services.shared.auth.tokens import Role
 from services.tools.audit.run import audit
 from services.tools.seed.prices import INVOICING
-from tests.services.helpers.paid_shop import ADDRESS, PaidShop
-from tests.services.helpers.shop import Person, problem
 from tests.services.orders.providers.test_methods import PARCEL, TOTAL, Body, path
+from tests.support.shop.paid_shop import ADDRESS, PaidShop
+from tests.support.shop.shop import Person, problem
 
 MONEY = {"amount": TOTAL, "reference": "statement 1"}
 AS_CREDIT = {"reason": "x", "to_credit": True}

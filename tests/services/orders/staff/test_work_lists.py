@@ -7,10 +7,10 @@ from typing import Any
 from services.orders.records.orders import OPEN_RETURNS
 from services.orders.staff.search import SCANNED_MAX, WaitsFor
 from services.shared.store.ids import now_ms
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Shop, problem
 from tests.services.orders.staff.test_order_search import Search, keep, refused
 from tests.services.orders.test_delivery_addresses import paid_for, parcel, path_of
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Shop, problem
 
 
 def cups(quantity: int) -> list[dict[str, Any]]:

@@ -10,12 +10,12 @@ from pathlib import Path
 import kvstore
 from services.shared.emails.smtp import SmtpMailer
 from services.tools.seed.prices import INVOICING
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.mail_server import MailServer
-from tests.services.helpers.paid_shop import PaidShop
 from tests.services.orders.emails.test_order_emails import CARD, ordered
 from tests.services.pages.conftest import Pages
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.mail_server import MailServer
+from tests.support.shop.paid_shop import PaidShop
 
 
 async def test_the_confirmation_has_address_seller_terms_and_invoice(store: kvstore.Client, tmp_path: Path) -> None:

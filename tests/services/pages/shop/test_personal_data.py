@@ -20,13 +20,13 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
 from services.users.records import ERASED_ORDERS, User, user_key
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.paid_shop import ADDRESS
-from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS as TYPED_ADDRESS
 from tests.services.test_lost_rights import endpoints
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import ADDRESS
+from tests.support.shop.shop import PASSWORD
 
 __all__ = ["endpoints"]
 MARK = "call-0171"

@@ -9,10 +9,10 @@ import re
 import pytest
 
 from services.shared.emails.writing import SHOP_URL
-from tests.services.helpers.many_products import COOKIE_SKUS, stock_all
-from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
+from tests.support.shop.many_products import COOKIE_SKUS, stock_all
+from tests.support.shop.shop import PASSWORD
 
 
 async def orders_in(pages: Pages) -> list[dict[str, object]]:

@@ -14,10 +14,10 @@ from services.shared.api import audit_api
 from services.shared.auth.tokens import Role
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import PASSWORD
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import PASSWORD
 
 PARCEL = {"carrier": "Post", "tracking": "T-1"}
 

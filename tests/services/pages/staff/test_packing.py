@@ -6,9 +6,9 @@ from services.orders.records.restores import RESTORE_KEY, Lost, Restore
 from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
-from tests.services.helpers.paid_shop import ADDRESS
 from tests.services.orders.test_delivery_addresses import paid_for
 from tests.services.pages.conftest import Pages
+from tests.support.shop.paid_shop import ADDRESS
 
 
 async def test_from_the_packing_list_to_a_corrected_tracking_number(pages: Pages) -> None:

@@ -8,10 +8,10 @@ import pyotp
 import pytest
 
 from services.shared.auth.tokens import Role
-from tests.services.helpers import paid_shop
-from tests.services.helpers.shop import PASSWORD, Shop
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import Visitor
+from tests.support.shop import paid_shop
+from tests.support.shop.shop import PASSWORD, Shop
 
 
 @pytest.fixture(autouse=True)

@@ -12,11 +12,11 @@ from services.shared.auth.tokens import Role
 from services.shared.emails.smtp import SmtpMailer
 from services.tools.audit.run import audit
 from services.users.email_jobs import RESET
-from tests.services.helpers.mail_server import TAKEN, MailServer
-from tests.services.helpers.shop import Shop, problem
 from tests.services.orders.catalogue.import_export.files import imported
 from tests.services.orders.catalogue.test_images import RED, plain, saved
 from tests.services.pages.conftest import Pages
+from tests.support.shop.mail_server import TAKEN, MailServer
+from tests.support.shop.shop import Shop, problem
 
 
 async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) -> None:

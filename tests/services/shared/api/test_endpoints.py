@@ -28,7 +28,7 @@ from services.shared.store.ids import ID_MAX, Id
 from services.shared.store.owners import Service
 from services.users import app as users_app
 from services.users.authentication.signing_keys import SigningKeys
-from tests.services.helpers.shop import problem
+from tests.support.shop.shop import problem
 
 
 class Filter(Query, frozen=True):

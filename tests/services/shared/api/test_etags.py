@@ -10,8 +10,8 @@ from multidict import CIMultiDict
 
 from services.shared.api.etags import IF_MATCH_PATTERN, check_match
 from services.shared.problems import Problem
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Person, Shop, problem
 
 
 def verdict(revision: int, **headers: str | list[str]) -> str:

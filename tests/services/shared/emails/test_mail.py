@@ -19,10 +19,10 @@ from services.shared.emails.smtp import SmtpMailer
 from services.shared.emails.writing import Templates
 from services.shared.serving.serve import CannotServe
 from services.users.email_jobs import EXAMPLES as OF_USERS
-from tests.cluster.harness import until
-from tests.fakes.pki import Pki
-from tests.patience import PATIENCE_S
-from tests.services.helpers.mail_server import PASSWORD, MailServer
+from tests.support.fakes.pki import Pki
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.mail_server import PASSWORD, MailServer
 
 EXAMPLES = OF_ORDERS | OF_USERS
 MAIL = Mail("7/ab", "notice", "ada@bücher.example", "", "订单\r\nBcc: eve@example.com", "你好\n.\nend\n", "<p>你好</p>")

@@ -17,9 +17,9 @@ from services.shared.events import delivery
 from services.shared.events.delivery import Delivery
 from services.shared.events.records import SubscriberKeys, decode_progress
 from services.shared.store.owners import Service
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import Clock, Person, Shop
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.shop import Clock, Person, Shop
 
 Answering = Callable[[web.BaseRequest, dict[str, Any]], Awaitable[web.StreamResponse]]
 

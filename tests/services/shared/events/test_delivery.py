@@ -28,10 +28,10 @@ from services.shared.events.signatures import new_secret
 from services.shared.serving.app import METRICS
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
-from tests.cluster import harness
-from tests.patience import PATIENCE_S, until
-from tests.services.helpers.shop import problem
 from tests.services.shared.events.conftest import Publisher, Receiver
+from tests.support.patience import PATIENCE_S, until
+from tests.support.rig import cluster as harness
+from tests.support.shop.shop import problem
 
 EVENT = Event("1.0", "1", "/orders", "order.placed", "orders/1", "", "1", {"n": 1})
 

@@ -19,10 +19,10 @@ from services.shared.events import api, subscriptions
 from services.shared.events.log import KEPT_S
 from services.shared.http import streams
 from services.shared.problems import Problem
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import PASSWORD, Shop, problem
 from tests.services.shared.events.conftest import Publisher
-from tests.stores import embedded_store
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.shop import PASSWORD, Shop, problem
+from tests.support.stores import embedded_store
 
 
 async def ask(publisher: Publisher, token: str, rest: str = "", **headers: str) -> ClientResponse:

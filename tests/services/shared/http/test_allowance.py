@@ -14,7 +14,7 @@ from services.shared.problems import Problem
 from services.shared.store.audit_log import entries_of
 from services.shared.store.owners import Service
 from services.users.authentication.credentials import read_user, write_user
-from tests.services.helpers.shop import PASSWORD, Shop, problem
+from tests.support.shop.shop import PASSWORD, Shop, problem
 
 HOME, OFFICE = "203.0.113.7", "203.0.113.8"
 

@@ -23,7 +23,7 @@ from services.shared.http.in_flight import STATE, State
 from services.shared.problems import Problem
 from services.shared.store.ids import Timestamp
 from services.shared.store.records import body_of, encode
-from tests.services.helpers.services_page import documents
+from tests.support.shop.services_page import documents
 
 READER = BodyReader(OrderInput)
 

@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from tests.services.helpers.raw_clients import service
+from tests.support.shop.raw_clients import service
 
 HEAD = b"POST /things HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
 NEXT = b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n"

@@ -11,7 +11,7 @@ from aiohttp import web
 import kvstore
 from services.shared.http.connections import BoundedRunner
 from services.shared.serving.serve import CannotServe, Serving, listening
-from tests.fakes.pki import Pki
+from tests.support.fakes.pki import Pki
 
 
 async def scheme(request: web.Request) -> web.Response:

@@ -14,11 +14,11 @@ from aiohttp import web
 from services.shared.http import connections
 from services.shared.http.connections import BoundedRunner, outgoing
 from services.shared.serving.serve import listening
-from tests.cluster.harness import free_ports
-from tests.idle_connections import idle_connections
 from tests.kvstore.system.test_sockets import keeps_alive
-from tests.patience import PATIENCE_S
-from tests.services.helpers.processes import ServiceProcess
+from tests.support.idle_connections import idle_connections
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import free_ports
+from tests.support.shop.processes import ServiceProcess
 
 
 @pytest.mark.parametrize("service", ["orders", "sandbox-psp"])

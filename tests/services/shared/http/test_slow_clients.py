@@ -18,8 +18,8 @@ from services.shared.http.slow_clients import SlowClients
 from services.shared.problems import Problem
 from services.shared.serving import runner
 from services.users.authentication.signing_keys import SigningKeys
-from tests.patience import PATIENCE_S
-from tests.services.helpers.raw_clients import service
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.raw_clients import service
 
 ANNOUNCED: Final = b"POST /things HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 12\r\n\r\n"
 BODY: Final = b'{"name":"a"}'

@@ -20,8 +20,8 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.users.authentication import signing_keys
 from services.users.authentication.signing_keys import OLD_KEPT_S, SIGNS_S, VERIFIES_S, SigningKey, SigningKeys, rotate
-from tests.services.helpers.shop import Shop, problem, signed
-from tests.stores import embedded_store
+from tests.support.shop.shop import Shop, problem, signed
+from tests.support.stores import embedded_store
 
 YEARS_S = 30 * 365 * 24 * 3600
 

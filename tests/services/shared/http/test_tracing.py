@@ -26,8 +26,8 @@ from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
 from services.users.authentication.signing_keys import SigningKeys
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import plain_headers, problem
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.shop import plain_headers, problem
 
 THEIRS = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 MADE = re.compile(r"00-[0-9a-f]{32}-[0-9a-f]{16}-00\Z")

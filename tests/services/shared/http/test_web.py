@@ -28,8 +28,8 @@ from services.shared.store.idempotency import Idempotency
 from services.shared.store.owners import Service
 from services.shared.telemetry.logs import AccessLog
 from services.users.authentication.signing_keys import SigningKeys
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import Shop, problem
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.shop import Shop, problem
 
 TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 

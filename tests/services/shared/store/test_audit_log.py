@@ -25,10 +25,10 @@ from services.shared.store.audit_log import (
 )
 from services.shared.store.owners import Service
 from services.tools.audit.recorded_changes import Present, Trail
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import PASSWORD, Person, Shop, problem
 from tests.services.orders.test_delivery_addresses import erased
 from tests.services.users.test_recovery import no_jobs
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 CUP = {"name": "A cup", "price": 1250, "currency": "EUR"}
 ADDRESS = {"name": "Ada King", "line1": "12 Bell Yard", "postal_code": "WC2A 2JR", "city": "London", "country": "GB"}

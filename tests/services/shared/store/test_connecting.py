@@ -11,7 +11,7 @@ from click.testing import CliRunner
 import kvstore
 from services.__main__ import main
 from services.shared.store.connecting import connect_service
-from tests.fakes.server import FakeCluster
+from tests.support.fakes.server import FakeCluster
 
 
 async def test_a_service_that_starts_again_refuses_another_cluster(

@@ -20,12 +20,12 @@ from services.shared.store.owners import Service
 from services.shared.store.refusals import problem_of
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
-from tests.cluster.harness import until
 from tests.kvstore.client.queue.helpers import count_becomes, count_of, counted, running
-from tests.patience import PATIENCE_S
-from tests.services.helpers.job_runs import decode_job
-from tests.services.helpers.shop import PASSWORD, Shop, problem
-from tests.stores import embedded_store
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.job_runs import decode_job
+from tests.support.shop.shop import PASSWORD, Shop, problem
+from tests.support.stores import embedded_store
 
 QUOTA_BYTES = 2 * 1024 * 1024
 JUNK = b"junk/"

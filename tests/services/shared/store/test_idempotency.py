@@ -23,9 +23,9 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from tests.services.helpers.job_runs import decode_parked, write_of
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.shop.job_runs import decode_parked, write_of
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.shop import Person, Shop, problem
 
 RETRY = "/v1/parked-jobs/payment/1-1/retry"
 RUN = "/v1/waiting-jobs/payment/1-1/run"

@@ -14,8 +14,8 @@ from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import PASSWORD, Shop
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.shop import PASSWORD, Shop
 
 
 async def revoke(store: kvstore.Client, *prefixes: bytes) -> None:

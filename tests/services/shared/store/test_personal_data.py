@@ -39,10 +39,10 @@ from services.users.email_index import find_account
 from services.users.erasure.erased_list import ErasedList
 from services.users.records import erased_key, user_key
 from services.users.service import Settings, UserService
-from tests.cluster.harness import ClusterProcesses, until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.shop import PASSWORD, Shop, compare_erased, problem
 from tests.services.users.test_erasure import HERE, HOME, erase, everything, someone_with_everything
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, until
+from tests.support.shop.shop import PASSWORD, Shop, compare_erased, problem
 
 # Texts that identify the customers of these tests, and of the seed. Each is so long that it does not occur by chance in
 # encrypted data or in the store's own files.

@@ -14,7 +14,7 @@ from services.shared.customer_keys import beside
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
-from tests.patience import PATIENCE_S, until
+from tests.support.patience import PATIENCE_S, until
 
 
 async def test_the_jobs_of_a_service_end_while_its_last_requests_do(store: kvstore.Client) -> None:

@@ -16,12 +16,12 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.shared.work.waiting import run_now
-from tests.cluster.harness import until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.job_runs import decode_job, write_of
-from tests.services.helpers.paid_shop import PaidShop
-from tests.services.helpers.psp import API_KEY
-from tests.services.helpers.shop import Person, Shop, problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.job_runs import decode_job, write_of
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.psp import API_KEY
+from tests.support.shop.shop import Person, Shop, problem
 
 LIST = "/v1/waiting-jobs"
 RUN = "/v1/waiting-jobs/{}/{}/run"

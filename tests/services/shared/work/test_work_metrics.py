@@ -25,10 +25,10 @@ from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics
 from services.shared.work.worker import Handler, Worker
-from tests.cluster.harness import ClusterProcesses, free_ports, until
-from tests.patience import PATIENCE_S
-from tests.services.helpers.processes import WorkerProcess, command
-from tests.services.helpers.shop import problem
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ClusterProcesses, free_ports, until
+from tests.support.shop.processes import WorkerProcess, command
+from tests.support.shop.shop import problem
 
 KINDS = ("kind", "other")
 CODES = ("provider_unknown", "void_refused", "store_refused", "unreadable")

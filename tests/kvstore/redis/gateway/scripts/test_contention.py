@@ -18,8 +18,8 @@ from kvstore.redis.gateway.scripts.contention import Lines, ScriptRun
 from kvstore.redis.gateway.scripts.runs import Outcome, Task
 from kvstore.redis.gateway.scripts.sandbox import Answer, Sandboxes
 from kvstore.redis.storage import table as tables
-from tests.fakes.gateway import Command, OwnGateway, OwnSandbox
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
+from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox
 
 POP = (b"EVAL", b"return redis.call('LPOP', KEYS[1])", b"1", b"jobs")
 POP_UNDECLARED = (b"EVAL", b"return redis.call('LPOP', 'jobs')", b"0")

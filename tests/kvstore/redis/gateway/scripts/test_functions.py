@@ -17,9 +17,9 @@ from kvstore.protocol.errors import OutcomeUnknown, Refused
 from kvstore.redis.gateway.scripts.libraries import Function, Library, packed
 from kvstore.redis.gateway.store import Store
 from kvstore.redis.storage.database import REDIS_ROOT
-from tests.fakes.gateway import Command, OwnGateway
 from tests.kvstore.redis.real import needs_redis, redis_server
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import Command, OwnGateway
+from tests.support.stores import embedded_store
 
 CALL = b"FCALL", b"f", b"0"
 FLUSH = b"FUNCTION", b"FLUSH"

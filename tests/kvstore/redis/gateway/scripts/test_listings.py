@@ -19,12 +19,12 @@ from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.runs import Done
 from kvstore.state.access.keys import NODE
 from kvstore.work import TooMuchWork
-from tests.fakes.gateway import Command, OwnGateway, RedisClient
 from tests.kvstore.redis.gateway.scripts.test_copy import Sandbox, numbers, script
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.test_state import ROOT, block
 from tests.kvstore.state.model import Call
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import Command, OwnGateway, RedisClient
+from tests.support.stores import embedded_store
 
 SCAN_ALL = "local c = '0' repeat c = call('SCAN', c, 'MATCH', 'p*', 'COUNT', 1)[1] until c == '0'"
 

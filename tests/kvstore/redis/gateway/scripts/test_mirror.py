@@ -27,7 +27,7 @@ from tests.kvstore.redis.gateway.test_like_redis import ALL_KEYS, Chance
 from tests.kvstore.redis.test_cuts import FORMS, WORDS, small  # noqa: F401  # a fixture
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call, entry
-from tests.length import length
+from tests.support.length import length
 
 
 class Store(Node):

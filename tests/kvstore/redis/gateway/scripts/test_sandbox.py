@@ -11,11 +11,11 @@ import pytest
 from kvstore.protocol.errors import Unavailable
 from kvstore.redis.gateway.scripts.runs import Done, Failed, More, Part, Question, Run
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes, SandboxProcess
-from tests.fakes.gateway import OwnSandbox
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.gateway.test_gateway import client, gateway
-from tests.patience import PATIENCE_S, until
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnSandbox
+from tests.support.patience import PATIENCE_S, until
+from tests.support.stores import embedded_store
 
 ENDLESS = "string.find(('a'):rep(60), ('a*'):rep(30) .. 'b')"
 

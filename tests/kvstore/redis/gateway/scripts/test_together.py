@@ -15,10 +15,10 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.protocol.model import CommandsResult
 from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.texts import Texts
-from tests.fakes.gateway import OwnGateway
 from tests.kvstore.redis.gateway.test_store import SilentClient
 from tests.kvstore.redis.test_state import ROOT
-from tests.stores import embedded_store
+from tests.support.fakes.gateway import OwnGateway
+from tests.support.stores import embedded_store
 
 
 async def test_a_client_that_waits_gets_what_comes_in_the_same_request(tmp_path: Path) -> None:

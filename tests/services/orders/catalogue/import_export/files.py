@@ -14,7 +14,7 @@ from services.orders.catalogue.import_export.importer import Importer, Report, o
 from services.orders.records.products import PRODUCTS, Product, decode_product
 from services.shared.events.sending import Networks
 from services.shared.store.ids import now_ms
-from tests.services.helpers.programs import as_program
+from tests.support.shop.programs import as_program
 
 SHOPIFY = """\
 Handle,Title,Body (HTML),Vendor,Type,Tags,Published,Option1 Name,Option1 Value,Variant SKU,Variant Grams,Variant Inventory Tracker,Variant Inventory Qty,Variant Price,Variant Compare At Price,Variant Barcode,Image Src,Gift Card,SEO Title

@@ -22,8 +22,8 @@ from services.orders.catalogue.import_export.export import export
 from services.orders.catalogue.import_export.image_sources import file_name
 from services.orders.catalogue.resizing import SIDES
 from services.orders.records.products import Variant, on_hand_key, picture_file_key
-from tests.services.helpers.shop import Shop
 from tests.services.orders.catalogue.import_export.files import SHOPIFY, WOOCOMMERCE, imported, products, said
+from tests.support.shop.shop import Shop
 
 
 def png(colour: str) -> bytes:

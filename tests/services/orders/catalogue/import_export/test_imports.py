@@ -15,10 +15,10 @@ from services.shared.auth.tokens import Role
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
-from tests.services.helpers.job_runs import decode_job, run_of
-from tests.services.helpers.programs import as_program
-from tests.services.helpers.shop import Person, Shop, problem
 from tests.services.orders.catalogue.import_export.files import products
+from tests.support.shop.job_runs import decode_job, run_of
+from tests.support.shop.programs import as_program
+from tests.support.shop.shop import Person, Shop, problem
 
 FILE = "SKU,Name,Regular price,Stock\n" + "".join(f"s{at},P{at},1,5\n" for at in range(5)) + "bad,Bad,=x,5\n"
 

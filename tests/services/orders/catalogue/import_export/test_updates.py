@@ -15,9 +15,9 @@ import pytest
 import kvstore
 from services.orders.catalogue.import_export.importer import Report
 from services.orders.records.products import STOCK
-from tests.services.helpers.shop import Shop, problem
 from tests.services.orders.catalogue.import_export.files import imported, products, said
 from tests.services.orders.catalogue.import_export.test_importer import exported, png
+from tests.support.shop.shop import Shop, problem
 
 SUBSETS = int(os.environ.get("SUBSETS", "20"))
 SHOPIFY = """\

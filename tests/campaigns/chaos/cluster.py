@@ -1,0 +1,227 @@
+"""A cluster of real processes that are connected with each other, and with clients, only through the proxy.
+
+Each node listens on its own ports, but advertises two listeners of the proxy. The harness's own requests (`status`,
+`leader`, `converged`) go directly to a node. So they see what it says even if nobody else can reach it.
+
+`fill_disk` makes a disk full: it limits the size of the files that the process writes (RLIMIT_FSIZE, which needs no
+privileges). So every write to the log, the store or the log file fails as it would on a full disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import shutil
+import signal
+from collections.abc import Mapping
+from pathlib import Path
+from types import TracebackType
+
+from tests.campaigns.chaos.network import Network
+from tests.campaigns.chaos.proxy import Listener
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import COMMAND, ClusterProcesses, Main, NodeProcess, free_ports, until
+
+
+class ProxiedCluster(ClusterProcesses):
+    """See the module's docstring. `endpoints` and `client` go through the proxy."""
+
+    def __init__(
+        self,
+        path: Path,
+        nodes: int = 3,
+        *,
+        seed: int = 0,
+        main: Main = COMMAND,
+        arguments: tuple[str, ...] = (),
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        super().__init__(path, nodes, main=main, arguments=arguments, environment=environment)
+        self.network = Network(seed)
+        self._listeners: dict[str, tuple[int, int]] = {}
+        self._fresh = itertools.count(1)
+        for name in self.nodes:
+            self._plan_listeners(name)
+
+    async def __aenter__(self) -> ProxiedCluster:
+        await self.network.__aenter__()
+        try:
+            for name in self.nodes:
+                await self._open_listeners(name)
+            await super().__aenter__()
+        except BaseException:
+            await self.network.__aexit__(None, None, None)
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await super().__aexit__(kind, error, trace)
+        await self.network.__aexit__(kind, error, trace)
+
+    # --- addresses ----------------------------------------------------------------------------------------------------
+
+    @property
+    def endpoints(self) -> str:
+        return ",".join(self._listener_addresses(name)[1] for name in self.nodes)
+
+    @property
+    def peers(self) -> str:
+        return ",".join(f"{name}={'/'.join(self._listener_addresses(name))}" for name in self._initial)
+
+    def serve_arguments(self, name: str) -> list[str]:
+        return [*super().serve_arguments(name), *self._where(name)]
+
+    def _where(self, name: str) -> list[str]:
+        """Return where a node listens, and the options with the addresses that it advertises. If an option is given
+        twice, the last one counts."""
+        node = self.nodes[name]
+        peer, client = self._listener_addresses(name)
+        return [
+            "--listen", node.peer_address, "--client-listen", node.client_address,
+            "--advertise", peer, "--client-advertise", client, "--with-parent",
+        ]  # fmt: skip
+
+    def _listener_addresses(self, name: str) -> tuple[str, str]:
+        peer, client = self._listeners[name]
+        return f"127.0.0.1:{peer}", f"127.0.0.1:{client}"
+
+    def _plan_listeners(self, name: str) -> None:
+        peer, client = free_ports(2)
+        self._listeners[name] = (peer, client)
+
+    async def _open_listeners(self, name: str) -> None:
+        node = self.nodes[name]
+        peer, client = self._listeners[name]
+        await self.network.open(Listener(name, peer, port_of(node.peer_address), for_peers=True))
+        await self.network.open(Listener(name, client, port_of(node.client_address), for_peers=False))
+
+    # --- joining and leaving ------------------------------------------------------------------------------------------
+
+    async def join_through(self, name: str) -> NodeProcess:
+        """Start a node with `kvstore join`: a new one, or one that returns with an empty directory."""
+        through = self.endpoints
+        if name not in self.nodes:
+            peer_port, client_port = free_ports(2)
+            self.nodes[name] = NodeProcess(name, self.path, peer_port, client_port)
+            self._plan_listeners(name)
+            await self._open_listeners(name)
+        node = self.nodes[name]
+        arguments = [
+            "join", "--name", name, "--data-dir", str(node.data_dir), "--endpoints", through, "--timeout", "10",
+            *self._where(name),
+        ]  # fmt: skip
+        node.run(self._main, arguments, self._environment)
+        return node
+
+    def wipe(self, name: str) -> None:
+        """Delete the directory of a dead node."""
+        node = self.nodes[name]
+        assert not node.running, f"{name} still runs"
+        shutil.rmtree(node.data_dir)
+
+    def forget(self, name: str) -> None:
+        """Forget a node that has left. Its listeners stay, but lead nowhere."""
+        node = self.nodes[name]
+        assert not node.running, f"{name} still runs"
+        node.reap()
+        del self.nodes[name]
+
+    def fresh_name(self) -> str:
+        """Return a name that no node has had."""
+        return f"m{next(self._fresh)}"
+
+    async def is_voter(self, name: str) -> bool:
+        """Return whether the leader of a majority says that this node is a voter."""
+        for node in list(self.nodes.values()):
+            status = await self.status(node.name) if node.running else None
+            if status is not None and status.role == "leader":
+                return any(member.name == name and member.voter for member in status.members)
+        return False
+
+    # --- waiting without blocking the loop ----------------------------------------------------------------------------
+
+    async def ended(self, name: str, within_s: float = PATIENCE_S) -> int:
+        """Wait for a node's process to end. Return its exit code."""
+        node = self.nodes[name]
+
+        async def gone() -> bool:
+            return not node.running
+
+        await until(gone, within_s, f"{name} to end")
+        code = node.reap()
+        assert code is not None
+        return code
+
+    async def terminate(self, name: str, within_s: float = PATIENCE_S) -> int:
+        """Send SIGTERM and wait. Return the exit code."""
+        self.nodes[name].signal(signal.SIGTERM)
+        return await self.ended(name, within_s)
+
+    async def whole(self, within_s: float = PATIENCE_S) -> str:
+        """Wait until every node runs and follows one leader, which reaches all of them and has all as voters.
+        Return the leader's name."""
+        found = ""
+
+        async def is_whole() -> bool:
+            nonlocal found
+            answers = await asyncio.gather(*(self.status(name) for name in self.nodes))
+            looks = [answer for answer in answers if answer is not None]
+            leaders = [look for look in looks if look.role == "leader"]
+            if len(looks) < len(self.nodes) or len(leaders) != 1:
+                return False
+            (leader,) = leaders
+            if {(look.leader, look.term) for look in looks} != {(leader.name, leader.term)}:
+                return False
+            if {member.name for member in leader.members if member.voter} != set(self.nodes):
+                return False
+            found = leader.name
+            # Also wait for nodes whose logs are far behind. They will be needed soon, because the next fault
+            # may take another node.
+            return all(leader.commit_index - look.applied_index < _CAUGHT_UP_ENTRIES for look in looks)
+
+        await until(is_whole, within_s, "all nodes to follow one leader, and to have caught up", poll_s=0.05)
+        return found
+
+    # --- disks --------------------------------------------------------------------------------------------------------
+
+    async def copy_disks(self) -> None:
+        """Copy the directories of all nodes at one moment, as snapshots of virtual machines do."""
+        for name in self.nodes:
+            self.pause(name)
+        for name, node in self.nodes.items():
+            assert node.process is not None, f"{name} does not run"
+            await asyncio.to_thread(os.waitid, os.P_PID, node.process.pid, os.WSTOPPED | os.WNOWAIT)
+            await asyncio.to_thread(shutil.copytree, node.data_dir, self.path / f"{name}.copy")
+        for name in self.nodes:
+            self.resume(name)
+
+    def put_disks_back(self) -> None:
+        """Kill all nodes, and start them on the last copies of their directories."""
+        self.kill_all()
+        for name, node in self.nodes.items():
+            self.wipe(name)
+            (self.path / f"{name}.copy").rename(node.data_dir)
+            self.start(name)
+
+    def disk_bytes(self) -> int:
+        """Return the present size of the nodes' directories."""
+        size_bytes = 0
+        for node in self.nodes.values():
+            for where, _, files in os.walk(node.data_dir):
+                for file in files:
+                    with contextlib.suppress(FileNotFoundError):  # the node has just deleted it
+                        size_bytes += (Path(where) / file).lstat().st_size
+        return size_bytes
+
+
+# An entry holds all requests that arrived while the last one was on its way. This many are much
+# less than a second's work.
+_CAUGHT_UP_ENTRIES = 200
+
+
+def port_of(address: str) -> int:
+    return int(address.rpartition(":")[2])

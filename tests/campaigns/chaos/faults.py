@@ -1,0 +1,536 @@
+"""The faults of a campaign. Each is a class: `begin` causes the fault, and `end` undoes it. `struck_at` is the
+moment of its first effect.
+
+`kind` names the fault, and `note` says which nodes it hit. These depend on who leads and on the fault's own `chance`.
+The schedule decides how long a fault holds.
+
+To add a fault, write its class and put it into `schedule.ROUND`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from random import Random
+from typing import ClassVar
+
+from tests.campaigns.chaos.cluster import ProxiedCluster
+from tests.campaigns.chaos.features.observer import newest_revision
+from tests.campaigns.chaos.features.restores import Restores
+from tests.campaigns.chaos.load import Load
+from tests.campaigns.chaos.proxy import CLIENTS, DROP, HOLD, Rule
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import run_command, until
+
+# A learner of a store of a few megabytes catches up within a second or two, or later on a busy machine.
+JOIN_S = 30.0
+COMMAND_TIMEOUT_S = 20
+
+
+class Fault(ABC):
+    kind: ClassVar[str]
+    within_s: ClassVar[float] = 120.0
+    """If the fault takes longer, something hangs. Joining and rolling restarts need a small part of this."""
+
+    def __init__(
+        self, cluster: ProxiedCluster, load: Load, leader: str, chance: Random, now: Callable[[], float]
+    ) -> None:
+        self.cluster = cluster
+        self.load = load
+        self.network = cluster.network
+        self.leader = leader
+        self.chance = chance
+        self.now = now
+        self.note = ""
+        self.struck_at = 0.0
+        self.may_end: set[str] = set()
+        """Nodes whose processes may end by themselves during this fault. If another process
+        ends, that is a violation."""
+
+    @property
+    def nodes(self) -> list[str]:
+        return sorted(self.cluster.nodes)
+
+    @property
+    def followers(self) -> list[str]:
+        return [name for name in self.nodes if name != self.leader]
+
+    def others(self, than: str) -> list[str]:
+        return [name for name in self.nodes if name != than]
+
+    def strike(self, note: str) -> None:
+        """Record the moment. Call it directly before the first effect."""
+        self.note = note
+        self.struck_at = self.now()
+
+    @abstractmethod
+    async def begin(self) -> None: ...
+
+    @abstractmethod
+    async def end(self) -> None: ...
+
+
+# --- processes --------------------------------------------------------------------------------------------------------
+
+
+class _Kill(Fault):
+    """SIGKILL; the process is started again at the end."""
+
+    def victims(self) -> list[str]:
+        raise NotImplementedError
+
+    async def begin(self) -> None:
+        self.killed = self.victims()
+        self.strike(" ".join(self.killed))
+        for name in self.killed:
+            self.cluster.nodes[name].signal(signal.SIGKILL)
+        for name in self.killed:
+            self.cluster.nodes[name].reap()
+
+    async def end(self) -> None:
+        for name in self.killed:
+            self.cluster.start(name)
+
+
+class KillLeader(_Kill):
+    kind = "kill the leader"
+
+    def victims(self) -> list[str]:
+        return [self.leader]
+
+
+class KillFollower(_Kill):
+    kind = "kill a follower"
+
+    def victims(self) -> list[str]:
+        return [self.chance.choice(self.followers)]
+
+
+class KillMajority(_Kill):
+    kind = "kill the leader and a follower"
+
+    def victims(self) -> list[str]:
+        return [self.leader, self.chance.choice(self.followers)]
+
+
+class KillAll(_Kill):
+    kind = "kill all at once"
+
+    def victims(self) -> list[str]:
+        return self.nodes
+
+
+class _Pause(Fault):
+    """SIGSTOP, and SIGCONT at the end."""
+
+    def victims(self) -> list[str]:
+        raise NotImplementedError
+
+    async def begin(self) -> None:
+        self.paused = self.victims()
+        self.strike(" ".join(self.paused))
+        for name in self.paused:
+            self.cluster.pause(name)
+
+    async def end(self) -> None:
+        for name in self.paused:
+            self.cluster.resume(name)
+
+
+class PauseLeader(_Pause):
+    kind = "pause the leader"
+
+    def victims(self) -> list[str]:
+        return [self.leader]
+
+
+class PauseFollower(_Pause):
+    kind = "pause a follower"
+
+    def victims(self) -> list[str]:
+        return [self.chance.choice(self.followers)]
+
+
+class PauseAll(_Pause):
+    kind = "pause all"
+
+    def victims(self) -> list[str]:
+        return self.nodes
+
+
+class RollingRestart(Fault):
+    """SIGTERM to one node after the other, the leader last. Each is started again, and catches up before the next."""
+
+    kind = "rolling restart"
+
+    async def begin(self) -> None:
+        order = [*self.followers, self.leader]
+        self.strike(" ".join(order))
+        for name in order:
+            self.may_end = {name}
+            await self.cluster.terminate(name)
+            self.cluster.start(name)
+            await self.cluster.whole()
+            self.may_end = set()
+
+    async def end(self) -> None:
+        """Nothing to do: all nodes run again."""
+
+
+class HandOver(Fault):
+    kind = "hand over leadership"
+
+    async def begin(self) -> None:
+        target = self.chance.choice(self.followers)
+        self.strike(f"{self.leader} to {target}")
+        async with self.cluster.client(COMMAND_TIMEOUT_S) as kv:
+            await kv.transfer_leader(target)
+
+    async def end(self) -> None:
+        """Nothing to do: a hand-over stays."""
+
+
+# --- network ----------------------------------------------------------------------------------------------------------
+
+
+class _NetworkFault(Fault):
+    async def end(self) -> None:
+        await self.network.heal()
+
+
+class _Isolate(_NetworkFault):
+    """Cut one node off from the others, in both directions. Clients still reach all nodes."""
+
+    rule: ClassVar[Rule]
+
+    def victim(self) -> str:
+        return self.leader
+
+    async def begin(self) -> None:
+        victim = self.victim()
+        self.strike(victim)
+        await self.network.cut(self.rule, [victim], self.others(victim))
+
+
+class IsolateLeader(_Isolate):
+    kind = "isolate the leader"
+    rule = HOLD
+
+
+class IsolateLeaderLossy(_Isolate):
+    kind = "isolate the leader, connections die"
+    rule = DROP
+
+
+class IsolateFollower(_Isolate):
+    kind = "isolate a follower"
+    rule = HOLD
+
+    def victim(self) -> str:
+        return self.chance.choice(self.followers)
+
+
+class IsolateAll(_NetworkFault):
+    kind = "no node reaches another"
+
+    async def begin(self) -> None:
+        self.strike("all")
+        await self.network.cut(self.chance.choice((HOLD, DROP)), self.nodes, self.nodes)
+
+
+class LeaderUnheard(_NetworkFault):
+    kind = "one-way: the leader is not heard"
+
+    async def begin(self) -> None:
+        self.strike(self.leader)
+        await self.network.cut_one_way(HOLD, [self.leader], self.followers)
+
+
+class LeaderHearsNothing(_NetworkFault):
+    kind = "one-way: the leader hears nothing"
+
+    async def begin(self) -> None:
+        self.strike(self.leader)
+        await self.network.cut_one_way(HOLD, self.followers, [self.leader])
+
+
+class FollowerOneWay(_NetworkFault):
+    kind = "one-way: a follower is not heard, or hears nothing"
+
+    async def begin(self) -> None:
+        victim, others = self.chance.choice(self.followers), self.others
+        if self.chance.random() < 0.5:
+            self.strike(f"{victim} is not heard")
+            await self.network.cut_one_way(HOLD, [victim], others(victim))
+        else:
+            self.strike(f"{victim} hears nothing")
+            await self.network.cut_one_way(HOLD, others(victim), [victim])
+
+
+class HalfOpen(_NetworkFault):
+    """The leader's connections stay open, but carry nothing any more. New connections work."""
+
+    kind = "half-open connections of the leader"
+
+    async def begin(self) -> None:
+        self.strike(self.leader)
+        await self.network.deafen([self.leader], self.followers)
+
+
+class PartBridge(_NetworkFault):
+    """The leader and one follower cannot reach each other. The other follower reaches both."""
+
+    kind = "leader and a follower parted, the third sees both"
+
+    async def begin(self) -> None:
+        victim = self.chance.choice(self.followers)
+        self.strike(f"{self.leader} | {victim}")
+        await self.network.cut(HOLD, [self.leader], [victim])
+
+
+class Delay(_NetworkFault):
+    kind = "delay on all links"
+
+    async def begin(self) -> None:
+        delay_s = self.chance.uniform(0.01, 0.06)
+        self.strike(f"{1000 * delay_s:.0f} ms ± half")
+        await self.network.cut(Rule(delay_s=delay_s, jitter_s=delay_s / 2), self.nodes, self.nodes)
+
+
+class SlowLeader(_NetworkFault):
+    kind = "slow links from the leader"
+
+    async def begin(self) -> None:
+        bytes_per_s = self.chance.uniform(50_000, 300_000)
+        self.strike(f"{bytes_per_s / 1000:.0f} kB/s")
+        await self.network.cut_one_way(Rule(bytes_per_s=bytes_per_s, delay_s=0.005), [self.leader], self.followers)
+
+
+class _Repeated(_NetworkFault):
+    """Something that is repeated while the fault holds."""
+
+    async def begin(self) -> None:
+        self._over = asyncio.Event()
+        self.strike(self.leader)
+        self._task = asyncio.create_task(self._go_on())
+
+    async def _go_on(self) -> None:
+        while not self._over.is_set():
+            await self.again()
+
+    async def again(self) -> None:
+        raise NotImplementedError
+
+    async def end(self) -> None:
+        self._over.set()
+        await self._task
+        await super().end()
+
+
+class Flapping(_Repeated):
+    kind = "flapping link between leader and a follower"
+
+    async def again(self) -> None:
+        victim = self.followers[0]
+        await self.network.cut(self.chance.choice((HOLD, DROP)), [self.leader], [victim])
+        await asyncio.sleep(self.chance.uniform(0.05, 0.6))
+        await self.network.mend([self.leader], [victim])
+        await asyncio.sleep(self.chance.uniform(0.05, 0.4))
+
+
+class ResetClients(_Repeated):
+    kind = "connections of clients reset, again and again"
+
+    async def again(self) -> None:
+        await self.network.reset([CLIENTS], self.nodes)
+        await asyncio.sleep(self.chance.uniform(0.05, 0.4))
+
+
+class LeaderOutOfClientsReach(_NetworkFault):
+    """The other nodes reach the leader, so it goes on leading, but no client can reach it."""
+
+    kind = "no client reaches the leader"
+
+    async def begin(self) -> None:
+        self.strike(self.leader)
+        await self.network.cut(HOLD, [CLIENTS], [self.leader])
+
+
+# --- disks ------------------------------------------------------------------------------------------------------------
+
+
+class _FullDisk(Fault):
+    """No file of the node can grow. At the end there is space again, and the node comes back by itself."""
+
+    def victim(self) -> str:
+        raise NotImplementedError
+
+    async def begin(self) -> None:
+        self.full = self.victim()
+        self.strike(self.full)
+        self.cluster.fill_disk(self.full)
+
+    async def end(self) -> None:
+        self.cluster.free_disk(self.full)
+
+
+class LeaderDiskFull(_FullDisk):
+    kind = "the leader's disk is full"
+
+    def victim(self) -> str:
+        return self.leader
+
+
+class FollowerDiskFull(_FullDisk):
+    kind = "a follower's disk is full"
+
+    def victim(self) -> str:
+        return self.chance.choice(self.followers)
+
+
+# --- members ----------------------------------------------------------------------------------------------------------
+
+
+class _Membership(Fault):
+    async def command(self, *arguments: str) -> None:
+        code, _, err = await run_command(
+            *arguments, "--endpoints", self.cluster.endpoints, "--timeout", str(COMMAND_TIMEOUT_S)
+        )
+        assert code == 0, f"kvstore {' '.join(arguments)}: {err}"
+
+    async def end(self) -> None:
+        """Nothing to do: the new membership stays."""
+
+
+class JoinAndLeave(_Membership):
+    """A new node joins. Then one of the old ones leaves, perhaps the leader."""
+
+    kind = "a node joins, another leaves"
+
+    async def begin(self) -> None:
+        joins, leaves = self.cluster.fresh_name(), self.chance.choice(self.nodes)
+        self.strike(f"{joins} joins, {leaves} leaves")
+        await self.cluster.join_through(joins)
+        await self.cluster.whole(JOIN_S)
+        self.may_end = {leaves}
+        await self.command("leave", leaves)
+        assert await self.cluster.ended(leaves) == 0, f"{leaves} did not end cleanly after it left"
+        self.cluster.forget(leaves)
+        self.may_end = set()
+
+
+class Replace(_Membership):
+    """A node dies and its directory is lost. `member remove` removes it, and then a new one joins under the
+    old name or a new one."""
+
+    kind = "a dead node is replaced"
+
+    async def begin(self) -> None:
+        dies = self.chance.choice(self.nodes)
+        keeps_name = self.chance.random() < 0.5
+        joins = dies if keeps_name else self.cluster.fresh_name()
+        self.strike(f"{dies} dies, {joins} joins")
+        self.cluster.kill(dies)
+        await self.command("member", "remove", dies)
+        if keeps_name:
+            self.cluster.wipe(dies)
+        else:
+            self.cluster.forget(dies)
+        await self.cluster.join_through(joins)
+        await self.cluster.whole(JOIN_S)
+
+
+# --- disasters --------------------------------------------------------------------------------------------------------
+
+
+class Disaster(Fault):
+    """A fault that the backup is for. It ends with a restore of the newest state."""
+
+    within_s = 600.0  # it may wait for the checks of a whole era, and for several restores
+
+    @property
+    def restores(self) -> Restores:
+        return next(feature for feature in self.load.features if isinstance(feature, Restores))
+
+
+class KillAllAndBackup(Disaster):
+    """Measures how many seconds of acknowledged writes the backup lacks."""
+
+    kind = "kill all at once, also the backup"
+
+    async def begin(self) -> None:
+        await self.restores.steering.acquire()
+        await self.restores.caught_up()
+        await asyncio.sleep(self.chance.uniform(2.5, 4.0))  # longer than the loss that is allowed
+        self.strike("all")
+        self._lost_at = time.time()
+        self.restores.follower.kill()
+        self.cluster.kill_all()
+
+    async def end(self) -> None:
+        for name in self.nodes:
+            self.cluster.start(name)
+        await self.restores.restore_after_a_loss(self._lost_at)
+        self.restores.follow()
+        self.restores.steering.release()
+
+
+class _PutBack(Disaster):
+    """All nodes return to an earlier copy of their directories. Then writes go on past the old revision.
+
+    A paused `kvstore watch` sleeps through all that. When it wakes up, it must end with an error.
+    """
+
+    def stop_the_backup(self) -> None:
+        raise NotImplementedError
+
+    async def begin(self) -> None:
+        await self.restores.caught_up()
+        self.strike("all")
+        await self.cluster.copy_disks()
+
+    async def end(self) -> None:
+        restores = self.restores
+        watcher = await restores.paused_watcher()
+        await self.load.stop()
+        await self.load.finish()
+        async with restores.steering:
+            self.stop_the_backup()
+            async with self.cluster.client() as kv:
+                old = await newest_revision(kv) + _LAST_REVISIONS
+            self.cluster.put_disks_back()
+            await self.cluster.whole()
+            await self.load.start()
+
+            async def is_past() -> bool:
+                return await newest_revision(restores.kv) > old
+
+            await until(is_past, PATIENCE_S, f"the cluster is past revision {old}")
+            restores.follow()
+        await restores.restore_the_newest_state()
+        await restores.check_who_is_told(watcher)
+
+
+# Without a load, a few leases may still expire before the nodes are killed.
+_LAST_REVISIONS = 100
+
+
+class PutBackUnseen(_PutBack):
+    kind = "disks put back while the backup is stopped"
+
+    def stop_the_backup(self) -> None:
+        follower = self.restores.follower
+        if self.chance.random() < 0.5:
+            follower.kill()
+        else:
+            follower.signal(signal.SIGSTOP)
+
+
+class PutBackFollowed(_PutBack):
+    kind = "disks put back while the backup runs"
+
+    def stop_the_backup(self) -> None:
+        """Nothing to do: it sees the lower revision."""

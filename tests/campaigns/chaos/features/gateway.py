@@ -1,0 +1,74 @@
+"""A Redis gateway as a process. Its clients run the raffles of `tests/support/workloads`, and leave keys that expire."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from typing import Any, Self, cast
+
+import hiredis
+
+from tests.campaigns.chaos.features.base import Feature
+from tests.support.checkers.history import History
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import free_ports
+from tests.support.workloads.base import all_ended
+from tests.support.workloads.raffle import RaffleWorkload
+from tests.support.workloads.redis_calls import Gateways, failure_in
+
+
+class Gateway(Feature):
+    events = ("kill the gateway",)
+    pause_s = 20.0
+
+    async def start(self) -> None:
+        (self._port,) = free_ports(1)
+        self._process = self.program("gateway")
+        await self.kill_the_gateway()
+        prefix = b"raffle/%d/" % len(self.programs)
+        self._raffles = RaffleWorkload(History(time.monotonic), cast(Gateways, self), prefix=prefix)
+        await self._raffles.set_up(self.kv)
+
+    async def kill_the_gateway(self) -> None:
+        self._process.kill()
+        self._process.start("redis", "--listen", f"127.0.0.1:{self._port}")
+
+    async def step(self) -> None:
+        await all_ended(self._raffles.step(self.kv, worker, self.chance) for worker in range(2))
+        key = b"list/%d" % self.chance.randrange(100)
+        failure_in(await self.run((b"RPUSH", key, b"x"), (b"PEXPIRE", key, b"2000")))
+
+    async def finish(self) -> None:
+        await self._raffles.finish(self.kv)
+        self._raffles.check()
+        self.site.happened["Redis operations checked"] += len(self._raffles.history.entries)
+        await self.close()
+
+    # --- for the workload, this object is the gateways, the gateway and the connection --------------------------------
+
+    def of(self, kv: object) -> Self:
+        return self
+
+    @contextmanager
+    def connected(self) -> Iterator[Self]:
+        yield self
+
+    async def run(self, *commands: tuple[bytes, ...]) -> list[Any]:
+        """Send the commands on a new connection, and return their replies. If it breaks, their outcome is unknown."""
+        async with asyncio.timeout(PATIENCE_S):
+            while True:
+                try:
+                    reader, writer = await asyncio.open_connection("127.0.0.1", self._port)
+                    break
+                except ConnectionError:  # the gateway is starting
+                    await asyncio.sleep(0.05)
+            parser, replies = hiredis.Reader(), []
+            with closing(writer), suppress(ConnectionError):
+                writer.write(b"".join(map(hiredis.pack_command, commands)))
+                while len(replies) < len(commands) and (data := await reader.read(65536)):
+                    parser.feed(data)
+                    while (reply := parser.gets()) is not False:
+                        replies.append(reply)
+        return replies + [hiredis.ReplyError("ERR outcome unknown")] * (len(commands) - len(replies))

@@ -1,0 +1,165 @@
+"""Changes access keys, revokes certificates, and says which rights a restored store must have and must not have.
+
+All rights together are a set of **grants**, such as `("key-7", "read", b"a/")`. No name, prefix or secret is used
+twice, so a grant that was taken away never returns, unless the disks are put back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+import kvstore
+from kvstore import Client, Refused
+from kvstore.protocol.model import ANYBODY, AccessKey
+from tests.campaigns.chaos.features.base import Feature, Site
+from tests.campaigns.chaos.features.observer import newest_revision
+from tests.campaigns.runner import Violation, checking
+from tests.support.patience import PATIENCE_S
+
+SECRET = "the-secret-of-each-lasting-key-of-a-campaign"
+_CERTIFICATES = [f"laptop-{number}" for number in range(200)]  # more than a campaign of 20 minutes revokes
+_HELD = b"held/"
+_DAY_S = 24 * 3600  # longer than a campaign
+
+Grants = frozenset[tuple[str, str, bytes]]
+
+
+class Change(NamedTuple):
+    """The `grants` after a change of the key or certificate `name`, and those that it has `taken`. The times are
+    seconds since 1970. The store had `revision` at some moment after the change."""
+
+    name: str
+    era: int
+    revision: int
+    began: float
+    ended: float
+    grants: Grants
+    taken: Grants
+
+
+class Known(NamedTuple):
+    """Times for one restore. Its moment had `passed`, and the follower had `polled` after it. Before the restore, it
+    had `saved` all earlier changes."""
+
+    passed: float
+    polled: float
+    saved: float
+
+
+async def grants_of(kv: Client) -> Grants:
+    revoked = await kv.certificates_revoked()
+    grants = {(name, "certificate", b"") for name in _CERTIFICATES if name not in revoked}
+    for key in await kv.access_list():
+        grants.add((key.name, "admin" if key.admin else "key", b""))
+        grants.update((key.name, right, prefix) for right in ("read", "write") for prefix in getattr(key, right))
+        grants.update((key.name, "secret", secret.sha256) for secret in key.secrets)
+    return frozenset(grants)
+
+
+def check_grants(found: Grants, changes: list[Change], era: int, revision: int, known: Known) -> None:
+    """Raise `Violation` unless a restore of this era and revision may have the grants `found`."""
+    changes = [change for change in changes if change.era >= era]
+    if back := found & frozenset().union(*(change.taken for change in changes if change.ended < known.saved)):
+        raise Violation("a restore has no right that was taken away later", str(sorted(back)))
+    seen = frozenset().union(
+        *(change.grants for change in changes if change.era == era and change.began < known.passed)
+    )
+    if later := [grant for grant in found - seen if grant[1] != "secret"]:
+        raise Violation("a restore has no right that was given later", str(sorted(later)))
+    last = max((at for at, change in enumerate(changes) if change.era == era and change.revision < revision), default=0)
+    # If a key has changed between the moment and the next poll, the follower may never have seen it as it was.
+    unseen = {change.name for change in changes[last:] if change.began < known.polled}
+    lasting = frozenset.intersection(*(change.grants for change in changes[last:]))
+    if lost := [grant for grant in lasting - found if grant[0] not in unseen]:
+        raise Violation("a restore has each right that was never taken away", str(sorted(lost)))
+
+
+class Rights(Feature):
+    events = ("add a key", "narrow a key", "widen a key", "change a secret", "remove a key", "revoke a certificate",
+              "grant a lease")  # fmt: skip
+    pause_s = 1.0
+
+    def __init__(self, site: Site) -> None:
+        super().__init__(site)
+        self.changes: list[Change] = []
+        self.changing = asyncio.Lock()
+        self._numbers = itertools.count(1)
+        self._era = -1
+
+    async def start(self) -> None:
+        self._era += 1
+        if not self._era:
+            await self.kv.access_add(ANYBODY, admin=True)
+            await self.kv.access_add("backup", read=[b""], secret=SECRET)
+            for name in ("holder", "stranger"):
+                await self.kv.access_add(name, read=[_HELD], write=[_HELD], secret=SECRET)
+            await self.grant_a_lease()
+        for _ in range(3):
+            await self.add_a_key()
+
+    async def _change(self, call: Callable[..., Awaitable[object]], name: str, *more: object, **named: object) -> None:
+        async with self.changing:
+            before, began = await grants_of(self.kv), time.time()
+            await call(name, *more, **named)
+            grants, revision = await grants_of(self.kv), await newest_revision(self.kv)
+            self.changes.append(Change(name, self._era, revision, began, time.time(), grants, before - grants))
+
+    async def _some_key(self) -> AccessKey:
+        while not (keys := [key for key in await self.kv.access_list() if key.name.startswith("key-")]):
+            await self.add_a_key()
+        return self.chance.choice(keys)
+
+    async def add_a_key(self) -> None:
+        prefixes = [b"%d/" % next(self._numbers) for _ in range(4)]
+        await self._change(self.kv.access_add, f"key-{next(self._numbers)}", read=prefixes, write=prefixes)
+
+    async def narrow_a_key(self) -> bool:
+        key = await self._some_key()
+        await self._change(self.kv.access_change, key.name, read=key.read[1:], write=key.write[2:])
+        return bool(key.read)
+
+    async def widen_a_key(self) -> None:
+        key = await self._some_key()
+        await self._change(self.kv.access_change, key.name, read=[*key.read, b"%d/" % next(self._numbers)])
+
+    async def change_a_secret(self) -> None:
+        key = await self._some_key()
+        if len(key.secrets) == 1:  # disks that were put back may have a key between these two changes
+            await self._change(self.kv.access_rotate, key.name, overlap_s=_DAY_S)
+        await self._change(self.kv.access_end_secret, key.name, key.secrets[0].number)
+
+    async def remove_a_key(self) -> None:
+        await self._change(self.kv.access_remove, (await self._some_key()).name)
+
+    async def revoke_a_certificate(self) -> None:
+        await self._change(self.kv.certificates_revoke, self.chance.choice(_CERTIFICATES), int(time.time()))
+
+    async def grant_a_lease(self) -> None:
+        async with _connect("holder", self.site.endpoints()) as holder:
+            lease = (await holder.grant_lease(_DAY_S)).lease
+            await holder.put(_HELD + b"%d" % (next(self._numbers) % 3), b"", lease=lease)
+
+
+async def check_leases(address: str) -> int:
+    """Check that a narrow key can renew and revoke its leases in a restored store, and that no other key can. Return
+    how many it has. Raises `Violation`."""
+    async with _connect("holder", address) as holder, _connect("stranger", address) as stranger:
+        records = (await holder.range(prefix=_HELD)).records
+        for record in records:
+            with suppress(Refused):
+                await stranger.keep_lease(record.lease)
+                raise Violation("a restored lease belongs to its key", f"another key has renewed that of {record}")
+            with checking("a restored lease belongs to its key"):
+                await holder.keep_lease(record.lease)
+                await holder.revoke_lease(record.lease)
+                assert await holder.get(record.key) is None, f"{record} outlives its lease"
+    return len(records)
+
+
+def _connect(name: str, endpoints: str) -> Client:
+    return kvstore.connect(f"kvstore://{name}:{SECRET}@{endpoints}", timeout_s=PATIENCE_S)

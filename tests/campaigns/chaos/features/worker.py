@@ -1,0 +1,119 @@
+"""The jobs of the campaign, and a worker's process: `python -m tests.campaigns.chaos.features.worker STYLE`.
+
+No effect is idempotent. A job adds 1 to a counter of its own, and its amount to an account that it has read before.
+
+The process prints a line when a long job begins or ends, and when its lease is renewed: `note WHAT NUMBER TIME`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Final
+
+import kvstore
+from kvstore.protocol.model import LeaseResult
+
+STYLES: Final = ("asyncio", "blocking")
+ACCOUNTS: Final = 251  # few enough that jobs have conflicts
+NAME: Final = "payments"
+SETTINGS: Final[dict[str, Any]] = {"pause_min_s": 0.05, "pause_max_s": 1.0, "attempts_max": 1000}  # no job is guilty
+LEASE_S: Final = 3.0  # it outlasts an election, but not a long fault
+STOP_S: Final = 100.0  # enough for a long job that is repeated after conflicts, during faults
+
+
+@dataclass(frozen=True)
+class Payment:
+    """The job with this number. Of each hundred, one is delayed, and one fails at its first attempt."""
+
+    number: int
+    lasts_s: float = 0.0
+
+    @property
+    def account(self) -> tuple[str, int]:
+        return "accounts", self.number % ACCOUNTS
+
+    @property
+    def cents(self) -> int:
+        return self.number + 1
+
+    @property
+    def delay_s(self) -> float:
+        return 0.5 if self.number % 100 == 1 else 0.0
+
+
+def note(what: str, number: int, at: float = 0.0) -> None:
+    os.write(1, f"note {what} {number} {at or time.time()}\n".encode())
+
+
+@contextmanager
+def running(job: kvstore.TypedJob[Payment]) -> Iterator[None]:
+    note("begun", job.value.number)
+    try:
+        yield
+    except BaseException:
+        note("cancelled", job.value.number)
+        raise
+    note("ended", job.value.number)
+
+
+def pay(
+    txn: kvstore.Transaction | kvstore.SyncTransaction, job: kvstore.TypedJob[Payment], account: kvstore.Record | None
+) -> None:
+    payment = job.value
+    txn.put(payment.account, str((int(account.text) if account else 0) + payment.cents))
+    txn.add(("effects", payment.number), 1)
+    if payment.number % 100 == 2 and not job.attempt:
+        raise kvstore.Again("first_attempt")  # after the writes: they must not count
+
+
+async def pay_with_asyncio(txn: kvstore.Transaction, job: kvstore.TypedJob[Payment]) -> None:
+    if job.value.lasts_s:
+        with running(job):
+            await asyncio.sleep(job.value.lasts_s)
+    pay(txn, job, await txn.get(job.value.account))
+
+
+def pay_blocking(txn: kvstore.SyncTransaction, job: kvstore.TypedJob[Payment]) -> None:
+    if job.value.lasts_s:
+        with running(job):
+            time.sleep(job.value.lasts_s)
+    pay(txn, job, txn.get(job.value.account))
+
+
+async def work_with_asyncio() -> None:
+    async with kvstore.connect() as kv:
+        await kv.queue(NAME, Payment, **SETTINGS).work(pay_with_asyncio, lease_s=LEASE_S, stop_s=STOP_S)
+
+
+def end_with_the_parent() -> None:
+    os.read(0, 1)
+    os._exit(0)
+
+
+def main(style: str) -> None:
+    keep_lease = kvstore.Client.keep_lease
+
+    async def keep_and_note(kv: kvstore.Client, lease: int, **options: Any) -> LeaseResult:
+        sent = time.time()
+        kept = await keep_lease(kv, lease, **options)
+        note("renewed", lease, sent)
+        return kept
+
+    kvstore.Client.keep_lease = keep_and_note  # type: ignore[assignment, method-assign]
+    threading.Thread(target=end_with_the_parent, daemon=True).start()
+    if style == "asyncio":
+        asyncio.run(work_with_asyncio())
+    else:
+        with kvstore.connect_sync() as kv:
+            kv.queue(NAME, Payment, **SETTINGS).work(pay_blocking, lease_s=LEASE_S, stop_s=STOP_S)
+
+
+if __name__ == "__main__":
+    main(sys.argv[1])

@@ -1,0 +1,350 @@
+"""The clients of a campaign: workers that run workloads, and the prober that measures unavailability.
+
+One workload, the ledger, lasts for the whole campaign: at the end, every acknowledged write must be there. The others
+(tests/support/workloads) come in epochs of half a minute. Each epoch has its own keys, and its histories are checked when it is
+over. So a violation is found soon, and memory stays bounded. A worker changes to the next epoch between two steps. An
+epoch is over when the last worker has left it.
+
+Workers pause a little between two steps, so that the machine is busy, but not overloaded. On an overloaded machine, all
+figures would measure its scheduler.
+
+The features (`features/`) run beside them. Before the disks are put back, the load stops and checks everything. After
+that it starts again with a new ledger and a new epoch, because history was lost on purpose.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import inspect
+import itertools
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from pathlib import Path
+from random import Random
+from typing import Any, cast
+
+import kvstore
+from kvstore import Client, Delete, OutcomeUnknown, Refused, Unavailable
+from tests.campaigns.chaos.backups import EVERY_S as BACKUP_EVERY_S
+from tests.campaigns.chaos.backups import Backups
+from tests.campaigns.chaos.features.base import Feature
+from tests.campaigns.chaos.meter import Meter
+from tests.campaigns.runner import checking, together
+from tests.cluster.histories import Ledger, everything, write
+from tests.support.checkers.history import History
+from tests.support.patience import PATIENCE_S
+from tests.support.workloads import all_workloads
+
+# Longer than any outage here, so that nearly every request is repeated until it is answered. A session lives 60 s.
+TIMEOUT_S = 20.0
+# The prober's calls end only after this. Then it tries again, like a user who reloads a page.
+PROBE_TIMEOUT_S = 2.0
+PROBE_EVERY_S = 0.01
+PROBE_KEY = b"probe"
+# Long enough for several faults, short enough to be checked within a fraction of a second.
+EPOCH_S = 30.0
+# Workers of each kind of workload in an epoch, and workers of the ledger.
+WORKERS = 2
+LEDGER_WORKERS = 4
+CLIENTS = 4
+LAG_LOOK_S = 0.01
+FEATURE_STEP_S = 0.1
+
+
+class LedgerWorkload:
+    """Keys that one worker writes, and counters that many workers change (tests/cluster/histories.py). No acknowledged
+    write may be lost, none may take effect twice, and no transaction in part."""
+
+    name = "ledger"
+    _PREFIXES = (b"put/", b"sums/", b"receipt/", b"receipts/")
+
+    def __init__(self) -> None:
+        self._ledger = Ledger()
+        self._numbers: Counter[int] = Counter()
+        self._wrong = ["the store was not read at the end"]
+
+    async def set_up(self, kv: Client) -> None:
+        """Delete the records of an earlier ledger, in parts that fit into a request."""
+        for prefix in self._PREFIXES:
+            while records := (await kv.range(prefix=prefix, limit=1000, keys_only=True)).records:
+                await kv.txn(success=[Delete(record.key) for record in records])
+
+    async def step(self, kv: Client, worker: int, chance: Random) -> None:
+        self._numbers[worker] += 1
+        await write(kv, self._ledger, b"w%d" % worker, self._numbers[worker], chance)
+
+    async def finish(self, kv: Client) -> None:
+        floor = self._ledger.floor()
+        found = await everything(kv)
+        self._wrong = self._ledger.judge({k: v for k, v in found.items() if k.startswith(self._PREFIXES)}, floor)
+
+    def check(self) -> None:
+        assert not self._wrong, f"{len(self._wrong)} contradictions:\n" + "\n".join(self._wrong[:20])
+
+
+class Metered:
+    """A client whose calls are timed. Everything else goes to the client itself."""
+
+    def __init__(self, kv: Client, meter: Meter, now: Callable[[], float]) -> None:
+        self._kv = kv
+        self._meter = meter
+        self._now = now
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._kv, name)
+        return self._timed(method) if inspect.iscoroutinefunction(method) else method
+
+    def _timed(self, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        async def call(*args: Any, **kwargs: Any) -> Any:
+            began_at = self._now()
+            try:
+                result = await method(*args, **kwargs)
+            except OutcomeUnknown:
+                self._meter.unknown += 1
+                raise
+            except Unavailable:
+                self._meter.unavailable += 1
+                raise
+            except Refused:
+                self._meter.refused += 1
+                raise
+            self._meter.operation(began_at, self._now())
+            return result
+
+        return call
+
+
+class _Epoch:
+    """The workloads of one epoch (half a minute)."""
+
+    def __init__(self, number: int, now: Callable[[], float], chance: Random, steps: int) -> None:
+        self._history = History(now)
+        prefix = b"epoch/%d/" % number
+        self.workloads = all_workloads(self._history, chance, steps, timeout_s=TIMEOUT_S, prefix=prefix, backups=False)
+        if not steps:
+            self.workloads = []
+        self.inside = 0
+        self.is_over = False
+        self.idle = asyncio.Event()
+
+    def leave(self) -> None:
+        self.inside -= 1
+        self.look()
+
+    def forget(self) -> None:
+        """Break the references between entries and histories. Otherwise the garbage collector would stop the prober
+        for a long time one day."""
+        for history in (self._history, *(workload.history for workload in self.workloads)):
+            history.entries.clear()
+
+    def look(self) -> None:
+        if self.is_over and not self.inside:
+            self.idle.set()
+
+
+class Load:
+    """Call `start`, let it run, then `stop` and `finish`. After that, `start` may begin another era. `failure` is
+    set as soon as a worker gets an unexpected error, or a history is contradictory."""
+
+    def __init__(
+        self,
+        endpoints: Callable[[], str],
+        meter: Meter,
+        now: Callable[[], float],
+        *,
+        seed: int,
+        pause_s: float,
+        workers: int = WORKERS,
+        epoch_s: float = EPOCH_S,
+        backups: Path | None = None,
+        features: Mapping[Feature, Iterator[str]],
+    ) -> None:
+        """`endpoints`: returns the present ones, because members come and go. `backups`: a directory for backups,
+        or None for no backups. `features`: each with its events, in their order."""
+        self._endpoints = endpoints
+        self._meter = meter
+        self._now = now
+        self._seed = seed
+        self._pause_s = pause_s
+        self._workers = workers
+        self._epoch_s = epoch_s
+        self.features = features
+        self._epochs = itertools.count(1)
+        self._backups = Backups(backups, endpoints) if backups is not None else None
+        self._clients: list[Client] = []
+        self._tasks: list[asyncio.Task[None]] = []
+        self._judging: set[asyncio.Task[None]] = set()
+        self._over = asyncio.Event()
+        self.failure: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.judged: Counter[str] = Counter()
+        """Workload -> the number of its histories that were checked and are valid."""
+        self.longest_lag_s = 0.0
+        """The longest time for which this process was kept from running. Measured gaps cannot
+        be more exact than this."""
+
+    async def start(self) -> None:
+        """Start `workers` workers for each workload, those of the ledger, and the prober with its own client."""
+        self._over.clear()
+        self._ledger, self._epoch = LedgerWorkload(), self._new_epoch()
+        for feature in self.features:
+            feature.kv = self._connect(PATIENCE_S)
+            await feature.start()
+            self._run(self._step(feature))
+        for feature in self.features:
+            self._run(self._cause_events(feature))
+        clients = [self._connect(TIMEOUT_S) for _ in range(CLIENTS)]
+        metered = [cast(Client, Metered(kv, self._meter, self._now)) for kv in clients]
+        for workload in (self._ledger, *self._epoch.workloads):
+            await workload.set_up(clients[0])
+        for worker in range(LEDGER_WORKERS):
+            self._run(self._keep_ledger(metered[worker % CLIENTS], worker))
+        for worker in range(self._workers * len(self._epoch.workloads)):
+            self._run(self._work(metered[worker % CLIENTS], worker))
+        self._run(self._turn_epochs(clients[0]))
+        if self._backups is not None:
+            self._run(self._back_up(self._backups, clients[0]))
+        self._run(self._probe(self._connect(PROBE_TIMEOUT_S)))
+        self._run(self._watch_lag())
+        gc.collect()
+        gc.freeze()  # modules and other lasting objects: the collector need not look at them again
+
+    async def stop(self) -> None:
+        """Wait until every worker has ended its step."""
+        self._over.set()
+        await asyncio.gather(*self._tasks)
+
+    async def finish(self) -> None:
+        """Do the last reads with a new client, and check the last histories. Raises
+        `Inconsistent` or AssertionError."""
+        async with kvstore.connect(self._endpoints(), timeout_s=TIMEOUT_S) as kv:
+            await asyncio.gather(*self._judging)
+            await together(self._judge(self._epoch, kv), *(feature.finish() for feature in self.features))
+            await self._ledger.finish(kv)
+            self._ledger.check()
+            self.judged[self._ledger.name] += 1
+            if self._backups is not None:
+                await self._backups.take_last(kv)
+                self.judged["backups"] = self._backups.taken
+        while self._clients:
+            await self._clients.pop().close()
+
+    async def close(self) -> None:
+        self._over.set()
+        tasks = [*self._tasks, *self._judging]
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+        for feature in self.features:
+            await feature.close()
+        for kv in self._clients:
+            await kv.close()
+        if self.failure.done() and not self.failure.cancelled():
+            self.failure.exception()
+
+    # --- inside -------------------------------------------------------------------------------------------------------
+
+    def _connect(self, timeout_s: float) -> Client:
+        self._clients.append(kvstore.connect(self._endpoints(), timeout_s=timeout_s))
+        return self._clients[-1]
+
+    def _run(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.create_task(work)
+        self._tasks.append(task)
+        task.add_done_callback(self._ended)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and not self.failure.done():
+            error = task.exception()
+            if error is not None:
+                self.failure.set_exception(error)
+
+    def _new_epoch(self) -> _Epoch:
+        number = next(self._epochs)
+        kinds = len(all_workloads(History(self._now), Random(0), 1, backups=False))
+        # A step takes about 5 ms here. This only decides how many products the sale has.
+        steps = int(kinds * self._workers * self._epoch_s / (self._pause_s + 0.005))
+        return _Epoch(number, self._now, Random(f"{self._seed}/epoch/{number}"), steps)
+
+    async def _turn_epochs(self, kv: Client) -> None:
+        while not await self._over_within(self._epoch_s):
+            fresh = self._new_epoch()
+            for workload in fresh.workloads:
+                await workload.set_up(kv)
+            gone, self._epoch = self._epoch, fresh
+            judging = asyncio.create_task(self._judge(gone, kv))
+            self._judging.add(judging)
+            judging.add_done_callback(self._judging.discard)
+            judging.add_done_callback(self._ended)
+
+    async def _judge(self, epoch: _Epoch, kv: Client) -> None:
+        epoch.is_over = True
+        epoch.look()
+        await epoch.idle.wait()
+        for workload in epoch.workloads:
+            await workload.finish(kv)
+            await asyncio.to_thread(workload.check)
+            self.judged[workload.name] += 1
+        epoch.forget()
+
+    async def _over_within(self, seconds: float) -> bool:
+        try:
+            await asyncio.wait_for(self._over.wait(), seconds)
+        except TimeoutError:
+            return False
+        return True
+
+    async def _work(self, kv: Client, worker: int) -> None:
+        chance = Random(f"{self._seed}/worker/{worker}")
+        while not self._over.is_set():
+            epoch = self._epoch
+            epoch.inside += 1
+            try:
+                await epoch.workloads[worker % len(epoch.workloads)].step(kv, worker, chance)
+            finally:
+                epoch.leave()
+            await asyncio.sleep(chance.uniform(0.5, 1.5) * self._pause_s)
+
+    async def _keep_ledger(self, kv: Client, worker: int) -> None:
+        chance = Random(f"{self._seed}/ledger/{worker}")
+        while not self._over.is_set():
+            await self._ledger.step(kv, worker, chance)
+            await asyncio.sleep(chance.uniform(0.5, 1.5) * self._pause_s)
+
+    async def _step(self, feature: Feature) -> None:
+        while not await self._over_within(FEATURE_STEP_S):
+            for program in feature.programs:
+                program.check()
+            await feature.step()
+
+    async def _cause_events(self, feature: Feature) -> None:
+        while not await self._over_within(feature.chance.uniform(0, 2) * feature.pause_s * feature.site.pace):
+            event = next(self.features[feature], None)
+            if event is None:
+                return
+            with checking(event):
+                is_done = await getattr(feature, event.replace(" ", "_"))() is not False
+            feature.site.happened[event if is_done else f"{event}: tried in vain"] += 1
+
+    async def _back_up(self, backups: Backups, kv: Client) -> None:
+        while not await self._over_within(BACKUP_EVERY_S):
+            await backups.take(kv)
+
+    async def _probe(self, kv: Client) -> None:
+        number = 0
+        while not self._over.is_set():
+            number += 1
+            began_at = self._now()
+            try:
+                await kv.put(PROBE_KEY, b"%d" % number)
+            except (OutcomeUnknown, Unavailable):
+                continue
+            ended_at = self._now()
+            self._meter.probe(began_at, ended_at)
+            await asyncio.sleep(max(0.0, began_at + PROBE_EVERY_S - ended_at))
+
+    async def _watch_lag(self) -> None:
+        while not self._over.is_set():
+            before = self._now()
+            await asyncio.sleep(LAG_LOOK_S)
+            self.longest_lag_s = max(self.longest_lag_s, self._now() - before - LAG_LOOK_S)

@@ -1,0 +1,190 @@
+"""Runs the proxy as a process of its own, and gives it commands.
+
+    async with Network() as network:
+        await network.open(Listener("n1", 20001, 20002, for_peers=True))
+        await network.cut(HOLD, ["n1"], ["n2", "n3"])
+        await network.heal()
+
+It is a separate process, because the bytes that it passes on must not wait for clients, checkers and plots. It reads
+one command per line (JSON) from its standard input, and answers each with its counts when the command is carried out.
+It ends when its input ends, so it never outlives the campaign.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import random
+import subprocess
+import sys
+from collections.abc import Iterable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from types import TracebackType
+from typing import Any, NoReturn
+
+import msgspec
+import uvloop
+
+from tests.campaigns.chaos.proxy import PASS, Counts, Listener, Proxy, Rule
+from tests.support.patience import PATIENCE_S
+
+_ROOT = Path(__file__).parents[3]
+# Time to start an interpreter on a busy machine. A command takes a millisecond.
+_ANSWER_TIMEOUT_S = 20.0
+# A rule for each of the few dozen pairs needs a thousandth of this.
+_LINE_BYTES_MAX = 1024 * 1024
+
+
+class _Open(msgspec.Struct, tag="open"):
+    listener: Listener
+
+
+class _Rules(msgspec.Struct, tag="rules"):
+    pairs: list[tuple[str, str]]
+    rule: Rule
+
+
+class _Heal(msgspec.Struct, tag="heal"):
+    pass
+
+
+class _Reset(msgspec.Struct, tag="reset"):
+    pairs: list[tuple[str, str]]
+
+
+class _Deafen(msgspec.Struct, tag="deafen"):
+    pairs: list[tuple[str, str]]
+
+
+class _Look(msgspec.Struct, tag="look"):
+    pass
+
+
+_Command = _Open | _Rules | _Heal | _Reset | _Deafen | _Look
+_encoder = msgspec.json.Encoder()
+_decoder = msgspec.json.Decoder(_Command)
+
+
+class Network:
+    """See the module's docstring."""
+
+    def __init__(self, seed: int = 0) -> None:
+        self._seed = seed
+        self._process: asyncio.subprocess.Process | None = None
+        self._turn = asyncio.Lock()
+
+    async def __aenter__(self) -> Network:
+        self._process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "tests.campaigns.chaos.network", str(self._seed),
+            cwd=_ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True, limit=_LINE_BYTES_MAX,
+        )  # fmt: skip
+        async with AsyncExitStack() as unless_started:
+            unless_started.push_async_exit(self)
+            await self.look()
+            unless_started.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        process, self._process = self._process, None
+        if process is None:
+            return
+        assert process.stdin is not None
+        process.stdin.close()
+        try:
+            await asyncio.wait_for(process.wait(), PATIENCE_S)
+        except TimeoutError:
+            process.kill()
+            await process.wait()
+
+    @property
+    def pid(self) -> int:
+        assert self._process is not None, "not started"
+        return self._process.pid
+
+    async def open(self, listener: Listener) -> None:
+        await self._tell(_Open(listener))
+
+    async def cut(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
+        """Set the rule for the data between `sources` and `targets`, in both directions."""
+        sources, targets = tuple(sources), tuple(targets)
+        pairs = _pairs(sources, targets)
+        await self._tell(_Rules(pairs + [(target, source) for source, target in pairs], rule))
+
+    async def cut_one_way(self, rule: Rule, sources: Iterable[str], targets: Iterable[str]) -> None:
+        """Set the rule for the data from `sources` to `targets`, but not for the other direction."""
+        await self._tell(_Rules(_pairs(sources, targets), rule))
+
+    async def mend(self, sources: Iterable[str], targets: Iterable[str]) -> None:
+        await self.cut(PASS, sources, targets)
+
+    async def heal(self) -> None:
+        """Remove all rules."""
+        await self._tell(_Heal())
+
+    async def reset(self, ones: Iterable[str], others: Iterable[str]) -> None:
+        """Close the present connections between them."""
+        await self._tell(_Reset(_pairs(ones, others)))
+
+    async def deafen(self, ones: Iterable[str], others: Iterable[str]) -> None:
+        """Let the present connections between them stay open, but carry nothing any more."""
+        await self._tell(_Deafen(_pairs(ones, others)))
+
+    async def look(self) -> Counts:
+        return await self._tell(_Look())
+
+    async def _tell(self, command: _Command) -> Counts:
+        process = self._process
+        assert process is not None, "not started"
+        assert process.stdin is not None
+        assert process.stdout is not None
+        async with self._turn, asyncio.timeout(_ANSWER_TIMEOUT_S):
+            process.stdin.write(_encoder.encode(command) + b"\n")
+            line = await process.stdout.readline()
+        assert line, f"the proxy's process has ended: {process.returncode}"
+        return msgspec.json.decode(line, type=Counts)
+
+
+def _pairs(ones: Iterable[str], others: Iterable[str]) -> list[tuple[str, str]]:
+    others = tuple(others)
+    return [(one, other) for one in ones for other in others if one != other]
+
+
+async def _serve(seed: int) -> None:
+    loop = asyncio.get_running_loop()
+    loop.set_exception_handler(_fail)
+    proxy = Proxy(random.Random(seed))
+    commands = asyncio.StreamReader(_LINE_BYTES_MAX)
+    await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(commands), sys.stdin)
+    while line := await commands.readline():
+        command = _decoder.decode(line)
+        match command:
+            case _Open():
+                await proxy.open(command.listener)
+            case _Rules():
+                for pair in command.pairs:
+                    proxy.set_rule(*pair, command.rule)
+            case _Heal():
+                proxy.heal()
+            case _Reset():
+                for pair in command.pairs:
+                    proxy.reset(*pair)
+            case _Deafen():
+                for pair in command.pairs:
+                    proxy.deafen(*pair)
+        print(_encoder.encode(proxy.counts).decode(), flush=True)
+    await proxy.close()
+
+
+def _fail(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> NoReturn:
+    """End the proxy after an exception. With a bug it would cause faults that nobody planned."""
+    loop.default_exception_handler(context)
+    logging.shutdown()
+    os._exit(1)
+
+
+if __name__ == "__main__":
+    uvloop.run(_serve(int(sys.argv[1])))

@@ -1,0 +1,84 @@
+"""The measurements of a campaign, and their part of the report."""
+
+from __future__ import annotations
+
+import msgspec
+
+from bench.results import percentile
+from tests.campaigns.chaos.meter import Kind, Latency, Meter, Span, Throughput, by_kind, latency, throughput
+from tests.campaigns.runner import clock, table
+
+PLOT = "chaos.svg"
+
+
+class Statistics(msgspec.Struct, frozen=True, kw_only=True):
+    """Times are seconds since the campaign began, unless their names say otherwise."""
+
+    lasted_s: float
+    kinds: list[Kind]
+    acknowledged: int
+    unknown: int
+    unavailable: int
+    refused: int
+    per_second: float
+    p50_ms: float
+    p99_ms: float
+    longest_calm_s: float
+    longest_lag_s: float
+    spans: list[Span]
+    throughput: Throughput
+    latency: Latency
+
+
+def statistics_of(meter: Meter, spans: list[Span], lasted_s: float, calm_s: float, lag_s: float) -> Statistics:
+    ordered = sorted(meter.latency_s)
+    return Statistics(
+        lasted_s=lasted_s,
+        kinds=by_kind(spans),
+        acknowledged=len(ordered),
+        unknown=meter.unknown,
+        unavailable=meter.unavailable,
+        refused=meter.refused,
+        per_second=len(ordered) / lasted_s if lasted_s else 0.0,
+        p50_ms=1000 * percentile(ordered, 0.5) if ordered else 0.0,
+        p99_ms=1000 * percentile(ordered, 0.99) if ordered else 0.0,
+        longest_calm_s=calm_s,
+        longest_lag_s=lag_s,
+        spans=spans,
+        throughput=throughput(meter.acknowledged_at, lasted_s),
+        latency=latency(meter.acknowledged_at, meter.latency_s, lasted_s),
+    )
+
+
+def details_of(found: Statistics) -> list[str]:
+    """Return the lines for `report.md`."""
+    kinds = [
+        (k.name, k.count, *(f"{seconds:.2f}" for seconds in (k.median_s, k.p95_s, k.longest_s, k.slowest_s)))
+        for k in found.kinds
+    ]
+    faults = [
+        (s.number, clock(s.struck_at), s.kind, s.note, f"{s.ended_at - s.struck_at:.1f} s",
+         f"after {s.whole_at - s.ended_at:.1f} s", f"{s.unavailable_s:.2f} s")
+        for s in found.spans
+    ]  # fmt: skip
+    return [
+        *table(
+            "Unavailability by kind of fault",
+            "fault | count | median | p95 | longest | slowest operation of any client",
+            [*kinds, ("(no fault)", "", "", "", f"{found.longest_calm_s:.2f}", "")],
+            "Seconds. Unavailability is the longest time between two consecutive acknowledged writes of one client "
+            "that writes all the time, from the fault's first effect until all nodes are together again. If a fault "
+            "stops a majority, or keeps the clients from the leader, it is at least as long as the fault. The clients' "
+            f"own process was stopped for at most {found.longest_lag_s:.2f} s; no gap is measured more exactly.",
+        ),
+        "## Load",
+        "",
+        f"{found.acknowledged} operations acknowledged in {found.lasted_s / 60:.1f} minutes ({found.per_second:.0f} a "
+        f"second, latency p50 {found.p50_ms:.1f} ms, p99 {found.p99_ms:.0f} ms, faults included); {found.unknown} "
+        f"ended in doubt, {found.unavailable} without effect, {found.refused} were refused. The workers pause between "
+        "their operations, so this does not measure what the store can do.",
+        "",
+        f"![Throughput and latency over time, with the faults]({PLOT})",
+        "",
+        *table("Faults, one by one", "# | at | fault | whom | held | whole again | unavailable", faults),
+    ]

@@ -1,0 +1,41 @@
+"""The `kvstore` command with small limits, and without the protection that the variable `WITHOUT` names.
+
+`python -m tests.campaigns.chaos --without NAME` runs all nodes and commands in this way, and must then find a violation.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from kvstore.backup.access import RestoredAccess
+from kvstore.backup.restore import Restoring
+from kvstore.server.reads.backup_followers import BackupFollowers
+from kvstore.state import machine
+from tests.campaigns.simulation.faults.mutants import Patches
+from tests.cluster.programs import small_limits
+
+_SEE = "before, self._newest ="
+
+
+def _no_proof(patches: Patches) -> None:
+    patches.replace(machine.Machine, "has_lost", lambda *_: False)
+    patches.replace(machine, "is_change_lost", lambda *_: False)
+
+
+PROTECTIONS: dict[str, Callable[[Patches], None]] = {
+    # The follower of backups, and a watch, continue from a revision alone.
+    "proof": _no_proof,
+    # A compaction does not wait for the follower.
+    "waiting": lambda patches: patches.replace(BackupFollowers, "hold_back", lambda followers, revision: False),
+    # A restore ignores what was taken away after its moment.
+    "removals": lambda patches: patches.rewrite(
+        RestoredAccess, "see", (_SEE, f"if self._newest and not is_early(None):\n        return\n    {_SEE}")
+    ),
+    # Restored leases belong to no access key.
+    "owners": lambda patches: patches.rewrite(Restoring, "leases", ("remaining_ms, lease.owner)", "remaining_ms)")),
+}
+
+if __name__ == "__main__":
+    PROTECTIONS[os.environ["WITHOUT"]](Patches())
+    small_limits.main()

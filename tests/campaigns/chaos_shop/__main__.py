@@ -1,0 +1,8 @@
+"""`python -m tests.campaigns.chaos_shop`, which `make verify NAME=chaos-shop` runs."""
+
+import sys
+
+from tests.campaigns.chaos_shop.campaign import Options, ShopChaos
+
+if __name__ == "__main__":
+    sys.exit(ShopChaos.parse(Options).main())

@@ -1,0 +1,645 @@
+"""One campaign: shoppers, kills, outages, and a provider that fails. Then the faults end, and all must be in order.
+
+These are violations (`Violation`):
+- a process ends by itself or does not come back, or a service logs an unexpected exception;
+- the shoppers count an error: a wrong answer, or something acknowledged that is not true any more;
+- an erasure or an ended session does not arrive at the order service;
+- jobs are still due long after the last fault, or were parked for a reason that is not listed;
+- an order cannot be placed, paid and confirmed after the last fault;
+- after a restore, the shop ships before an admin confirms, misses a lost payment, or shows an erased guest;
+- by the providers' books an order was paid twice, or their sums differ from the export for the accountant;
+- a mail is lost, the auditor finds something, or replicas differ.
+
+Targets (`Promise`) make sure that enough happened: orders, kills, failures, and each kind of `kinds.py`. In each
+outage, the other service must have gone on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import random
+import sys
+import time
+import uuid
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple
+
+import aiohttp
+import msgspec
+
+import kvstore
+from services.contracts.shop import Budget
+from services.orders.job_handlers import PARK_REASONS
+from services.orders.providers.provider import Books
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from services.tools.audit.credit import CreditBooks
+from services.tools.audit.findings import Findings
+from services.tools.audit.view import View
+from services.tools.shoppers.accounts import Account
+from services.tools.shoppers.client import Refused
+from services.tools.shoppers.command import ShoppersReport, report_of, staff_of
+from services.tools.shoppers.simulation import Options as ShoppersOptions
+from services.tools.shoppers.simulation import Simulation
+from services.users.authentication.credentials import read_user, write_user
+from tests.campaigns.chaos_shop import books, stripe_adapter
+from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane
+from tests.campaigns.chaos_shop.kinds import ALL_FROM_MINUTES, count_kinds
+from tests.campaigns.chaos_shop.late_money import LateMoney, pass_an_hour
+from tests.campaigns.chaos_shop.leavers import Leavers
+from tests.campaigns.chaos_shop.mails import lost_mails
+from tests.campaigns.chaos_shop.outages import GOES_ON, OUTAGES, Outage, Survived, schedule
+from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
+from tests.campaigns.chaos_shop.restore import restore_orders
+from tests.campaigns.chaos_shop.shop import Shop, nodes_of
+from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
+from tests.campaigns.chaos_shop.stripe_server import FailingStripe
+from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, table, together
+from tests.support.environment import work_folder
+from tests.support.rig.cluster import until
+from tests.support.shop.fake_stripe import API_KEY, WEBHOOK_SECRET
+from tests.support.shop.mail_server import TAKEN, MailServer
+
+# After many failures a job pauses for five minutes, and further jobs follow.
+QUIET_WITHIN_S = 420.0
+CONFIRMED_WITHIN_S = 60.0
+AUDIT_WITHIN_S = 300.0
+HEAL_WITHIN_S = 20.0
+# A killed user service holds its jobs for 5 s, a delivery pauses for 5 s, and a process learns of a mark in 10 s.
+ARRIVED_WITHIN_S = 60.0
+# The least that a campaign of ten minutes must see. For other durations it is in proportion.
+ORDERS_PER_MINUTE = 200
+KILLS_PER_MINUTE = 5
+FAILURES_PER_MINUTE = 2
+ENDS_PER_MINUTE = 10
+_MAILS_REFUSED = 0.1  # the share of mails that the server refuses for now
+_MAILS_DOWN = 0.05  # the share of the campaign's time in which the mail server is down
+_STORIES_MAX = 20
+# The default budget is that of a small shop. It would hold back most emails about unpaid orders, which look lost then.
+_BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
+
+Stores = dict[Service, kvstore.Client]
+
+
+class Options(msgspec.Struct, frozen=True, kw_only=True):
+    minutes: Annotated[float, option("minutes with faults")] = 10.0
+    seed: Annotated[int, option("decides what shoppers do, and which processes are killed")] = 1
+    shoppers: Annotated[int, option("how many shop at the same time")] = 200
+    has_outages: bool = True
+    accounts: int = 50
+    hot_products: int = 20
+    stock: int = 20
+    restock_s: float = 0.5
+    """The pause between two deliveries of a product. There are fewer goods than the shoppers want."""
+    think_s: float = 6.0
+    """A shopper's pause after each look at a product. It leaves two cores enough time for kills and restarts."""
+    patience_s: float = 20.0
+    service_pause_s: float = 6.0
+    """The mean pause between two kills of services. `store_pause_s` is that for store nodes."""
+    store_pause_s: float = 12.0
+    pay_within_minutes: float = 0.75
+    orders_after: int = 50
+    """The number of orders that must be confirmed after the last fault."""
+
+
+class Statistics(msgspec.Struct, kw_only=True):
+    """The results of a campaign. Times are seconds since it began."""
+
+    kills: dict[str, int] = {}
+    outages: list[Survived] = []
+    ends_arrived: dict[str, int] = {}
+    ends_missing: int = 0
+    longest_arrival_s: float = 0.0
+    failures: dict[str, int] = {}
+    kinds: dict[str, int] = {}
+    sums: dict[str, tuple[int, int]] = {}
+    parked: dict[str, int] = {}
+    quiet_after_s: float = 0.0
+    confirmed_after: int = 0
+    shoppers: ShoppersReport | None = None
+    audit: Any = None
+    faults_lasted_s: float = 0.0
+    lasted_s: float = 0.0
+
+
+class World(NamedTuple):
+    """The shop, and all that is around it. `store` is that of orders."""
+
+    shop: Shop
+    store: kvstore.Client
+    simulation: Simulation
+    leavers: Leavers
+    provider: ProviderControl
+    stripe: FailingStripe
+    late_money: LateMoney
+    mails: MailServer
+
+
+class ShopChaos(Campaign[Options]):
+    title = "The shop under faults"
+
+    def __init__(self, options: Options, out: Path) -> None:
+        super().__init__(options, out)
+        self.figures = Statistics()
+        self.simulation: Simulation | None = None
+        self._kills_min = int(KILLS_PER_MINUTE * options.minutes)
+        self._lanes = (asyncio.Lock(), asyncio.Lock())  # an outage holds both
+
+    @property
+    def processes_killed(self) -> int:
+        return sum(self.figures.kills.values())
+
+    async def play(self) -> None:
+        options = self.options
+        async with (
+            aiohttp.ClientSession() as session,
+            MailServer.open() as mails,
+            FailingStripe.open(session, options.seed) as stripe,
+            Shop.open(
+                self.path,
+                pay_within_minutes=options.pay_within_minutes,
+                seed=options.seed,
+                rates=RATES,
+                mail_url=mails.url,
+                more_providers=[stripe_adapter.NAME],
+                environment=_finding(stripe),
+            ) as shop,
+            shop.clusters[Service.ORDERS].client() as store,
+        ):
+            provider = ProviderControl(session, shop.url("psp"))
+            chance = random.Random(options.seed)
+            mails.answer = lambda: "451 try again later" if chance.random() < _MAILS_REFUSED else TAKEN
+            shoppers, staff = self._shoppers(shop), await staff_of(shop.clusters[Service.USERS].endpoints)
+            stripe.shop_urls = shoppers.orders_urls
+            with self.collecting("wrong answers from the services"):
+                async with Simulation.open(shoppers, staff) as simulation:
+                    self.simulation = simulation
+                    await simulation.staff_account.ask("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
+                    await _verify_emails(shop, simulation.accounts)
+                    leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
+                    late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
+                    world = World(shop, store, simulation, leavers, provider, stripe, late_money, mails)
+                    self.began = time.monotonic()
+                    await together(self._shopping(world), beside=[leavers.watch(store), late_money.run()])
+                    mails.answer = lambda: TAKEN
+                    await together(self._end(world), beside=[leavers.watch(store)])
+                    await self._check_mails(store, mails)
+            self.figures.lasted_s = self.now()
+            self._check_processes(shop)
+            if stripe.errors:
+                self.found("Stripe met errors", "\n".join(stripe.errors[:_STORIES_MAX]))
+
+    def _shoppers(self, shop: Shop) -> ShoppersOptions:
+        options = self.options
+        return ShoppersOptions(
+            users_urls=[shop.url("users")],
+            orders_urls=[shop.url("orders 1"), shop.url("orders 2")],
+            shoppers=options.shoppers,
+            minutes=options.minutes,
+            seed=options.seed,
+            accounts=options.accounts,
+            hot_products=options.hot_products,
+            stock=options.stock,
+            restock_s=options.restock_s,
+            packers=4,
+            think_s=options.think_s,
+            patience_s=options.patience_s,
+        )
+
+    # --- faults -------------------------------------------------------------------------------------------------------
+
+    async def _shopping(self, world: World) -> None:
+        """Shop until the shop has closed and the last customer has gone. Raises Violation."""
+        options = self.options
+        shop, simulation, leavers, provider = world.shop, world.simulation, world.leavers, world.provider
+        self.say(f"{options.shoppers} shoppers come; kills begin")
+        lasts_s = 60 * options.minutes
+        lanes = (
+            lane(options.seed, SERVICE_ROUND, options.service_pause_s),
+            lane(options.seed, STORE_ROUND, options.store_pause_s),
+        )
+        faults = [self._kills(shop, provider, *one, lasts_s) for one in zip(lanes, self._lanes, strict=True)]
+        faults.append(self._mail_outage(world.mails, lasts_s))
+        if options.has_outages:
+            faults.append(self._outages(shop, lambda: _sales(simulation) + leavers.counts, lasts_s))
+
+        async def close_after_faults() -> None:
+            """On a busy machine, the last outage may come late. It needs shoppers all the same."""
+            await together(*faults)
+            simulation.close()
+
+        await together(
+            simulation.run(math.inf), leavers.run(simulation), close_after_faults(), beside=[provider.watch()]
+        )
+        await provider.look()
+        self.figures.failures = provider.counts
+        self.figures.faults_lasted_s = self.now()
+
+    async def _kills(
+        self, shop: Shop, provider: ProviderControl, kills: Iterator[Kill], turn: asyncio.Lock, lasts_s: float
+    ) -> None:
+        """Carry out the kills of one lane until the time is up. On a busy machine restarts are slow, so go on until
+        there were enough. At the end all processes run again. Raises Violation."""
+
+        def left_s() -> float:
+            return lasts_s - self.now() if self.processes_killed >= self._kills_min else math.inf
+
+        for kill in kills:
+            await asyncio.sleep(max(0.0, min(kill.pause_s, left_s())))
+            async with turn:
+                if left_s() <= 0:
+                    return
+                await self._kill(shop, provider, kill)
+
+    async def _kill(self, shop: Shop, provider: ProviderControl, kill: Kill) -> None:
+        if fallen := shop.fallen():
+            raise Violation("a process ended by itself", ", ".join(fallen))
+        what, killed = kill.target.name, self.figures.kills
+        with checking(f"a killed process did not come back ({what})"):
+            service = kill.chance.choice(list(Service))
+            leader = await shop.leader(service)
+            followers = [name for name in nodes_of(service) if name != leader]
+            names = kill.target.victims(Scene(leader, followers, kill.chance))
+            if "psp" in names:
+                await provider.ends()
+            struck_at = self.now()
+            shop.kill(*names)
+            killed[what] = killed.get(what, 0) + len(names)
+            await asyncio.sleep(kill.down_s)
+            await shop.start(*names)
+            if "psp" in names:
+                await provider.begins_again(kill.chance.getrandbits(32))
+        self.say(f"killed {what} ({', '.join(names)}), back after {self.now() - struck_at:.1f} s")
+
+    async def _outages(self, shop: Shop, done: Callable[[], Counter[str]], lasts_s: float) -> None:
+        """Carry out the outages. `done` counts what the services have done so far. Raises Violation."""
+        for outage, at_s, down_s in schedule(self.options.seed, lasts_s):
+            await asyncio.sleep(at_s - self.now())
+            async with self._lanes[0], self._lanes[1]:
+                with checking(f"a killed process did not come back (outage of {outage.name})"):
+                    await self._outage(shop, outage, down_s, done)
+
+    async def _outage(self, shop: Shop, outage: Outage, down_s: float, done: Callable[[], Counter[str]]) -> None:
+        async def half() -> dict[str, int]:
+            before = done()
+            await asyncio.sleep(down_s / 2)
+            return {what: done()[what] - before[what] for what in GOES_ON[outage.service]}
+
+        self.say(f"{outage.name} is down")
+        shop.kill(*outage.victims)
+        before = await half()
+        shop.kill(*outage.survivors)
+        await shop.start(*outage.survivors)
+        survived = Survived(outage.name, down_s / 2, before, await half())
+        self.figures.outages.append(survived)
+        await shop.start(*outage.victims)
+        self.say(f"{outage.name} is back. Meanwhile: {survived}")
+
+    async def _mail_outage(self, mails: MailServer, lasts_s: float) -> None:
+        """Take the mail server down. The shop may be down too, so wait for a mail to meet the outage."""
+        await asyncio.sleep(lasts_s / 2 - self.now())
+        self.say("the mail server is down")
+        mails.is_down = True
+        await asyncio.sleep(_MAILS_DOWN * lasts_s)
+
+        async def was_met() -> bool:
+            return mails.turned_away > 0
+
+        with suppress(AssertionError):  # then the report says that this kind never happened
+            await until(was_met, lasts_s / 2, "a mail meets the server that is down", poll_s=0.25)
+        mails.is_down = False
+        self.say(f"the mail server is back. It has turned {mails.turned_away} mails away")
+
+    async def _arrivals(self, leavers: Leavers) -> None:
+        """Wait until each erasure and each ended session has arrived at the order service."""
+
+        async def all_have_arrived() -> bool:
+            return not leavers.waiting
+
+        with suppress(AssertionError):  # the violation below names them
+            await until(all_have_arrived, ARRIVED_WITHIN_S, "all ends arrive")
+        figures = self.figures
+        figures.ends_arrived, figures.ends_missing = dict(leavers.arrived), len(leavers.waiting)
+        figures.longest_arrival_s = leavers.longest_s
+        if leavers.waiting:
+            self.found("orders was not told", str([end.marks for end in leavers.waiting][:_STORIES_MAX]))
+
+    # --- the end ------------------------------------------------------------------------------------------------------
+
+    async def _end(self, world: World) -> None:
+        """Check everything after the last fault. Raises Violation, `GaveUp` and `Broken`."""
+        shop, store, simulation, leavers, provider, stripe, late_money, mails = world
+        self.say("no more faults; waiting until all work is done")
+        healed_at = self.now()
+        stripe.rates = {}
+        await self._heal(provider)
+        async with shop.clusters[Service.USERS].client() as store_of_users:
+            stores = {Service.USERS: store_of_users, Service.ORDERS: store}
+            await self._quiet(stores, world)
+            self.figures.quiet_after_s = self.now() - healed_at
+            self.say(f"quiet after {self.figures.quiet_after_s:.0f} s; {self.options.orders_after} more orders")
+            self.figures.confirmed_after = await self._more_orders(simulation)
+            self.say("an hour passes: the shop looks for money whose webhooks were lost")
+            with checking("the reconciliation does not end"):
+                await pass_an_hour(store, QUIET_WITHIN_S)
+            await self._quiet(stores, world)
+            await late_money.refund_second_payments()
+            await self._quiet(stores, world)
+            self.say("reading back everything that was acknowledged")
+            read_back = await simulation.read_back()
+            self.figures.shoppers = report_of(simulation, self.now(), read_back)
+            of_restore: dict[str, int] = {}
+            if self.options.has_outages:
+                self.say("the cluster of orders is lost, and an older backup is restored")
+                of_restore = await restore_orders(shop, simulation, provider, self.path / "orders.backup")
+                await self._quiet(stores, world)
+            all_books: list[Books] = [
+                provider.books,
+                stripe.provider(),
+                CreditBooks(View(store_of_users, 0, Findings())),
+            ]
+            if twice := await books.paid_twice(all_books, late_money.refunded_at_desk):
+                self.found("paid twice", f"orders {twice[:_STORIES_MAX]}")
+            self.figures.sums = await books.sums(store, all_books)
+            self.figures.kinds = await count_kinds(store, simulation.tally.outcomes) | {
+                "an order is put on hold": len(late_money.holds),
+                **of_restore,
+                "late money pays an order twice": len(late_money.refunded_at_desk),
+                **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
+                "a mail arrives": len(mails.mails),
+                "a mail meets a server that is down": mails.turned_away,
+            }
+            self.figures.parked = await _parked(stores)
+        unlisted = sorted(set(self.figures.parked) - set(PARK_REASONS))
+        if unlisted:
+            self.found("parked for a reason that is not listed", ", ".join(unlisted))
+        await self._arrivals(leavers)
+        self.say("the auditor")
+        self.figures.audit = await self._audit(shop, stripe)
+        with checking("replicas differ"):
+            await together(*(cluster.converged() for cluster in shop.clusters.values()))
+
+    async def _check_mails(self, store: kvstore.Client, mails: MailServer) -> None:
+        wanted, lost = 0, list[str]()
+
+        async def none_is_lost() -> bool:
+            nonlocal wanted, lost
+            wanted, lost = await lost_mails(store, mails)
+            return not lost
+
+        with suppress(AssertionError):  # the violation below names them
+            await until(none_is_lost, QUIET_WITHIN_S, "all mails arrive", poll_s=1.0)
+        self.say(f"{wanted - len(lost)} of {wanted} mails about orders have arrived")
+        if lost:
+            self.found("mails are lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
+
+    async def _heal(self, provider: ProviderControl) -> None:
+        try:
+            async with asyncio.timeout(HEAL_WITHIN_S):
+                while True:
+                    with suppress(aiohttp.ClientError, OSError):
+                        await provider.heal()
+                        return
+                    await asyncio.sleep(0.2)
+        except TimeoutError:
+            raise Violation("the provider does not come back", f"within {HEAL_WITHIN_S:g} s") from None
+
+    async def _quiet(self, stores: Stores, world: World) -> None:
+        """Wait until no job is due or will be retried, no worker is busy, and every webhook is delivered. Jobs that
+        are planned for later may stay, such as the expiry of an order. Raises Violation."""
+
+        async def is_quiet() -> bool:
+            has_webhooks = await world.provider.look() != 0 or bool(world.stripe.deliveries)
+            return not has_webhooks and not await under_way(stores) and await world.provider.look() == 0
+
+        try:
+            await until(is_quiet, QUIET_WITHIN_S, "no job is due, and no webhook is pending", poll_s=0.25)
+        except AssertionError as error:
+            left = (await under_way(stores))[:_STORIES_MAX]
+            raise Violation("jobs are still due", f"{error}: {left}") from None
+
+    async def _more_orders(self, simulation: Simulation) -> int:
+        """Place orders from all accounts in turn, and pay each with a good card. Return how many were confirmed."""
+        staff, skus = simulation.staff_account, simulation.skus
+        for sku in skus:
+            body = {"delta": self.options.orders_after, "reason": "enough for all"}
+            await staff.do("/v1/products/{}/stock", sku, key=uuid.uuid4().hex, body=body)
+        confirmed = await asyncio.gather(
+            *(self._one_more(simulation, number) for number in range(self.options.orders_after))
+        )
+        missing = confirmed.count(False)
+        if missing:
+            self.found("orders are not confirmed", f"{missing} of {len(confirmed)}, placed after the last fault")
+        return confirmed.count(True)
+
+    async def _one_more(self, simulation: Simulation, number: int) -> bool:
+        account = simulation.accounts[number % len(simulation.accounts)]
+        lines = {simulation.skus[number % len(simulation.skus)]: 1}
+        placement = simulation.ledger.asks(account, lines)
+        body = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
+        order = (await account.do("/v1/orders", key=uuid.uuid4().hex, body=body)).body
+        note = simulation.ledger.placed(placement, order)
+        await account.do("/v1/orders/{}/payments", note.id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
+
+        async def is_confirmed() -> bool:
+            known = note.known()
+            found = (await account.ask("GET", "/v1/orders/{}", note.id)).body
+            simulation.ledger.saw_order(note, known, found)
+            return bool(found["state"] == "confirmed" and found["payment_status"] == "paid")
+
+        try:
+            await until(is_confirmed, CONFIRMED_WITHIN_S, "the order is confirmed", poll_s=0.1)
+        except (AssertionError, Refused):
+            return False
+        return True
+
+    async def _audit(self, shop: Shop, stripe: FailingStripe) -> Any:
+        """Return the auditor's report. Raises Violation if it could not do its work."""
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "services", "audit", "--declined-cards=1000",
+            "--endpoints", shop.clusters[Service.ORDERS].endpoints,
+            "--users-endpoints", shop.clusters[Service.USERS].endpoints, "--psp-url", shop.url("psp"), "--json",
+            "--provider", stripe_adapter.NAME, env=os.environ | _finding(stripe), cwd=work_folder(),
+            stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+        )  # fmt: skip
+        try:
+            async with asyncio.timeout(AUDIT_WITHIN_S):
+                out, err = await process.communicate()
+        except TimeoutError:
+            raise Violation("the auditor takes too long", f"within {AUDIT_WITHIN_S:g} s") from None
+        finally:
+            if process.returncode is None:
+                process.kill()
+                await process.wait()
+        if process.returncode not in (0, 1):
+            raise Violation("the auditor could not do its work", err.decode()[-2000:])
+        found = msgspec.json.decode(out)
+        if process.returncode:
+            stories = [str(story) for story in found["violations"][:_STORIES_MAX]]
+            self.found("the auditor finds", f"{found['counts']}\n" + "\n".join(stories))
+        if on_their_way := found["checked"]["events on their way"]:
+            self.found("orders was not told", f"the auditor counts {on_their_way} events on their way")
+        return found
+
+    def _check_processes(self, shop: Shop) -> None:
+        """Record the violations that the shoppers' errors and the processes show, however the campaign ended."""
+        tally = self.simulation.tally if self.simulation is not None else None
+        if tally is not None and tally.error_count:
+            text = f"{tally.error_count}, the first:\n" + "\n".join(tally.stories[:_STORIES_MAX])
+            self.found("shoppers met errors", text)
+        if fallen := shop.fallen():
+            self.found("a process ended by itself", ", ".join(fallen))
+        if outcries := shop.outcries():
+            text = f"{len(outcries)}, the first:\n" + "\n".join(outcries[:_STORIES_MAX])
+            self.found("exceptions in the services' logs", text)
+
+    # --- the output ---------------------------------------------------------------------------------------------------
+
+    def status(self) -> str:
+        simulation = self.simulation
+        orders, errors = (len(simulation.ledger.orders), simulation.tally.error_count) if simulation else (0, 0)
+        return f"of {clock(60 * self.options.minutes)}  {orders} orders  {self.processes_killed} kills  {errors} errors"
+
+    def promises(self) -> list[Promise]:
+        minutes, figures = self.options.minutes, self.figures
+        orders = figures.shoppers.orders_placed if figures.shoppers is not None else 0
+        rarest = min(figures.failures, key=lambda kind: figures.failures[kind], default="")
+        rarest_count = figures.failures.get(rarest, 0)
+        orders_min, kills_min = int(ORDERS_PER_MINUTE * minutes), self._kills_min
+        failures_min = int(FAILURES_PER_MINUTE * minutes)
+        after_min = self.options.orders_after
+        broken = {violation.rule for violation in self.violations}
+        parked = ", ".join(f"{count} × {code}" for code, count in figures.parked.items()) or "none"
+        visits, is_whole, checked, is_clean = "not read back", False, "not asked", False
+        if (shoppers := figures.shoppers) is not None:
+            visits = f"{shoppers.visits} visits, {shoppers.requests} requests, {shoppers.orders_read_back} orders read"
+            is_whole = not shoppers.errors
+        if (audit := figures.audit) is not None:
+            checked = f"{audit['checks']} checks of " + ", ".join(f"{n} {what}" for what, n in audit["checked"].items())
+            is_clean = bool(audit["is_clean"])
+        ends_min = max(1, int(ENDS_PER_MINUTE * minutes))
+        arrived = {what: figures.ends_arrived.get(what, 0) for what in ("erasures", "ended sessions")}
+        never = [kind for kind, count in figures.kinds.items() if not count]
+        used = f"{len(figures.kinds) - len(never)} of {len(figures.kinds)}" + "".join(
+            f"; never: {one}" for one in never
+        )
+        return [
+            *(map(self._promise_of, OUTAGES) if self.options.has_outages else ()),
+            Promise(
+                f"each erasure and each ended session arrives, at least {ends_min} of each",
+                f"{' and '.join(f'{count} {what}' for what, count in arrived.items())} within "
+                f"{figures.longest_arrival_s:.0f} s, {figures.ends_missing} missing",
+                min(arrived.values()) >= ends_min and not figures.ends_missing,
+            ),
+            Promise(f"at least {orders_min} orders", str(orders), orders >= orders_min),
+            Promise(f"at least {kills_min} kills", str(self.processes_killed), self.processes_killed >= kills_min),
+            Promise(
+                f"each failure of the provider at least {failures_min} times",
+                f"{rarest_count} × {rarest}, the rarest of {len(figures.failures)}",
+                rarest_count >= failures_min and bool(rarest),
+            ),
+            Promise(
+                f"{after_min} orders confirmed after the last fault",
+                str(figures.confirmed_after),
+                figures.confirmed_after >= after_min,
+            ),
+            Promise("shoppers had no errors, and nothing acknowledged is lost", visits, is_whole),
+            Promise("parked jobs have a listed reason", parked, "parked for a reason that is not listed" not in broken),
+            Promise("quiet after the last fault", f"{figures.quiet_after_s:.0f} s", "jobs are still due" not in broken),
+            Promise("the auditor finds nothing", checked, is_clean),
+            Promise("no order is paid twice", "by the providers' books", "paid twice" not in broken),
+            Promise(
+                "the sums of the export equal each provider's books",
+                ", ".join(f"{name} {ours} and {theirs} cents" for name, (ours, theirs) in figures.sums.items()),
+                bool(figures.sums) and all(ours == theirs for ours, theirs in figures.sums.values()),
+            ),
+            Promise(
+                f"each kind happens, in a campaign of {ALL_FROM_MINUTES:g} minutes or more",
+                used,
+                bool(figures.kinds) and not (never and minutes >= ALL_FROM_MINUTES),
+            ),
+        ]
+
+    def _promise_of(self, outage: Outage) -> Promise:
+        times = [one for one in self.figures.outages if one.name == outage.name]
+        return Promise(
+            f"{'sales' if outage.service is Service.USERS else 'sign-ins'} go on while {outage.name} is down",
+            "; ".join(map(str, times)) or "no outage",
+            bool(times) and all(one.went_on for one in times),
+        )
+
+    def statistics(self) -> Statistics:
+        return self.figures
+
+    def details(self) -> list[str]:
+        figures = self.figures
+        lines = table("Kills (SIGKILL), by process", "killed | processes", sorted(figures.kills.items()))
+        lines += table("Kinds of sales and of trouble", "kind | times", figures.kinds.items())
+        lines += table("Failures of the provider", "failure | at least this often", figures.failures.items())
+        if (shoppers := figures.shoppers) is not None:
+            lines += table("Visits", "outcome | times", shoppers.outcomes.items())
+            lines += table("Answers without success", "code | times", shoppers.problems.items())
+            rows = [
+                (f"`{one.endpoint}`", one.requests, f"{one.p50_ms:.1f}", f"{one.p99_ms:.0f}", f"{one.longest_ms:.0f}")
+                for one in shoppers.endpoints
+            ]
+            lines += table("Latencies, faults included", "endpoint | requests | p50 ms | p99 ms | longest ms", rows)
+        return lines + super().details()
+
+
+async def _verify_emails(shop: Shop, accounts: Sequence[Account]) -> None:
+    """Mark the emails of these accounts as verified, so that they may pay cash on delivery."""
+
+    async def verify(txn: kvstore.Transaction) -> None:
+        for account in accounts:
+            user = (await read_user(store, txn, account.user_id)).user
+            await write_user(store, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+
+    async with shop.clusters[Service.USERS].client() as store:
+        await store.run_transaction(verify)
+    for account in accounts:
+        await account.sign_in()  # only a new token says it
+
+
+def _finding(stripe: FailingStripe) -> dict[str, str]:
+    """Return the variables with which a process finds this Stripe."""
+    return stripe_adapter.environment(stripe.url, API_KEY, WEBHOOK_SECRET)
+
+
+def _sales(simulation: Simulation) -> Counter[str]:
+    """Count what the order service has acknowledged to the shoppers and the staff."""
+    notes = simulation.ledger.orders.values()
+    return Counter(
+        {
+            "orders placed": len(notes),
+            "orders paid": sum(note.captured > 0 for note in notes),
+            "shipments": sum(kind == "shipment" for note in notes for kind, _ in note.states),
+        }
+    )
+
+
+async def under_way(stores: Stores) -> list[str]:
+    """Return the work that is left for the workers now: jobs that are due, will be retried, or are being done."""
+    now = now_ms()
+    found = []
+    for service, store in stores.items():
+        async for record in store.scan(prefix=jobs.queue_of(service).jobs_prefix):
+            job = jobs.queue_of(service).read(record)
+            assert job is not None, f"{record.key!r} is not a job"
+            if job.due_ms <= now or job.attempt:
+                found.append(f"{job.kind} {job.subject}, attempt {job.attempt} [{job.code}]")
+    return found
+
+
+async def _parked(stores: Stores) -> dict[str, int]:
+    counts: Counter[str] = Counter()
+    for service, store in stores.items():
+        async for record in store.scan(prefix=jobs.queue_of(service).parked_prefix):
+            counts[jobs.queue_of(service).read_parked(record).code] += 1
+    return dict(counts)

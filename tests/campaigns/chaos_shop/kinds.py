@@ -1,0 +1,82 @@
+"""Counts what a campaign has used. A campaign that never met a kind of sale or of trouble proves nothing about it.
+
+Most kinds are counted in the store at the end. So they count only if the shop has really recorded them.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Final
+
+import kvstore
+from services.contracts.invoices import DocumentKind
+from services.contracts.orders import CaptureMode, is_guest
+from services.contracts.prices import PriceMode
+from services.contracts.states import OrderState, RefundState
+from services.orders.records.invoices import SUMMARIES, decode_summary
+from services.orders.records.orders import PAYMENTS, decode_order, decode_payment, decode_refund
+from services.tools.audit.orders import ORDERS
+from services.tools.shoppers.staff import COUPON_SCARCE, COUPON_TWICE
+from tests.campaigns.chaos_shop.late_money import REFUNDS
+from tests.campaigns.chaos_shop.shop import PROVIDERS
+
+# A shorter campaign counts the kinds too, but may miss some by chance.
+ALL_FROM_MINUTES: Final = 5.0
+_GIVEN: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
+_OUTCOMES: Final = {
+    "a coupon is refused: its limit in all": f"(used up: {COUPON_SCARCE})",
+    "a coupon is refused: its limit for a customer": f"(used up: {COUPON_TWICE})",
+    "staff change the tables of tax and shipping": "(tables changed)",
+    "the total changes between quote and order": "total_changed",
+    "a transfer arrives after its order was cancelled": "transferred_too_late",
+    "staff accept a late transfer": "(late transfers accepted)",
+    "staff release a hold": "(holds released)",
+}
+
+
+async def count_kinds(store: kvstore.Client, outcomes: Mapping[str, int]) -> dict[str, int]:
+    """Return how often each kind has happened, also if it never has. `store` is that of orders, and `outcomes` are
+    those of the shoppers."""
+    orders = [decode_order(record.value) async for record in store.scan(prefix=ORDERS)]
+    payments = [decode_payment(record.value) async for record in store.scan(prefix=PAYMENTS)]
+    refunds = [decode_refund(record.value) async for record in store.scan(prefix=REFUNDS)]
+    documents = Counter([decode_summary(record.value).kind async for record in store.scan(prefix=SUMMARIES)])
+    provider_of = {(one.order_id, one.attempt): one.provider for one in payments}
+    sold, taken = [one for one in orders if one.captured], [one for one in payments if one.captured]
+    given = [one for one in refunds if one.state in _GIVEN]
+    given_at = Counter(provider_of[one.order_id, one.attempt] for one in given if not one.to_credit)
+    # A refund has the provider's id only after it has succeeded.
+    failed_later = Counter(
+        provider_of[one.order_id, one.attempt] == "stripe"
+        for one in refunds
+        if one.provider_id and one.state is not RefundState.SUCCEEDED
+    )
+    return {
+        **{f"paid with {name}": sum(one.provider == name for one in taken) for name in (*PROVIDERS, "stripe")},
+        "Stripe captures later": sum(one.provider == "stripe" and one.capture is CaptureMode.MANUAL for one in taken),
+        "a sale to a guest": sum(is_guest(one.user_id) for one in sold),
+        "a sale with tax": sum(any(line.tax for line in one.lines) for one in sold),
+        "a sale with shipping costs": sum(bool(one.quote.shipping) for one in sold),
+        **{f"a sale at {mode} prices": sum(one.quote.prices is mode for one in sold) for mode in PriceMode},
+        "a sale with a coupon": sum(bool(one.quote.coupon) for one in sold),
+        "a coupon is given back": sum(
+            bool(one.quote.coupon) and one.state in (OrderState.EXPIRED, OrderState.CANCELLED) for one in orders
+        ),
+        **{kind: outcomes.get(outcome, 0) for kind, outcome in _OUTCOMES.items()},
+        "money arrives after its order has expired": sum(one.state is OrderState.EXPIRED for one in sold),
+        "a refund of lines": sum(bool(one.lines) for one in given),
+        "a refund of shipping": sum(bool(one.shipping) for one in given),
+        "a refund as goodwill": sum(not (one.lines or one.shipping) for one in given),
+        "a refund to store credit": sum(one.to_credit for one in given),
+        "a refund at Stripe": given_at["stripe"],
+        "a refund of a transfer or of cash": given_at["bank_transfer"] + given_at["cash_on_delivery"],
+        "a refund succeeds and fails later, at the sandbox": failed_later[False],
+        "a refund succeeds and fails later, at Stripe": failed_later[True],
+        "a dispute is opened": sum(bool(one.disputes.taken or one.disputes.won) for one in orders),
+        "a dispute is won": sum(bool(one.disputes.won) for one in orders),
+        "a dispute is lost": sum(bool(one.disputes.lost) for one in orders),
+        "an invoice": documents[DocumentKind.INVOICE],
+        "a credit note": documents[DocumentKind.CREDIT_NOTE],
+        "a correction of a credit note": documents[DocumentKind.CORRECTION],
+    }

@@ -1,0 +1,140 @@
+"""Shoppers who come and leave again: they register, sign in twice, end one session, and erase their account.
+
+The order service must learn of each end, however long it is away. An end has arrived when the store of orders has its
+mark, and each process of orders refuses the token. That is checked all the time, because marks and tokens expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+import uuid
+from collections import Counter, deque
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import count
+from random import Random
+from typing import Any, Final, NamedTuple
+
+import aiohttp
+import jwt
+
+import kvstore
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import erased_key
+from services.shared.store.sessions import signed_out_key
+from services.tools.shoppers.accounts import ADDRESS
+from services.tools.shoppers.client import Broken, GaveUp, Refused, ServiceClient
+from services.tools.shoppers.simulation import Simulation
+from services.tools.shoppers.tally import Tally
+from tests.campaigns.runner import together
+
+LEAVERS: Final = 4  # at a time. Each hashes four passwords, which takes processor time from the shop
+_PAUSE_S: Final = 3.0  # at most, between two visits
+_USERS_PATIENCE_S: Final = 180.0  # longer than an outage, so that each end gets an answer
+_ORDERS_PATIENCE_S: Final = 2.0
+_POLL_S: Final = 0.25
+# The answers to a repeated request, if the first one has had its effect and the answer was lost.
+_DONE_BEFORE: Final = ("invalid_token", "not_found")
+
+
+class End(NamedTuple):
+    """An ended session or an erasure: the token that it has ended, and the marks that it must leave at orders."""
+
+    what: str
+    token: str
+    marks: tuple[bytes, ...]
+    ended_s: float
+
+
+class Leavers:
+    """`counts` has what the user service has acknowledged. `waiting` has the ends that have not arrived."""
+
+    def __init__(
+        self, session: aiohttp.ClientSession, users_url: str, orders_urls: Sequence[str], tally: Tally, seed: int
+    ) -> None:
+        """Wrong answers are errors of `tally`."""
+        self.counts: Counter[str] = Counter()
+        self.waiting: deque[End] = deque()
+        self.arrived: Counter[str] = Counter()
+        self.longest_s = 0.0
+        self._chance = Random(f"{seed} leavers")
+        self._users = ServiceClient(session, [users_url], tally, self._chance, _USERS_PATIENCE_S)
+        self._orders = [ServiceClient(session, [url], tally, self._chance, _ORDERS_PATIENCE_S) for url in orders_urls]
+        self._numbers = count()
+
+    async def run(self, simulation: Simulation) -> None:
+        """Let people come while the shop is open. Raises `GaveUp` if the user service does not come back."""
+
+        async def one_after_the_other(*, buys: bool) -> None:
+            while simulation.is_open:
+                with suppress(Broken):  # the tally has it
+                    await self._visit(self._chance.choice(simulation.skus) if buys else "")
+                await asyncio.sleep(self._chance.uniform(0.0, _PAUSE_S))
+
+        # The others never wait for the order service.
+        await together(*(one_after_the_other(buys=number == 0) for number in range(LEAVERS)))
+
+    async def _visit(self, sku: str) -> None:
+        number = next(self._numbers)
+        address = {"X-Forwarded-For": f"198.19.{number // 250 % 250}.{number % 250 + 1}"}  # as that of an `Account`
+        credentials = {"email": f"leaver{number}@example.com", "password": secrets.token_urlsafe(18)}
+
+        async def ask(what: str, method: str, path: str, **more: Any) -> Any:
+            """Return the answer of the user service, or None if it says that this was done before."""
+            answer = None
+            with suppress(Refused):
+                answer = (await self._users.send(method, path, headers=address, **more)).body
+            self.counts[what] += 1
+            return answer
+
+        person = {**credentials, "name": f"Leaver {number}", "age": 30}
+        await ask("registrations", "POST", "/v1/users", body=person, allowed=("email_taken",))
+        first, second = [await ask("sign-ins", "POST", "/v1/sessions", body=credentials) for _ in range(2)]
+        if sku:
+            await self._buy(sku, first["access_token"], address)
+        await ask(
+            "sessions ended", "DELETE", "/v1/sessions/current", token=first["account_token"], allowed=_DONE_BEFORE
+        )
+        self._expect("ended sessions", first["access_token"])
+        proof = {"password": credentials["password"]}
+        erasure = "/v1/users/me/erasure"
+        await ask("erasures", "POST", erasure, body=proof, token=second["account_token"], allowed=_DONE_BEFORE)
+        self._expect("erasures", second["access_token"], erased_key(Service.ORDERS, second["user_id"]))
+
+    async def _buy(self, sku: str, token: str, address: dict[str, str]) -> None:
+        """Order and pay, so that the erasure meets an order that is under way."""
+        allowed = ("insufficient_stock", "unpaid_budget", "order_state")
+        more: dict[str, Any] = {"token": token, "headers": address, "allowed": allowed}
+        send = self._chance.choice(self._orders).send
+        with suppress(Refused, GaveUp):
+            body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS}
+            order = (await send("POST", "/v1/orders", body=body, key=uuid.uuid4().hex, **more)).body
+            card = {"token": "tok_ok"}
+            await send("POST", "/v1/orders/{}/payments", order["id"], body=card, key=uuid.uuid4().hex, **more)
+
+    def _expect(self, what: str, token: str, *marks: bytes) -> None:
+        session = signed_out_key(Service.ORDERS, jwt.decode(token, options={"verify_signature": False})["sid"])
+        self.waiting.append(End(what, token, (session, *marks), time.monotonic()))
+
+    async def watch(self, store: kvstore.Client) -> None:
+        """Take the ends that have arrived out of `waiting`, until cancelled. `store` is that of orders."""
+        while True:
+            with suppress(kvstore.Unavailable, GaveUp, Broken):  # orders is away, or the tally has the error
+                for end in list(self.waiting):
+                    if await self._has_arrived(store, end):
+                        self.waiting.remove(end)
+                        self.arrived[end.what] += 1
+                        self.longest_s = max(self.longest_s, time.monotonic() - end.ended_s)
+            await asyncio.sleep(_POLL_S)
+
+    async def _has_arrived(self, store: kvstore.Client, end: End) -> bool:
+        for mark in end.marks:
+            if await store.get(mark) is None:
+                return False
+        for orders in self._orders:
+            with suppress(Refused):  # an expired token has another code
+                await orders.send("GET", "/v1/carts", token=end.token, allowed=("invalid_token",))
+                return False
+        return True

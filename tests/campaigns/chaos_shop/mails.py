@@ -1,0 +1,52 @@
+"""Checks that no mail about an order was lost."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import cache
+
+import kvstore
+from services.contracts.orders import RefundOrigin
+from services.contracts.states import RefundState
+from services.orders.emails.template_values import EXAMPLES
+from services.orders.order.order_store import OrderStore
+from services.orders.records.orders import decode_order
+from services.orders.rules.notifications import OrderMail
+from services.shared.emails.writing import Templates
+from services.tools.audit.orders import ORDERS
+from tests.support.shop.mail_server import MailServer
+
+
+async def lost_mails(store: kvstore.Client, server: MailServer) -> tuple[int, list[str]]:
+    """Return how many mails the orders call for, and the names of those that the server has not got. Two
+    copies of a mail count as one."""
+    wanted: Counter[tuple[str, OrderMail]] = Counter()
+    orders = OrderStore(store)
+    async for record in store.scan(prefix=ORDERS):
+        order = decode_order(record.value)
+        found = await orders.read(order.id) if order.is_mailed else None
+        if found is None or not found.has_address:
+            continue
+        refunds = [one for one in found.refunds.values() if one.origin is RefundOrigin.SHOP]
+        wanted[order.number, OrderMail.RECEIVED] = int(not order.with_payment)
+        wanted[order.number, OrderMail.PAID] = int(bool(order.captured and order.shipments))
+        wanted[order.number, OrderMail.SHIPPED] = order.shipments
+        wanted[order.number, OrderMail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)
+        # If staff have sent the money since, this mail may be left out.
+        wanted[order.number, OrderMail.REFUND_FAILED] = sum(
+            bool(one.provider_id) and one.state is RefundState.FAILED for one in refunds
+        )
+    got = Counter({str(message["Message-ID"]): str(message["Subject"]) for _, message in server.mails}.values())
+    lost = [
+        f"{kind} {number}"
+        for (number, kind), count in wanted.items()
+        for _ in range(count - sum(got[subject.format(number)] for subject in _subjects(kind)))
+    ]
+    return wanted.total(), lost
+
+
+@cache
+def _subjects(kind: OrderMail) -> set[str]:
+    """Return the subjects that a mail can have, in each language, with {} for the number of the order."""
+    forms = [EXAMPLES[kind] | {"number": "{}", "needs_confirmation": asks} for asks in (False, True)]
+    return {Templates().write("", kind, "", language, values).subject for language in ("en", "zh") for values in forms}

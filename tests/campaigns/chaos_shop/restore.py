@@ -1,0 +1,109 @@
+"""The cluster of orders is lost, and an older backup takes its place while the services run.
+
+After the backup, a parcel leaves, a guest erases the contact, and new orders are paid. The shop forgets all three. It
+must then ship nothing, list exactly these payments, and hide the contact again. An admin records the parcel, refunds
+the payments at the provider, and confirms.
+
+This comes after the shoppers have read their orders back, because a restore takes back what was acknowledged.
+"""
+
+from __future__ import annotations
+
+import shutil
+import uuid
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any, Final
+
+from services.shared.store.owners import Service
+from services.tools.shoppers.accounts import ADDRESS, Account, Guest
+from services.tools.shoppers.client import Refused
+from services.tools.shoppers.simulation import Simulation
+from tests.campaigns.chaos_shop.provider import ProviderControl
+from tests.campaigns.chaos_shop.shop import Shop, nodes_of
+from tests.campaigns.runner import Violation, checking
+from tests.support.rig.cluster import run_command, until
+
+_LOST_ORDERS: Final = 3
+_WITHIN_S: Final = 120.0  # the workers first have to learn that their leases are gone
+_ORDER: Final = "/v1/orders/{}"
+
+
+async def restore_orders(shop: Shop, simulation: Simulation, provider: ProviderControl, file: Path) -> dict[str, int]:
+    """Go through a restore, and return how often each of its events has happened. Raises Violation."""
+    admin, customer, sku = simulation.staff_account, simulation.accounts[0], simulation.skus[0]
+    guest = Guest(customer, Random(file.name))
+    await _do(admin, "/v1/products/{}/stock", sku, body={"delta": _LOST_ORDERS + 2, "reason": "for the restore"})
+    gone, waiting = await _paid(guest, sku), await _paid(customer, sku)
+    cluster = shop.clusters[Service.ORDERS]
+    await _run("backup", str(file), "--endpoints", cluster.endpoints)
+
+    await _do(admin, _ORDER + "/shipments", gone, body={})
+    await _do(admin, _ORDER + "/shipments/1/deliver", gone)
+    await _do(guest, _ORDER + "/erase-contact", gone)
+    lost = {await _paid(customer, sku) for _ in range(_LOST_ORDERS)}
+
+    shop.kill(*nodes_of(Service.ORDERS))
+    for name, node in cluster.nodes.items():
+        shutil.rmtree(node.data_dir)
+        await _run("restore", str(file), "--name", name, "--data-dir", str(node.data_dir), "--peers", cluster.peers)
+        cluster.knowing.add(name)
+    with checking("the restored cluster does not start"):
+        await shop.start(*nodes_of(Service.ORDERS))
+
+    with suppress(Refused):
+        await _do(admin, _ORDER + "/shipments", waiting, body={}, allowed=("order_held",))
+        raise Violation("an order is shipped before the restore is confirmed", str(waiting))
+
+    async def is_listed() -> bool:
+        return bool((await _get(admin, "/v1/restore"))["are_payments_listed"])
+
+    async def is_erased() -> bool:
+        return (await _get(admin, _ORDER + "/details", gone))["contact"] is None
+
+    with checking("the shop does not catch up after a restore"):
+        await until(is_listed, _WITHIN_S, "the unknown payments are listed", poll_s=0.5)
+        await until(is_erased, _WITHIN_S, "the guest is erased again", poll_s=0.5)
+    unknown = (await _get(admin, "/v1/unknown-payments"))["data"]
+    if {one["order_id"] for one in unknown} != lost:
+        raise Violation("the unknown payments are not those of the lost orders", f"{unknown}, and not {lost}")
+    for one in unknown:
+        await provider.refund_at_desk(one["charge"])
+    await _do(admin, _ORDER + "/shipments", gone, body={"has_left": True})
+    await _do(admin, "/v1/restore/confirm", body={"noticed_at": (await _get(admin, "/v1/restore"))["noticed_at"]})
+    await _do(admin, _ORDER + "/shipments", waiting, body={})
+    return {
+        "an older backup is restored, and an admin confirms it": 1,
+        "a payment that the restore has lost is listed, and refunded": len(unknown),
+    }
+
+
+async def _paid(buyer: Account, sku: str) -> int:
+    """Place an order, and return its id when it is paid."""
+    body = {"lines": [{"sku": sku, "quantity": 1}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
+    if isinstance(buyer, Guest):
+        order = buyer.take_order(await _do(buyer, "/v1/guest-orders", body=body | {"contact": {"email": buyer.email}}))
+    else:
+        order = await _do(buyer, "/v1/orders", body=body)
+
+    async def is_paid() -> bool:
+        return bool((await _get(buyer, _ORDER, order["id"]))["payment_status"] == "paid")
+
+    with checking("orders are not confirmed"):
+        await until(is_paid, _WITHIN_S, "an order before the restore is paid", poll_s=0.1)
+    return int(order["id"])
+
+
+async def _do(who: Account, template: str, *parts: object, **more: Any) -> Any:
+    return (await who.do(template, *parts, key=uuid.uuid4().hex, **more)).body
+
+
+async def _get(who: Account, template: str, *parts: object) -> Any:
+    return (await who.ask("GET", template, *parts)).body
+
+
+async def _run(*arguments: str) -> None:
+    code, _, error = await run_command(*arguments)
+    if code:
+        raise Violation(f"kvstore {arguments[0]} has failed", error)

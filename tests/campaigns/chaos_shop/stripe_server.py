@@ -1,0 +1,153 @@
+"""Our fake of Stripe, with a page on which the shoppers pay, webhooks that it really sends, and failures by chance.
+
+It runs in the process of the campaign, so it is never killed. When it loses an answer, it also forgets the idempotency
+key. So a shop that sends the request again without asking first refunds twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from random import Random
+from typing import Final
+
+import aiohttp
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from services.orders.providers.provider import LIST_MAX
+from tests.support.shop.fake_stripe import FakeStripe, Json, error, signed
+
+TOO_MANY: Final = "Stripe answers 429"
+FAILS: Final = "Stripe answers 500"
+FORGETS_KEY: Final = "Stripe loses an answer, and forgets its key"
+FORGETS_REFUND: Final = "Stripe loses the answer to a refund, and forgets its key"
+FASTER: Final = "a customer pays while the shop closes Stripe's page"
+LATE: Final = "a webhook of Stripe is late"
+LOST: Final = "a webhook of Stripe is lost"
+DOUBLED: Final = "a webhook of Stripe comes twice"
+# The chance of each, where it can happen. Refunds and closed pages are few, so their failures have a larger one.
+RATES: Final = {
+    TOO_MANY: 0.02,
+    FAILS: 0.02,
+    FORGETS_KEY: 0.1,
+    FORGETS_REFUND: 0.3,
+    FASTER: 0.4,
+    LATE: 0.1,
+    LOST: 0.15,
+    DOUBLED: 0.1,
+}
+_LATE_S: Final = 10.0
+_AGAIN_S: Final = 1.0  # the pause after a webhook that the shop did not take
+_TIMEOUT: Final = aiohttp.ClientTimeout(10.0)
+
+
+class FailingStripe(FakeStripe):
+    """`counts` has the failures so far. `errors` are requests that the real Stripe would never get from a right shop,
+    and valid webhooks that the shop has refused."""
+
+    def __init__(self, session: aiohttp.ClientSession, seed: int) -> None:
+        super().__init__(session, "")
+        self.page_size = LIST_MAX
+        self.rates = dict(RATES)
+        self.counts: Counter[str] = Counter()
+        self.errors: list[str] = []
+        self.shop_urls: Sequence[str] = ()
+        self.deliveries: set[asyncio.Task[None]] = set()
+        self._chance = Random(f"{seed} stripe")
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, session: aiohttp.ClientSession, seed: int) -> AsyncIterator[FailingStripe]:
+        self, app = cls(session, seed), web.Application()
+        app.router.add_post("/pay/{session}", self._page)
+        app.router.add_route("*", "/v1/{path:.*}", self._request)
+        async with TestServer(app) as server:
+            self.url = str(server.make_url("")).rstrip("/")
+            try:
+                yield self
+            finally:
+                for task in self.deliveries:
+                    task.cancel()
+                await asyncio.gather(*self.deliveries, return_exceptions=True)
+
+    def _happens(self, failure: str) -> bool:
+        """Each failure takes its first occasion, so that no campaign misses it by chance."""
+        happens = failure in self.rates and (not self.counts[failure] or self._chance.random() < self.rates[failure])
+        self.counts[failure] += happens
+        return happens
+
+    async def _page(self, request: web.Request) -> web.Response:
+        """Take the form of the sandbox's page. After a declined card, Stripe's page stays open."""
+        form, session = await request.post(), self.sessions[request.match_info["session"]]
+        if session["status"] != "open":
+            return web.Response(status=410)
+        if form["decision"] == "approve":
+            await self.pay(session["url"])
+        return web.Response()
+
+    async def _request(self, request: web.Request) -> web.Response:
+        await request.read()
+        for failure, status in ((TOO_MANY, 429), (FAILS, 500)):
+            if self._happens(failure):
+                return web.json_response(error(failure, "api_error"), status=status)
+        if request.path.endswith("/expire"):
+            session = self.sessions[request.path.split("/")[-2]]
+            if session["status"] == "open" and self._happens(FASTER):
+                await self.pay(session["url"])
+        try:
+            answer = await self.handle(request)
+        except (AssertionError, LookupError, ValueError) as wrong:
+            self.errors.append(f"{request.method} {request.path_qs}: {wrong!r}")
+            raise
+        self.exchanges.clear()
+        self.headers.clear()
+        failure = FORGETS_REFUND if request.path == "/v1/refunds" else FORGETS_KEY
+        if request.method == "POST" and answer.status == 200 and self._happens(failure):
+            del self.keys[request.headers["Idempotency-Key"]]
+            return web.Response(status=504)  # as from a proxy
+        return answer
+
+    def _open(self, asked: Json) -> Json:
+        session = super()._open(asked)
+        session["url"] = f"{self.url}/pay/{session['id']}"
+        return session
+
+    def _change(self, path: str, asked: Json) -> Json:
+        """Stripe also sends events about the changes that the shop makes itself."""
+        changed = super()._change(path, asked)
+        if changed["object"] == "refund":
+            self._tell(
+                "charge.refunded", self.ledger.objects["payment_intents"][asked["payment_intent"]]["latest_charge"]
+            )
+            self._tell("refund.updated", changed)
+        elif path.endswith("/capture"):
+            self._tell("charge.captured", changed["latest_charge"])
+        elif path.endswith("/cancel"):
+            self._tell("payment_intent.canceled", changed)
+        return changed
+
+    def _tell(self, kind: str, subject: Json) -> None:
+        super()._tell(kind, subject)
+        if self._happens(LOST):
+            return
+        for _ in range(1 + self._happens(DOUBLED)):
+            task = asyncio.create_task(self._deliver(self.events[-1], _LATE_S if self._happens(LATE) else 0.0))
+            self.deliveries.add(task)
+            task.add_done_callback(self.deliveries.discard)
+
+    async def _deliver(self, event: Json, after_s: float) -> None:
+        """Send a webhook until a process of the shop takes it."""
+        await asyncio.sleep(self._chance.uniform(0.5, 1.0) * after_s)
+        while True:
+            url, (headers, body) = f"{self._chance.choice(self.shop_urls)}/v1/webhooks/stripe", signed(event)
+            headers["Content-Type"] = "application/json"
+            with suppress(aiohttp.ClientError, TimeoutError, OSError):
+                async with self.session.post(url, data=body, headers=headers, timeout=_TIMEOUT) as answer:
+                    if answer.status not in (429, 503):
+                        if not answer.ok:
+                            self.errors.append(f"the webhook {event['type']}: {await answer.text()}")
+                        return
+            await asyncio.sleep(_AGAIN_S)

@@ -1,0 +1,26 @@
+"""A short run of the search, with smaller requests. The time has much slack, because the machine may be busy."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from typing import get_args
+
+from kvstore.protocol import model
+from kvstore.redis.internal.listings import LISTED
+from kvstore.redis.run import COMMANDS
+from tests.campaigns.costs import inputs
+from tests.support.imports import ROOT
+
+
+def test_every_command_and_every_kind_of_request_has_inputs() -> None:
+    assert set(inputs.SYNTAX) == {name.decode() for name in (*COMMANDS, LISTED)}
+    assert set(inputs.NATIVE) == {kind.__name__ for kind in (*get_args(model.Mutation), *get_args(model.Read))}
+
+
+def test_some_hostile_inputs_stay_within_the_limits() -> None:
+    names = ["SINTERCARD", "ZINTER", "PFADD", "SORT", "KEYS", "LCS", "GEOSEARCH", "XREAD", "Txn", "Range"]
+    command = [sys.executable, "-m", "tests.campaigns.costs", *names, "--minutes=0", "--scale=0.05", "--slack=10"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "The worst of 10 inputs" in done.stdout

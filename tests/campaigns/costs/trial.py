@@ -1,0 +1,163 @@
+"""Measures one input, in a process of its own, on a copy of a real store.
+
+The input takes the way that it takes in a node: it is decoded and checked, and then runs in slices. If it changes
+nothing, it also runs as a read.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import resource
+import shutil
+import tempfile
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import msgspec
+
+from kvstore import work
+from kvstore.protocol import codec, limits, model, versions
+from kvstore.protocol.errors import Refused
+from kvstore.redis import registry
+from kvstore.redis.errors import RequestRefused
+from kvstore.redis.internal import uploads
+from kvstore.state.access.keys import NOBODY, NODE
+from kvstore.state.machine import DATA, Machine
+from kvstore.state.storage.storage import RocksStorage
+from kvstore.state.txn import refused
+from tests.campaigns.costs import inputs
+
+# A trial that has taken this much processor time is ended. It is far above every limit.
+_GIVE_UP_S = 20
+_NOW_MS = 1_000_000
+
+
+class Cost(NamedTuple):
+    """`hold_ms` is the longest processor time without a pause. `answer` is the beginning of the first result."""
+
+    hold_ms: float
+    total_ms: float
+    memory_mib: float
+    answer: str
+
+
+def in_child(job: Callable[[], Any]) -> Any:
+    """Return the result of a job that runs in a new process, or None if the process has died."""
+    reading, writing = os.pipe()
+    child = os.fork()
+    if not child:
+        try:
+            os.write(writing, msgspec.msgpack.encode(job()))
+        except BaseException:
+            traceback.print_exc()
+        finally:
+            os._exit(0)
+    os.close(writing)
+    with os.fdopen(reading, "rb") as pipe:
+        data = pipe.read()
+    os.waitpid(child, 0)
+    return msgspec.msgpack.decode(data) if data else None
+
+
+def fill(path: Path, scale: float) -> bool:
+    """Make the store that all trials begin with. Clients without a key may use everything but the leased records."""
+    machine = Machine(RocksStorage, str(path))
+    prefixes = (b"redis/", b"small/", b"fat/", b"hot/", b"gone/", b"leased/1", *[b"%d" % n for n in range(10)])
+    narrow = [model.SetAccess(name, True, prefixes, prefixes) for name in (model.ANYBODY, "narrow")]
+    _applying(machine, [model.RaiseVersion(versions.VERSION)], NODE)()
+    for requests in inputs.first_entries(scale):
+        _applying(machine, requests, NOBODY)()
+    _applying(machine, narrow, NODE)()
+    machine.close()
+    return True
+
+
+def measure(store: Path, name: str, genes: list[int], scale: float) -> Cost:
+    """Return what an input costs. `scale` also makes the limit on work smaller."""
+    with tempfile.TemporaryDirectory(dir=store.parent) as directory:
+        path = shutil.copytree(store, f"{directory}/state", copy_function=_link_or_copy)
+        found = in_child(lambda: _measure(path, inputs.make(name, genes, scale), scale))
+    return Cost(*found) if found else Cost(1000 * _GIVE_UP_S, 1000 * _GIVE_UP_S, 0, "the process has died")
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    (os.link if source.endswith(".sst") else shutil.copy)(source, target)  # RocksDB never changes such a file
+
+
+def _applying(machine: Machine, requests: list[Any], actor: int, now_ms: int = _NOW_MS) -> Callable[[], list[bytes]]:
+    items = [codec.RawActorItem(0, 0, 0, msgspec.Raw(codec.encode_request(one)), actor) for one in requests]
+    payload = codec.encode_batch(now_ms, items, versions.VERSION, codec.ClockStamp(now_ms, now_ms, 0))
+    return partial(machine.apply, machine.applied_index + 1, 1, DATA, payload)
+
+
+def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
+    """Return the requests. If they have a block that is too large, upload it as a gateway does, and run that."""
+    request = requests[0]
+    if not isinstance(request, model.RunCommands) or len(request.blocks) != 1:
+        return requests
+    (block,) = request.blocks
+    if len(block.commands) <= model.COMMANDS_MAX and len(codec.encode_request(request)) <= model.REQUEST_BYTES_MAX:
+        return requests
+    last: tuple[bytes, ...] = (registry.UPLOADED, b"a", b"")
+    with suppress(RequestRefused):  # then the node finds no upload
+        for last in uploads.commands_for(block, b"a"):
+            if last[0] == registry.UPLOAD:
+                _applying(machine, [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))], actor)()
+    return [model.RunCommands(inputs.ROOT, (model.Block(0, 2, (last,)),))]
+
+
+def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
+    resource.setrlimit(resource.RLIMIT_CPU, (_GIVE_UP_S, _GIVE_UP_S))
+    work.WORK_US_MAX = int(work.WORK_US_MAX * scale)
+    machine, actor = Machine(RocksStorage, path), NOBODY if given.is_narrow else NODE
+    if given.events:
+        events = model.Block(0, 2, ((b"_SET_EVENTS", b"AKEn"),))
+        _applying(machine, [model.RunCommands(inputs.ROOT, (events,))], NODE)()
+    given = given._replace(requests=_uploaded(machine, given.requests, actor))
+    request = given.requests[0]
+    encoded = codec.encode_request(request)
+    jobs = []
+    if isinstance(request, model.Read) and (not isinstance(request, model.Txn) or limits.is_read_only(request)):
+        jobs.append((codec.decode_read, limits.check_read, partial(_read, machine, request, actor)))
+    if isinstance(request, model.Mutation):
+        applying = _applying(machine, given.requests, actor, _NOW_MS + 2000)
+        jobs.append((codec.decode_mutation, limits.check_mutation, applying))
+    gc.freeze()  # a node does not have the objects of the search
+    before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+    hold_s = total_s = 0.0
+    answer = b""
+    for decode, check, job in jobs:
+        began = time.thread_time()
+        try:
+            check(decode(encoded), len(encoded)) if len(encoded) <= codec.FRAME_BYTES_MAX else check(request, 1 << 30)
+        except Refused as refusal:
+            answer, job = refused(refusal), None
+        times = [time.thread_time() - began]
+        slices = work.Slices()
+        while job is not None and (len(times) == 1 or slices.is_paused):
+            began = time.thread_time()
+            results = slices.resume() if slices.is_paused else slices.start(job)
+            times.append(time.thread_time() - began)
+            if results:
+                answer = results[0]
+                assert max(map(len, results)) < codec.FRAME_BYTES_MAX - 32, "an answer does not fit into a frame"
+        hold_s, total_s = max(hold_s, *times), max(total_s, sum(times))
+    memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib
+    return Cost(1000 * hold_s, 1000 * total_s, memory_kib / 1024, repr(answer[4:44])[2:-1])
+
+
+def _read(machine: Machine, request: Any, actor: int) -> list[bytes]:
+    machine.prefetch([request] * 2)
+    if isinstance(request, model.RunCommands):
+        return [machine.run_commands(request, actor, _NOW_MS)]
+    if isinstance(request, model.ReadChanges):
+        return [machine.changes_page(request, _NOW_MS, _NOW_MS)]
+    if isinstance(request, model.Export):
+        return [codec.encode_result(model.ExportPage(0, 0, 0, *machine.begin_export().page(request.limit)))]
+    return [machine.refusal(request, actor) or machine.read(request)]

@@ -1,0 +1,233 @@
+"""Customers who buy all the time, and how long they had to wait.
+
+Each has a name, an email, a phone number and so on that nobody else has. So they are easy to find where they must not
+be.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import ssl
+import uuid
+from collections.abc import AsyncIterator, Iterable
+from contextlib import asynccontextmanager, suppress
+from itertools import pairwise
+from random import Random
+from time import monotonic
+from typing import Any, Final, NamedTuple
+
+import aiohttp
+import pyotp
+
+from services.tools.shoppers.accounts import Account
+from services.tools.shoppers.client import Refused, ServiceClient
+from services.tools.shoppers.ledger import Ledger
+from services.tools.shoppers.tally import Tally
+from tests.campaigns.drill.traces import Traces
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+
+SKU: Final = "drill-cup"
+_CUP: Final = {"name": "A cup", "price": 1250, "currency": "EUR"}
+# The load is small. It only has to show whether the shop takes orders.
+BUYERS: Final = 6
+_PAUSE_S: Final = 0.4
+# Before a request is sent again. Longer pauses would add to the times that are measured.
+_AGAIN_S: Final = (0.05, 0.15)
+
+
+class Order(NamedTuple):
+    """An order that the shop has acknowledged: when a buyer first asked for it, and when the answer came."""
+
+    asked_s: float
+    told_s: float
+
+
+class Waited(NamedTuple):
+    """The longest times within a period: without any order, and of one buyer for one order."""
+
+    all_s: float
+    one_s: float
+
+
+def waited(orders: Iterable[Order], begin_s: float, end_s: float) -> Waited:
+    """Return how long buyers waited. Also counts the times that had begun before the period, or ended after it."""
+    orders = list(orders)
+    told = sorted(order.told_s for order in orders)
+    pauses = [later - earlier for earlier, later in pairwise(told) if later > begin_s and earlier < end_s]
+    waits = [order.told_s - order.asked_s for order in orders if order.told_s > begin_s and order.asked_s < end_s]
+    return Waited(max(pauses, default=0.0), max(waits, default=0.0))
+
+
+class Customer:
+    """A person with an account. `number` gives the network address."""
+
+    def __init__(self, number: int, users: ServiceClient, orders: ServiceClient, traces: Traces) -> None:
+        self._users = users
+        self._traces = traces
+        address = f"198.18.0.{number + 1}"  # as `Account` chooses it
+        self._from = {"X-Forwarded-For": address}
+        self.name = f"Buyer {secrets.token_hex(4)}"
+        self.email = f"{secrets.token_hex(5)}@buyers.example"
+        self.password = secrets.token_urlsafe(12)
+        # Ofcom keeps the numbers 020 7946 0000 to 0999 free for such purposes.
+        phone = f"+44 20 7946 {secrets.randbelow(1000):04}"
+        self.home = {
+            "name": self.name, "line1": f"{number} {secrets.token_hex(4)} Street",
+            "postal_code": "WC2A 2JR", "city": "London", "country": "GB",
+            "phone": phone,
+        }  # fmt: skip
+        self.account = Account(number, self.email, self.password, users, orders, Random(number))
+        traces.add("name", self.name)
+        traces.add("email", self.email)
+        traces.add("password", self.password)
+        traces.add("postal address", self.home["line1"])
+        traces.add("phone number", phone, phone.replace(" ", ""))
+        traces.add("network address", address)
+
+    async def arrive(self) -> None:
+        """Register, sign in, and store a postal address."""
+        await self.account.register(self.name, 36)
+        await self.account.sign_in()
+        token = await self.account.account_token()
+        await self._send("/v1/users/me/addresses", self.home, token)
+        session = await self._send("/v1/sessions", self.credentials)
+        self._traces.add("token", token, session["access_token"], session["account_token"], session["refresh_token"])
+
+    @property
+    def credentials(self) -> dict[str, str]:
+        return {"email": self.email, "password": self.password}
+
+    async def erase(self) -> None:
+        """Erase the account."""
+        await self._send("/v1/users/me/erasure", {"password": self.password}, await self.account.account_token())
+
+    async def _send(self, path: str, body: Any, token: str = "") -> Any:
+        return (await self._users.send("POST", path, token=token, body=body, headers=self._from)).body
+
+    async def order(self) -> Any:
+        """Order a cup, and return the order."""
+        body = {"lines": [{"sku": SKU, "quantity": 1}], "ship_to": self.home}
+        return (await self.account.do("/v1/orders", key=uuid.uuid4().hex, body=body)).body
+
+    async def pay(self, order_id: int) -> None:
+        await self.account.do("/v1/orders/{}/payments", order_id, key=uuid.uuid4().hex, body={"token": "tok_ok"})
+
+
+class Buyers:
+    """All customers, and the staff account. `async with Buyers.open(…) as buyers`"""
+
+    def __init__(self, session: aiohttp.ClientSession, users_url: str, orders_url: str, traces: Traces) -> None:
+        self.tally = Tally()
+        self.ledger = Ledger(self.tally)
+        self.orders: list[Order] = []
+        self._session = session
+        self._traces = traces
+        self._users, self._orders = (
+            ServiceClient(session, [url], self.tally, Random(1), PATIENCE_S, _AGAIN_S)
+            for url in (users_url, orders_url)
+        )
+        self.all = [self.customer(number) for number in range(BUYERS)]
+        self._shopping: list[asyncio.Task[None]] = []
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, tls: ssl.SSLContext, users_url: str, orders_url: str, traces: Traces) -> AsyncIterator[Buyers]:
+        # Each request has a connection of its own. So the proxy spreads them over all machines, as those of thousands
+        # of customers.
+        async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls, force_close=True)) as session:
+            buyers = cls(session, users_url, orders_url, traces)
+            try:
+                yield buyers
+            finally:
+                await buyers._leave()
+
+    def customer(self, number: int) -> Customer:
+        return Customer(number, self._users, self._orders, self._traces)
+
+    async def begin(self, staff_email: str, staff_password: str) -> None:
+        """Let staff open the shop, and the buyers come."""
+        token = await self._enrol({"email": staff_email, "password": staff_password})
+        await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP)
+        delivery = {"delta": 1_000_000, "reason": "enough for all"}
+        await self._orders.send("POST", "/v1/products/{}/stock", SKU, token=token, key=uuid.uuid4().hex, body=delivery)
+        await asyncio.gather(*(buyer.arrive() for buyer in self.all))
+        self._shopping = [asyncio.create_task(self._shop(buyer)) for buyer in self.all]
+        await self.more(BUYERS)
+
+    async def _enrol(self, credentials: dict[str, str]) -> str:
+        """Give staff a second factor, and return an access token. Raises AssertionError if the password is enough."""
+        send, path = self._users.send, "/v1/users/me/second-factor"
+        session = (await send("POST", "/v1/sessions", body=credentials)).body
+        with suppress(Refused):
+            token = session["access_token"]
+            await self._orders.send("PUT", "/v1/products/{}", SKU, token=token, body=_CUP, allowed=("forbidden",))
+            raise AssertionError("staff need no second factor")
+        token = session["account_token"]
+        factor = (await send("POST", path, token=token, body={"password": credentials["password"]})).body
+        self._traces.add("second factor", factor["secret"], *factor["recovery_codes"])
+        await send("POST", f"{path}/confirmation", token=token, body={"code": pyotp.TOTP(factor["secret"]).now()})
+        session = (await send("POST", "/v1/sessions", body=credentials | {"code": factor["recovery_codes"][0]})).body
+        return str(session["access_token"])
+
+    async def sign_in_again(self) -> None:
+        """Give all buyers new tokens. They do not renew them in the next minute."""
+        for buyer in self.all:
+            await buyer.account.sign_in()
+
+    async def sign_in_and_out(self) -> None:
+        """Begin a session and end it. Wait until the order service refuses its token. Raises AssertionError."""
+        session = (await self._users.send("POST", "/v1/sessions", body=self.all[0].credentials)).body
+
+        async def is_refused() -> bool:
+            try:
+                await self._orders.send("GET", "/v1/carts", token=session["access_token"], allowed=("invalid_token",))
+            except Refused:
+                return True
+            return False
+
+        assert not await is_refused(), "the order service refuses a new token"
+        await self._users.send("DELETE", "/v1/sessions/current", token=session["account_token"])
+        await until(is_refused, PATIENCE_S, "the order service learns of an ended session", poll_s=0.1)
+
+    async def _shop(self, buyer: Customer) -> None:
+        while True:
+            placement = self.ledger.asks(buyer.account, {SKU: 1})
+            asked_s = monotonic()
+            order = await buyer.order()
+            self.orders.append(Order(asked_s, monotonic()))
+            self.ledger.placed(placement, order)
+            await buyer.pay(order["id"])
+            await asyncio.sleep(_PAUSE_S)
+
+    async def more(self, count: int) -> None:
+        """Wait until `count` more orders are acknowledged. Raises the error of a buyer who could not go on."""
+        before = len(self.orders)
+
+        async def came() -> bool:
+            for task in self._shopping:
+                if task.done():
+                    task.result()
+            return len(self.orders) >= before + count
+
+        await until(came, PATIENCE_S, f"{count} more orders")
+
+    async def can_sign_in(self, users_url: str, customer: Customer) -> bool:
+        """Return whether another user service knows this customer."""
+        users = ServiceClient(self._session, [users_url], self.tally, Random(2), PATIENCE_S, _AGAIN_S)
+        try:
+            await users.send("POST", "/v1/sessions", body=customer.credentials, allowed=("wrong_credentials",))
+        except Refused:
+            return False
+        return True
+
+    async def end(self) -> int:
+        """Let the buyers go, and read all orders again. Returns how many there are."""
+        await self._leave()
+        return await self.ledger.read_back([buyer.account for buyer in self.all])
+
+    async def _leave(self) -> None:
+        for task in self._shopping:
+            task.cancel()
+        await asyncio.gather(*self._shopping, return_exceptions=True)

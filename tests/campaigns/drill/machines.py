@@ -1,0 +1,121 @@
+"""Machines with addresses of their own, on this one.
+
+Each machine is a network namespace, and a bridge connects them. `run_apart` puts the whole drill into namespaces of its
+own. So it changes nothing outside, and the system removes everything when the drill ends. Where users may make
+namespaces, it does not even need root.
+
+Where namespaces are not to be had, the machines are addresses from 127.0.0.2 on.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from tests.support.shop.processes import Process
+
+BRIDGE: Final = "bridge0"
+# The environment variable that `run_apart` sets, and one of its values.
+_APART: Final = "KVSTORE_DRILL"
+_NAMESPACES: Final = "namespaces"
+_UNSHARE: Final = ("unshare", "--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child")
+_NETWORK: Final = "10.77.0"
+# The address of this process in the network: that of customers, and of the team's own computer.
+_OWN: Final = f"{_NETWORK}.254/24"
+# /run is empty for the drill, because `ip netns` would leave files there.
+_BUILD: Final = f"""
+set -e
+mount -t tmpfs tmpfs /run
+ip link set lo up
+ip link add name {BRIDGE} type bridge
+ip address add {_OWN} dev {BRIDGE}
+ip link set {BRIDGE} up
+"""
+_TRY: Final = f"{_BUILD}ip netns add try\nip netns exec try true"
+
+
+def is_apart() -> bool:
+    """Return whether `run_apart` has started this process. Then connect it to the machines."""
+    if _APART not in os.environ:
+        return False
+    if _has_namespaces():
+        subprocess.run(["sh", "-c", _BUILD], check=True)
+    return True
+
+
+def run_apart(arguments: list[str]) -> int:
+    """Run `python -m tests.campaigns.drill` apart from everything else, and return its exit code.
+
+    That is 130 after Ctrl-C or SIGTERM. All programs of the drill are gone then.
+    """
+    unshare = [*_UNSHARE, *(["--map-root-user"] if os.geteuid() else [])]
+    if not _works([*unshare, "sh", "-c", _TRY]):
+        unshare = []
+    process = subprocess.Popen(
+        [*unshare, sys.executable, "-m", "tests.campaigns.drill", *arguments],
+        env={**os.environ, _APART: _NAMESPACES if unshare else "addresses"},
+        start_new_session=True,  # so that Ctrl-C does not reach some of the programs before the others
+    )
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    try:
+        return process.wait()
+    except KeyboardInterrupt:
+        os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+        print("interrupted: no report")
+        return 130
+
+
+def _has_namespaces() -> bool:
+    return os.environ[_APART] == _NAMESPACES
+
+
+def _works(command: list[str]) -> bool:
+    try:
+        return subprocess.run(command, capture_output=True).returncode == 0
+    except FileNotFoundError:
+        return False
+
+
+class Machine:
+    """A machine: its address, its directory, and the beginning of each command that runs there."""
+
+    def __init__(self, name: str, number: int, path: Path, *, reaches: Machine | None = None) -> None:
+        """Create the machine. No two may have the same name or number. With `reaches`, it can only reach that one."""
+        self.name = name
+        self.path = path / name
+        self.certs = self.path / "certs"
+        self.certs.mkdir(parents=True)
+        self.inside: tuple[str, ...] = ()
+        if not _has_namespaces():
+            self.address = f"127.0.0.{number + 1}"
+            return
+        self.address = f"{_NETWORK}.{number}"
+        self.inside = ("ip", "netns", "exec", name)
+        for command in (
+            f"ip netns add {name}",
+            f"ip link add name {name} type veth peer name eth0 netns {name}",
+            f"ip link set {name} master {BRIDGE} up",
+            f"ip -n {name} link set lo up",
+            f"ip -n {name} address add {self.address}/{24 if reaches is None else 32} dev eth0",
+            f"ip -n {name} link set eth0 up",
+            *([] if reaches is None else [f"ip -n {name} route add {reaches.address} dev eth0"]),
+        ):
+            subprocess.run(command.split(), check=True)
+
+    def vanish(self) -> None:
+        """Cut the machine off, as if it had lost its power: nobody gets an answer any more, not even a refusal."""
+        if self.inside:
+            subprocess.run(["ip", "link", "set", self.name, "down"], check=True)
+
+
+class Program(Process):
+    """A program on a machine. It keeps its log there."""
+
+    def __init__(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> None:
+        super().__init__(machine.path / f"{name}.log", *arguments, module=module, inside=machine.inside)
+        self.environment = {"KVSTORE_CLUSTER_FILE": str(machine.path / f"{name}-cluster-id"), **environment}

@@ -1,0 +1,86 @@
+"""The one address of the shop and of the store, as a load balancer has it.
+
+    python -m tests.campaigns.drill.proxy ADDRESS PORT/HEALTH=HOST,HOST …
+
+Passes each connection on to the same port of one of the hosts, in turn. The proxy sees only encrypted bytes, because
+TLS ends at the hosts. It asks the port HEALTH of each host every second whether it is ready, as docs/deploy.md says. If
+a host is not, the others get its new connections. If a host does not even answer, its open connections end, so that
+clients try again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from contextlib import suppress
+
+import aiohttp
+import uvloop
+
+# A machine on the same network answers within milliseconds, unless it is gone.
+_WITHIN: aiohttp.ClientTimeout = aiohttp.ClientTimeout(2.0)
+_EVERY_S = 1.0
+
+
+class Host:
+    def __init__(self, address: str, port: int, health: int) -> None:
+        self.address = address
+        self.port = port
+        self._url = f"https://{address}:{health}/readyz?exclude=writes"
+        self.is_ready = False
+        self.connections: set[asyncio.StreamWriter] = set()
+
+    async def watch(self, session: aiohttp.ClientSession) -> None:
+        while True:
+            try:
+                async with session.get(self._url, ssl=False, timeout=_WITHIN) as answer:
+                    self.is_ready = answer.status == 200
+            except (aiohttp.ClientError, OSError):
+                self.is_ready = False
+                for writer in self.connections:
+                    writer.transport.abort()
+            await asyncio.sleep(_EVERY_S)
+
+
+class Route:
+    """A port, and the hosts behind it."""
+
+    def __init__(self, hosts: list[Host]) -> None:
+        self.hosts = hosts
+
+    async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.hosts.append(self.hosts.pop(0))  # the next connection begins with another host
+        for host in [host for host in self.hosts if host.is_ready]:
+            with suppress(OSError):
+                async with asyncio.timeout(_EVERY_S):
+                    there = await asyncio.open_connection(host.address, host.port)
+                both = {writer, there[1]}
+                host.connections |= both
+                await asyncio.gather(_copy(reader, there[1]), _copy(there[0], writer))
+                host.connections -= both
+                return
+        writer.close()
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    with suppress(OSError):
+        while data := await reader.read(65536):
+            writer.write(data)
+            await writer.drain()
+    writer.close()
+
+
+async def main(address: str, *routes: str) -> None:
+    async with aiohttp.ClientSession() as session, asyncio.TaskGroup() as group:
+        for route in routes:
+            ports, _, hosts = route.partition("=")
+            port, health = map(int, ports.split("/"))
+            there = [Host(host, port, health) for host in hosts.split(",")]
+            server = await asyncio.start_server(Route(there).accept, address, port)
+            group.create_task(server.serve_forever())
+            for host in there:
+                group.create_task(host.watch(session))
+
+
+if __name__ == "__main__":
+    uvloop.run(main(*sys.argv[1:]))

@@ -1,0 +1,101 @@
+"""A copy of everything that travels between the machines, in a file that tcpdump and Wireshark can read as well.
+
+Connections of a program to its own machine (127.0.0.1) are not on a wire, and not in the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+from tests.campaigns.drill.machines import BRIDGE
+
+_EVERY_PROTOCOL: Final = 3  # ETH_P_ALL, which the module socket does not have
+_STATISTICS: Final = (263, 6)  # SOL_PACKET, PACKET_STATISTICS
+_IPV4: Final = b"\x08\x00"
+# Where a frame has the addresses of IPv4.
+_SENDER, _RECEIVER = slice(26, 30), slice(30, 34)
+_PROTOCOLS: Final = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
+_HEADER: Final = struct.pack("<IHHiIII", 0xA1B2C3D4, 2, 4, 0, 0, 1 << 18, 1)
+_RECORD: Final = struct.Struct("<IIII")
+_FRAME_BYTES_MAX: Final = 1 << 18
+# The system keeps this much while the drill is busy with something else: seconds of the traffic of a small shop.
+_BUFFER_BYTES: Final = 64 << 20
+# Frames that are read before the event loop does something else.
+_AT_ONCE_MAX: Final = 100
+
+
+class Wires:
+    """Writes all frames to a file, until it is closed. Raises PermissionError if this process may not see them."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._socket = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(_EVERY_PROTOCOL))
+        self._socket.setblocking(False)
+        for option in (socket.SO_RCVBUF, 33):  # 33: SO_RCVBUFFORCE, which not everybody may use
+            try:
+                self._socket.setsockopt(socket.SOL_SOCKET, option, _BUFFER_BYTES)
+            except PermissionError:
+                break
+        self._file = path.open("wb")
+        self._file.write(_HEADER)
+        self._loop = asyncio.get_running_loop()
+        self._loop.add_reader(self._socket, self._read)
+
+    def _read(self) -> None:
+        for _ in range(_AT_ONCE_MAX):
+            try:
+                frame, (interface, _, kind, *_) = self._socket.recvfrom(_FRAME_BYTES_MAX)
+            except BlockingIOError:
+                return
+            # The bridge passes a frame from one machine to another, so it is seen several times. It is kept where it
+            # leaves the bridge: for a machine, or for this process.
+            is_kept = (kind == socket.PACKET_OUTGOING) == (interface != BRIDGE)
+            if is_kept and frame[_SENDER] != frame[_RECEIVER]:
+                seconds, rest = divmod(time.time_ns(), 1_000_000_000)
+                self._file.write(_RECORD.pack(seconds, rest // 1000, len(frame), len(frame)) + frame)
+
+    def close(self) -> int:
+        """End the copy. Returns how many frames the system had to drop."""
+        self._read()
+        self._loop.remove_reader(self._socket)
+        _, dropped = struct.unpack("II", self._socket.getsockopt(*_STATISTICS, 8))
+        self._socket.close()
+        self._file.close()
+        return int(dropped)
+
+
+def frames_of(path: Path) -> Iterator[bytes]:
+    """Yield the frames of such a file."""
+    with path.open("rb") as file:
+        file.seek(len(_HEADER))
+        while record := file.read(_RECORD.size):
+            yield file.read(_RECORD.unpack(record)[2])
+
+
+def streams_of(frames: Iterable[bytes]) -> dict[str, bytes]:
+    """Put together what each connection has carried in each direction, because a text may begin in one frame and end in
+    the next. The names are like `tcp 10.77.0.1:7421 10.77.0.2:51234`, with the sender first."""
+    streams: defaultdict[str, bytearray] = defaultdict(bytearray)
+    for frame in frames:
+        protocol = _PROTOCOLS.get(frame[23]) if frame[12:14] == _IPV4 else None
+        if protocol is None:
+            continue
+        packet = frame[14 : 14 + int.from_bytes(frame[16:18], "big")]
+        content = packet[4 * (packet[0] & 15) :]
+        ports = struct.unpack_from(">HH", content)
+        ends = [f"{socket.inet_ntoa(frame[at])}:{port}" for at, port in zip((_SENDER, _RECEIVER), ports, strict=True)]
+        header = 4 * (content[12] >> 4) if protocol == "tcp" else 8
+        streams[" ".join([protocol, *ends])] += content[header:]
+    return {name: bytes(stream) for name, stream in streams.items()}
+
+
+def is_tls(stream: bytes) -> bool:
+    """Return whether a stream begins with a record of TLS."""
+    return 20 <= stream[0] <= 23 and stream[1:2] == b"\x03"

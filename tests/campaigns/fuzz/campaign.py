@@ -1,0 +1,134 @@
+"""Runs schemathesis against one service, as one kind of caller."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from tests.campaigns.fuzz.shops import FuzzedShop
+from tests.support.environment import work_folder
+
+_HERE: Final = Path(__file__).parent
+# A caller without any rights is refused before the request is read, so one pass over all operations is enough.
+_KNOWN_SHARE: Final = 0.7
+_ALL_PHASES: Final = "examples,coverage,fuzzing,stateful"
+ALL_PHASES: Final = {"nobody": "coverage", "customer": _ALL_PHASES, "staff": _ALL_PHASES, "admin": _ALL_PHASES}
+# It makes very many objects, and needs much less time if Python seldom looks for garbage.
+_SCHEMATHESIS: Final = """
+import gc, sys
+gc.set_threshold(200_000, 50, 100)
+from schemathesis.cli import schemathesis
+sys.exit(schemathesis())
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Effort:
+    """The size of a run: `examples` for each operation. With `seconds`, the run goes on with other examples until the
+    time is over. `phases` are those of schemathesis, for each caller. With `covered`, the phase `coverage` tries the
+    limits of only this operation, such as `POST /v1/orders`."""
+
+    seed: int
+    examples: int
+    phases: dict[str, str]
+    seconds: int = 0
+    time_limit_s: float = 300.0
+    covered: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    service: str
+    who: str
+    code: int
+    report: str
+
+    @property
+    def is_good(self) -> bool:
+        return self.code == 0
+
+
+async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outcome:
+    """Fuzz one service as one kind of caller. `report` is the output of schemathesis: for each failure a curl line with
+    the request, and the answer."""
+    config = shop.path / f"{service}-{who}.toml"
+    others = f'[[operations]]\nexclude-name = "{effort.covered}"\nphases.coverage.enabled = false\n'
+    settings = (_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known[service])
+    config.write_text(settings + (others if effort.covered else ""))
+    command = [
+        sys.executable, "-c", _SCHEMATHESIS,
+        "--config-file", str(config), "--no-color",
+        "run", f"{shop.url(service)}/openapi.json",
+        "--phases", effort.phases[who], "--max-examples", str(effort.examples), "--seed", str(effort.seed),
+        "--continue-on-failure", "--warnings", "off", "--request-timeout", "20",
+        "--suppress-health-check", "all",
+    ]  # fmt: skip
+    for name, value in shop.headers(who, service).items():
+        command += ["--header", f"{name}: {value}"]
+    if effort.seconds:
+        command += ["--max-time", str(effort.seconds)]
+    process = await asyncio.create_subprocess_exec(
+        *command,
+        cwd=work_folder(),
+        env={**os.environ, "SCHEMATHESIS_HOOKS": "tests.campaigns.fuzz.checks", "COLUMNS": "160"},
+        stdin=asyncio.subprocess.DEVNULL,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+    )
+    try:
+        async with asyncio.timeout(effort.seconds + effort.time_limit_s):
+            report, _ = await process.communicate()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    assert process.returncode is not None
+    return Outcome(service, who, process.returncode, report.decode(errors="replace"))
+
+
+def _dictionaries(known: dict[str, list[int | str]]) -> str:
+    """Return configuration that often uses existing values for the parameters of the path."""
+    lines: list[str] = []
+    for name, values in known.items():
+        lines += [f"[dictionaries.{name}]", f"values = {json.dumps(values)}"]
+    lines.append("[parameters]")
+    lines += [f'"path.{name}" = {{ dictionary = "{name}", probability = {_KNOWN_SHARE} }}' for name in known]
+    return "\n".join(["", *lines, ""])
+
+
+async def fuzz_all(
+    shop: FuzzedShop,
+    services: tuple[str, ...],
+    callers: tuple[str, ...],
+    effort: Effort,
+    done: Callable[[Outcome], None],
+) -> list[Outcome]:
+    """Fuzz the services at the same time, each as one kind of caller after the other."""
+
+    async def as_each(service: str) -> list[Outcome]:
+        outcomes: list[Outcome] = []
+        for who in callers:
+            outcomes.append(await fuzz(shop, service, who, effort))
+            done(outcomes[-1])
+        return outcomes
+
+    async with asyncio.TaskGroup() as group:
+        running = [group.create_task(as_each(service)) for service in services]
+    return [outcome for task in running for outcome in task.result()]
+
+
+async def endpoints_by_luck(shop: FuzzedShop, service: str) -> tuple[list[str], list[str]]:
+    """Return the documented endpoints that were never asked, and those that never answered with success."""
+    document, answered = await shop.document(service), await shop.answered(service)
+    asked = {(method, path) for method, path, _ in answered}
+    did = {(method, path) for method, path, status in answered if status < 400}
+    there_is = [(method.upper(), path) for path, methods in document["paths"].items() for method in methods]
+    return [" ".join(one) for one in there_is if one not in asked], [
+        " ".join(one) for one in there_is if one not in did
+    ]

@@ -1,0 +1,225 @@
+"""The system that is fuzzed: both services as in production, with the sandbox provider and a worker, on one embedded
+store with some of everything in it."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import re
+import socket
+from collections import Counter
+from contextlib import AsyncExitStack
+from pathlib import Path
+from types import TracebackType
+from typing import Any, Final
+from unittest.mock import patch
+
+import aiohttp
+from aiohttp import web
+from aiohttp.test_utils import TestServer, get_unused_port_socket
+
+import kvstore
+from demo.sandbox.adapter import SandboxProvider
+from services.orders.app import Settings as OrdersSettings
+from services.orders.app import create_app as create_orders
+from services.orders.job_handlers import OrderJobs
+from services.orders.providers.provider import Provider
+from services.shared.auth import tokens as access_tokens
+from services.shared.auth.tokens import Audience, Role
+from services.shared.emails.mailers import FileMailer
+from services.shared.serving.app import METRICS
+from services.shared.serving.runner import ServiceRunner
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.work.jobs import queue_of
+from services.shared.work.worker import Worker
+from services.tools.audit.run import Report, audit
+from services.tools.sandbox_psp.process import sandbox
+from services.tools.seed.drawings import picture_for
+from services.users.app import create_app as create_users
+from services.users.authentication.signing_keys import SigningKeys
+from services.users.records import Session, encode, session_key
+from services.users.service import Settings, create_staff
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.programs import as_program, with_programs
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, psp_options
+from tests.support.stores import embedded_store
+
+SERVICES: Final = ("users", "orders")
+WHO: Final = ("nobody", *(role.value for role in Role))
+# The values of the document's examples, so that some requests made from these find something.
+_EMAIL: Final = "ada@example.com"
+_PASSWORD: Final = "correct horse battery staple"
+_SKUS: Final = ("mug-blue", "0", "A")
+_ADDRESS: Final = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
+_COUNTED: Final = re.compile(r'http_request_seconds_count\{method="(.+)",path="(.+)",status="(\d+)"\} (\d+)')
+
+
+class FuzzedShop:
+    """`async with FuzzedShop(path, for_s=60) as shop` gives `shop.url("orders")` and `shop.headers("staff")`. `known`:
+    for each service, parameter values of paths that exist."""
+
+    def __init__(self, path: Path, for_s: float) -> None:
+        self.path = path
+        self._for_s = for_s
+        self._urls: dict[str, str] = {}
+        self._apps: dict[str, web.Application] = {}
+        self._tokens: dict[tuple[str, str], str] = {}
+        self.known: dict[str, dict[str, list[int | str]]] = {"users": {"id": []}, "orders": {}}
+        self._stack = AsyncExitStack()
+        self._keys = itertools.count(1)
+
+    async def __aenter__(self) -> FuzzedShop:
+        async with AsyncExitStack() as stack:
+            stack.enter_context(patch.object(access_tokens, "TOKEN_TTL_S", int(self._for_s)))
+            store = await stack.enter_async_context(embedded_store(self.path / "store"))
+            await stack.enter_async_context(with_programs(store))
+            # The provider must know the address before the service starts. So this socket keeps the port.
+            listener = stack.enter_context(get_unused_port_socket("127.0.0.1"))
+            webhooks = f"http://127.0.0.1:{listener.getsockname()[1]}/v1/webhooks/sandbox"
+            psp = TestServer(await stack.enter_async_context(sandbox(psp_options(self.path, webhook_url=webhooks))))
+            await psp.start_server()
+            stack.push_async_callback(psp.close)
+
+            def open_provider(session: aiohttp.ClientSession) -> Provider:
+                return SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=2.0)
+
+            users = Settings(demands_second_factor=False, mailer=FileMailer(str(self.path / "mail")))
+            await self._serve(
+                stack,
+                "users",
+                create_users(as_program(store, "users"), settings=users),
+                get_unused_port_socket("127.0.0.1"),
+            )
+            orders = OrdersSettings(users_url=self.url("users"), providers=[open_provider])
+            await self._serve(stack, "orders", create_orders(as_program(store, "orders"), settings=orders), listener)
+            session = await stack.enter_async_context(aiohttp.ClientSession())
+            self._store = store
+            self._provider = SandboxProvider(session, str(psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=10.0)
+            workers_store = as_program(store, "worker")
+            jobs = OrderJobs(workers_store, open_provider(session))
+            working = asyncio.create_task(
+                Worker(workers_store, queue_of(Service.ORDERS), jobs.handlers, also_parked=jobs.also_parked).run()
+            )
+            stack.push_async_callback(_stop, working)
+            await self._open_accounts(store)
+            await self._fill()
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._stack.aclose()
+
+    def url(self, service: str) -> str:
+        return self._urls[service]
+
+    def headers(self, who: str, service: str = "orders") -> dict[str, str]:
+        return {"Authorization": f"Bearer {self._tokens[who, service]}"} if (who, service) in self._tokens else {}
+
+    async def document(self, service: str) -> dict[str, dict[str, dict[str, object]]]:
+        async with aiohttp.ClientSession() as session, session.get(f"{self.url(service)}/openapi.json") as answer:
+            document: dict[str, dict[str, dict[str, object]]] = await answer.json()
+            return document
+
+    async def answered(self, service: str) -> Counter[tuple[str, str, int]]:
+        """How often each endpoint answered with each status: (method, path, status)."""
+        found = _COUNTED.findall(self._apps[service][METRICS].text().decode())
+        return Counter({(method, path, int(status)): int(count) for method, path, status, count in found})
+
+    async def audited(self) -> Report:
+        """Return the auditor's report about the store and the provider's books."""
+        return await audit(self._store, self._provider)
+
+    # --- the data before fuzzing begins -------------------------------------------------------------------------------
+
+    async def _serve(self, stack: AsyncExitStack, name: str, app: web.Application, listener: socket.socket) -> None:
+        runner = ServiceRunner(app)
+        await runner.setup()
+        stack.push_async_callback(runner.cleanup)
+        await web.SockSite(runner, listener).start()
+        host, bound = runner.addresses[0][:2]
+        self._urls[name], self._apps[name] = f"http://{host}:{bound}", app
+
+    async def _open_accounts(self, store: kvstore.Client) -> None:
+        """Open an account for each role. Their tokens name no session, so fuzzing cannot end them, and they
+        last until the end. Requests of staff need the record of a session, so there is one without a name."""
+        key = await SigningKeys(store).current()
+        for role in Role:
+            # Staff have the password of the examples. So requests that ask for the password again also
+            # succeed, even erasure.
+            password = _PASSWORD if role is Role.STAFF else f"the {role}'s own"
+            user = await create_staff(store, f"{role}@example.com", password, "Ada", 36, role, replace=False)
+            self._tokens[role.value, "users"] = key.sign(user.id, role, audience=Audience.USERS)
+            self._tokens[role.value, "orders"] = key.sign(user.id, role)
+            unnamed = Session("", user.id, now_ms(), now_ms(), now_ms(), "", "", "", "", "")
+            await store.put(session_key(user.id, ""), encode(unnamed))
+            self.known["users"]["id"].append(user.id)
+        await create_staff(store, _EMAIL, _PASSWORD, "Ada", 36, Role.CUSTOMER, replace=False)
+
+    async def _fill(self) -> None:
+        """Create products in stock, a picture, carts, and orders of the customer, some in each state that
+        fuzzing would seldom reach."""
+        async with aiohttp.ClientSession(self.url("orders")) as session:
+            products = []
+            for sku in _SKUS:
+                product = {"name": f"A {sku}", "price": 1250, "currency": "EUR"}
+                async with session.put(f"/v1/products/{sku}", json=product, headers=self.headers("staff")) as answer:
+                    assert answer.status == 201, await answer.text()
+                    products.append(await answer.json())
+                await self._post(session, "staff", f"/v1/products/{sku}/stock", delta=1_000_000, reason="received")
+            path, picture = f"/v1/catalogue/products/{products[0]['product_id']}/pictures", picture_for("A blue mug")
+            async with session.post(path, data=picture, headers=self.headers("staff")) as answer:
+                assert answer.status == 200, await answer.text()
+                hashes = [one["hash"] for one in (await answer.json())["pictures"]]
+            category = await self._post(session, "staff", "/v1/categories", name="Tea & Coffee")
+            orders = [await self._order(session, state) for state in range(_LAST_STATE + 1) for _ in range(2)]
+            carts = [(await self._post(session, "customer", "/v1/carts"))["id"] for _ in range(2)]
+        self.known["orders"] = {
+            "id": [*orders, *carts, *(one["product_id"] for one in products), category["id"]],
+            "sku": [*_SKUS],
+            "handle": [one["handle"] for one in products],
+            "hash": hashes,
+            "attempt": [1],
+            "number": [1],
+        }
+
+    async def _order(self, session: aiohttp.ClientSession, state: int) -> int:
+        """Bring an order into a state: placed (0), paid (1), shipped, delivered, return
+        requested, return approved (5)."""
+        lines = [{"sku": "mug-blue", "quantity": 5}]
+        placed = await self._post(session, "customer", "/v1/orders", lines=lines, ship_to=_ADDRESS)
+        order = f"/v1/orders/{placed['id']}"
+        if state >= 1:
+            await self._post(session, "customer", f"{order}/payments", token="tok_ok")
+
+            async def is_paid() -> bool:
+                async with session.get(order, headers=self.headers("customer")) as answer:
+                    return bool((await answer.json())["payment_status"] == "paid")
+
+            await until(is_paid, PATIENCE_S, f"{order} is paid", poll_s=0.01)
+        if state >= 2:
+            await self._post(session, "staff", f"{order}/shipments", lines=lines, carrier="Post", tracking="1")
+        if state >= 3:
+            await self._post(session, "staff", f"{order}/shipments/1/deliver")
+        if state >= 4:
+            await self._post(session, "customer", f"{order}/returns", lines=lines, reason="too blue")
+        if state >= _LAST_STATE:
+            await self._post(session, "staff", f"{order}/returns/1/approve", note="as it says")
+        return int(placed["id"])
+
+    async def _post(self, session: aiohttp.ClientSession, who: str, path: str, **body: Any) -> Any:
+        headers = {**self.headers(who), "Idempotency-Key": f"first-{next(self._keys)}", "If-Match": "*"}
+        async with session.post(path, json=body or None, headers=headers) as answer:
+            assert answer.status in (200, 201), f"{path}: {await answer.text()}"
+            return await answer.json()
+
+
+_LAST_STATE: Final = 5
+
+
+async def _stop(working: asyncio.Task[None]) -> None:
+    working.cancel()
+    await asyncio.wait([working])

@@ -1,0 +1,8 @@
+"""`python -m tests.campaigns.hardships`, which `make verify NAME=hardships` runs."""
+
+import sys
+
+from tests.campaigns.hardships.hardships import Hardships, Options
+
+if __name__ == "__main__":
+    sys.exit(Hardships.parse(Options).main())

@@ -1,0 +1,14 @@
+"""Runs the four hardships for a short time. With `make verify NAME=hardships`, each lasts for a minute."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.campaigns.hardships.hardships import Hardships, Options
+
+
+async def test_a_program_goes_on_by_itself(tmp_path: Path) -> None:
+    campaign = Hardships(Options(connections=300, hold=1.0), tmp_path)
+    await campaign.run()
+    assert not campaign.violations
+    assert campaign.markdown().count(": healed ") == 4

@@ -1,0 +1,30 @@
+"""`python -m tests.campaigns.redis_suites.flows NAME PORT`: repeats one flow until a line or the end of the input comes."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from select import select
+
+from tests.campaigns.redis_suites.flows import FLOWS, Target
+
+
+def has_input() -> bool:
+    return bool(select([sys.stdin], [], [], 0)[0])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.flows", description=__doc__)
+    parser.add_argument("name", choices=FLOWS)
+    parser.add_argument("port", type=int, help="of a server that speaks Redis's protocol")
+    parser.add_argument("--database", type=int, default=0, help="for its keys (default: 0)")
+    arguments = parser.parse_args()
+    target = Target(arguments.port, arguments.database, has_input)
+    FLOWS[arguments.name](target)
+    print(f"rounds: {target.count}, slowest: {target.longest_s:.1f} s{target.note}", flush=True)
+    os._exit(0)  # some libraries leave threads that never end
+
+
+if __name__ == "__main__":
+    main()

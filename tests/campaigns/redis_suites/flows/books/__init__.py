@@ -1,0 +1,78 @@
+"""Some tens of clients write all the time. In the end, the books must balance.
+
+Each client notes for each of its writes whether it was acknowledged or refused, or whether its outcome is unknown. So
+it is known which numbers there may be at the end, and which jobs. Nothing may be lost, and nothing may take effect
+twice.
+
+The clients have the usual settings of redis-py. Its own attempts are not seen here: an error counts if the program gets
+it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from threading import Event
+from typing import Any
+
+from redis import Redis
+
+from tests.campaigns.redis_suites.flows import Target, flow
+from tests.campaigns.redis_suites.flows.books.ledger import Client, Refused, Unknown
+from tests.campaigns.redis_suites.flows.books.numbers import Accounts, Guarded, Sales, Visits
+from tests.campaigns.redis_suites.flows.books.queues import Benches, Priorities, Queue, Stream
+from tests.campaigns.redis_suites.flows.books.work import Work
+
+KINDS = (Visits, Sales, Guarded, Accounts, Queue, Benches, Priorities, Stream)
+# So the clients leave time for the cluster on a small machine.
+_PAUSE_S = 0.05
+
+
+@flow("books")
+def books(target: Target) -> None:
+    works = [kind() for kind in KINDS]
+    redis = Redis(port=target.port, db=target.database, decode_responses=True)
+    for work in works:
+        work.prepare(redis)
+    jobs = [(work, Client(number, target.port, target.database)) for work in works for number in range(work.clients)]
+    turns, is_over = Counter[Client](), Event()
+
+    def work_on(work: Work, client: Client) -> None:
+        while not is_over.wait(client.chance.random() * _PAUSE_S):
+            with suppress(Refused, Unknown):  # the ledger knows
+                work.turn(client)
+            turns[client] += 1
+
+    with ThreadPoolExecutor(len(jobs)) as threads:
+        working = [threads.submit(work_on, *job) for job in jobs]
+        try:
+            for _ in target.rounds():  # in each, all clients get something done
+                before = turns.copy()
+                while any(turns[client] == before[client] for _, client in jobs):
+                    is_over.wait(0.01)
+                    for future in working:
+                        if future.done():
+                            future.result()
+        finally:
+            is_over.set()
+        for future in working:
+            future.result()
+    clients = [client for _, client in jobs]
+    errors = sum((client.errors for client in clients), Counter[str]())
+    longest_s, command = max(client.longest for client in clients)
+    target.note = (
+        f"; {len(clients)} clients, {sum(client.calls for client in clients)} calls, "
+        f"longest: {longest_s:.1f} s ({command}), errors: {dict(errors) or 'none'}"
+    )
+    wrong = [f"{type(work).__name__}: {text}" for work in works if (text := _wrong(work, redis))]
+    assert not wrong, "\n".join(wrong) + target.note
+
+
+def _wrong(work: Work, redis: Any) -> str:
+    """Return what does not fit, or an empty text."""
+    try:
+        work.check(redis)
+    except AssertionError as wrong:
+        return str(wrong)
+    return ""

@@ -1,0 +1,117 @@
+"""Counters, a lock that guards a number, and accounts between which money moves."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from time import monotonic, sleep
+from typing import Any
+
+from redis.exceptions import WatchError
+
+from tests.campaigns.redis_suites.flows.books.ledger import Client, Refused, Unknown
+from tests.campaigns.redis_suites.flows.books.work import Work
+
+
+class Visits(Work):
+    """INCR: each client gets another number."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._numbers: list[int] = []
+
+    def turn(self, client: Client) -> None:
+        with self.ledger.write(client.new_name()):
+            self._numbers.append(client.call(client.redis.incr, "visits"))
+
+    def check(self, redis: Any) -> None:
+        self.ledger.check_sum(int(redis.get("visits")))
+        assert len(set(self._numbers)) == len(self._numbers), "two clients got the same number"
+
+
+class Sales(Work):
+    """HINCRBY: sums of different amounts in the fields of one hash."""
+
+    def turn(self, client: Client) -> None:
+        amount = client.chance.randint(1, 1000)
+        with self.ledger.write(client.new_name(), amount):
+            client.call(client.redis.hincrby, "sales", client.chance.choice("abc"), amount)
+
+    def check(self, redis: Any) -> None:
+        self.ledger.check_sum(sum(map(int, redis.hvals("sales"))))
+
+
+class Guarded(Work):
+    """SET NX, and a script that deletes the lock of its owner. The holder reads a number, and writes the next one. With
+    two holders at the same time, one number would be lost."""
+
+    _RELEASE = "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('del', KEYS[1]) end return 0"
+    _EXPIRES_S = 60  # much longer than anybody holds the lock
+
+    def turn(self, client: Client) -> None:
+        owner, until = client.new_name(), monotonic() + self._EXPIRES_S
+        while not self._take(client, owner):
+            assert monotonic() < until, "nobody releases the lock"
+            sleep(0.02)
+        try:
+            number = int(client.call(client.redis.get, "guarded") or 0)
+            with self.ledger.write(owner):
+                client.call(client.redis.set, "guarded", number + 1)
+        finally:
+            while self._holds(client, owner):
+                with suppress(Refused, Unknown):
+                    assert client.call(client.redis.eval, self._RELEASE, 1, "lock", owner) == 1, "the lock was lost"
+
+    def _take(self, client: Client, owner: str) -> bool:
+        try:
+            return bool(client.call(client.redis.set, "lock", owner, nx=True, ex=self._EXPIRES_S))
+        except Unknown:
+            return self._holds(client, owner)
+
+    def _holds(self, client: Client, owner: str) -> bool:
+        return bool(client.ask(client.redis.get, "lock") == owner)
+
+    def check(self, redis: Any) -> None:
+        assert redis.get("lock") is None, "nobody has released the lock"
+        self.ledger.check_sum(int(redis.get("guarded")))
+
+
+class Accounts(Work):
+    """WATCH, MULTI and EXEC: money moves between accounts, and each transaction leaves a receipt."""
+
+    _ACCOUNTS = 8
+    _MONEY = 1000
+
+    def prepare(self, redis: Any) -> None:
+        redis.mset({f"account:{number}": self._MONEY for number in range(self._ACCOUNTS)})
+
+    def turn(self, client: Client) -> None:
+        payer, payee = (f"account:{number}" for number in client.chance.sample(range(self._ACCOUNTS), 2))
+        amount, name = client.chance.randint(1, 300), client.new_name()
+        with self.ledger.write(name), client.redis.pipeline() as pipeline:
+            while not self._move(client, pipeline, payer, payee, amount, name):
+                pass
+
+    def _move(self, client: Client, pipeline: Any, payer: str, payee: str, amount: int, name: str) -> bool:
+        """Move the money if there is enough. Returns False if another client was faster."""
+        try:
+            client.call(pipeline.watch, payer)
+            left = int(client.call(pipeline.get, payer)) - amount
+            pipeline.multi()
+            if left >= 0:
+                pipeline.set(payer, left)
+                pipeline.incrby(payee, amount)
+            pipeline.rpush("receipts", f"{name} {payer} {payee} {amount if left >= 0 else 0}")
+            client.call(pipeline.execute)
+        except WatchError:
+            return False
+        return True
+
+    def check(self, redis: Any) -> None:
+        receipts = [receipt.split() for receipt in redis.lrange("receipts", 0, -1)]
+        self.ledger.check_names(name for name, *_ in receipts)
+        expected = {f"account:{number}": self._MONEY for number in range(self._ACCOUNTS)}
+        for _, payer, payee, amount in receipts:
+            expected[payer] -= int(amount)
+            expected[payee] += int(amount)
+        found = {account: int(redis.get(account)) for account in expected}
+        assert found == expected, f"{found} instead of {expected}"

@@ -1,0 +1,116 @@
+"""Queues of jobs. Each client adds a job, and does one that may be of another client."""
+
+from __future__ import annotations
+
+from itertools import chain
+from typing import Any
+
+from tests.campaigns.redis_suites.flows.books.ledger import Client, Unknown
+from tests.campaigns.redis_suites.flows.books.work import Work
+
+_WAIT_S = 1
+
+
+class Queue(Work):
+    """LPUSH and BRPOP. If the outcome of a BRPOP is unknown, one job may be gone."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.done: list[str] = []
+        self._unknown: list[str] = []  # the clients whose attempts to take a job had an unknown outcome
+
+    def turn(self, client: Client) -> None:
+        self.add(client)
+        try:
+            job = self.take(client)
+        except Unknown:
+            self._unknown.append(client.name)
+            raise
+        if job is not None:
+            self.done.append(job)
+
+    def check(self, redis: Any) -> None:
+        self.ledger.check_names(chain(self.done, self.left(redis)), may_lack=len(self._unknown))
+
+    def add(self, client: Client) -> None:
+        job = client.new_name()
+        with self.ledger.write(job):
+            client.call(client.redis.lpush, "queue", job)
+
+    def take(self, client: Client) -> str | None:
+        found = client.call(client.redis.brpop, "queue", timeout=_WAIT_S, may_wait_s=_WAIT_S)
+        return found[1] if found else None
+
+    def left(self, redis: Any) -> list[str]:
+        return list(redis.lrange("queue", 0, -1))
+
+
+class Priorities(Queue):
+    """ZADD and ZPOPMIN."""
+
+    def add(self, client: Client) -> None:
+        job = client.new_name()
+        with self.ledger.write(job):
+            client.call(client.redis.zadd, "priorities", {job: client.chance.randint(1, 9)})
+
+    def take(self, client: Client) -> str | None:
+        found = client.call(client.redis.zpopmin, "priorities")
+        return found[0][0] if found else None
+
+    def left(self, redis: Any) -> list[str]:
+        return list(redis.zrange("priorities", 0, -1))
+
+
+class Benches(Work):
+    """RPOPLPUSH: a job moves from the queue to the client's bench, and from there to the finished ones. It is always in
+    one of the lists, whatever is unknown."""
+
+    def turn(self, client: Client) -> None:
+        job, bench = client.new_name(), f"bench:{client.name}"
+        with self.ledger.write(job):
+            client.call(client.redis.lpush, "orders", job)
+        client.call(client.redis.rpoplpush, "orders", bench)
+        client.call(client.redis.rpoplpush, bench, "finished")
+
+    def check(self, redis: Any) -> None:
+        lists = ["orders", "finished", *redis.scan_iter("bench:*")]
+        self.ledger.check_names(chain.from_iterable(redis.lrange(name, 0, -1) for name in lists))
+
+
+class Stream(Work):
+    """XADD, XREADGROUP and XACK. A job that a client got without knowing it is still pending at the end."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._done: list[str] = []
+        self._may_be_pending: set[str] = set()
+
+    def prepare(self, redis: Any) -> None:
+        redis.xgroup_create("stream", "workers", mkstream=True)
+
+    def turn(self, client: Client) -> None:
+        job = client.new_name()
+        with self.ledger.write(job):
+            client.call(client.redis.xadd, "stream", {"job": job})
+        wait_ms = 1000 * _WAIT_S
+        found = client.call(
+            client.redis.xreadgroup, "workers", client.name, {"stream": ">"}, 1, wait_ms, may_wait_s=_WAIT_S
+        )
+        for entry, fields in _entries(found):
+            self._done.append(fields["job"])
+            self._may_be_pending.add(fields["job"])
+            assert client.call(client.redis.xack, "stream", "workers", entry) == 1, "the job was not pending"
+            self._may_be_pending.discard(fields["job"])
+
+    def check(self, redis: Any) -> None:
+        pending = []
+        for consumer in redis.xinfo_consumers("stream", "workers"):
+            found = redis.xreadgroup("workers", consumer["name"], {"stream": "0"})
+            pending += [fields["job"] for _, fields in _entries(found)]
+        left = [fields["job"] for _, fields in _entries(redis.xreadgroup("workers", "auditor", {"stream": ">"}))]
+        self.ledger.check_names([*self._done, *left, *(job for job in pending if job not in self._may_be_pending)])
+
+
+def _entries(found: list[Any]) -> list[tuple[str, dict[str, str]]]:
+    """Return the entries in the reply to XREADGROUP for one stream."""
+    return found[0][1] if found else []

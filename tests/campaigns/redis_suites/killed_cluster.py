@@ -1,0 +1,95 @@
+"""Three nodes and their gateways, while the leader is killed again and again."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+
+import redis
+
+from tests.campaigns.redis_suites.service import running
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import COMMAND, ClusterProcesses, free_ports, until
+
+# `kvstore dev --restart-after 2` leaves a dead node alone for as long.
+_AWAY_S = 2.0
+# A node that lacks no more than this has caught up, because more entries come all the time.
+_LACKS_MAX = 100
+
+
+class Kills:
+    """Kills the leader with SIGKILL every `every_s` seconds, and starts it again. 0: never.
+
+    Three nodes can lose one of them. So the next kill waits until all have caught up, which takes long on a busy
+    machine.
+    """
+
+    def __init__(self, cluster: ClusterProcesses, every_s: float) -> None:
+        self._cluster = cluster
+        self.every_s = every_s
+        self.count = 0
+        """The number of nodes that were killed and started again."""
+
+    async def run(self) -> None:
+        loop = asyncio.get_running_loop()
+        while self.every_s:
+            due = loop.time() + self.every_s - _AWAY_S
+            await until(self._is_whole, PATIENCE_S, "all nodes to catch up", poll_s=0.2)
+            await asyncio.sleep(due - loop.time())
+            leader = await self._cluster.leader()
+            self._cluster.kill(leader)
+            await asyncio.sleep(_AWAY_S)
+            self._cluster.start(leader)
+            self.count += 1
+
+    async def more(self, count: int) -> None:
+        """Wait for this number of kills. Return at once if there are none."""
+        last = self.count + count
+
+        async def are_over() -> bool:
+            return self.count >= last
+
+        if self.every_s:
+            await until(are_over, count * (self.every_s + PATIENCE_S), f"{count} kills", poll_s=0.1)
+
+    async def _is_whole(self) -> bool:
+        found = await asyncio.gather(*map(self._cluster.status, self._cluster.nodes))
+        nodes = [status for status in found if status is not None]
+        last = max((node.commit_index for node in nodes), default=0)
+        return len(nodes) == len(found) and all(last - node.applied_index < _LACKS_MAX for node in nodes)
+
+
+@asynccontextmanager
+async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> AsyncIterator[tuple[list[int], Kills]]:
+    """Yield the ports of the gateways, and the kills."""
+    ports = free_ports(gateways)
+    async with ClusterProcesses(path, arguments=("--with-parent",)) as cluster:
+        with ExitStack() as ends:
+            for port in ports:
+                arguments = ("redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)
+                ends.enter_context(running(path, f"gateway-{port}", COMMAND, *arguments))
+            await asyncio.gather(*map(answering, ports))
+            kills = Kills(cluster, every_s)
+            killing = asyncio.create_task(kills.run())
+            try:
+                yield ports, kills
+                if killing.done():
+                    killing.result()
+            finally:
+                killing.cancel()
+                await asyncio.wait([killing])
+
+
+async def answering(port: int) -> None:
+    """Wait until a Redis client gets an answer at this port."""
+    await until(lambda: asyncio.to_thread(_answers, port), PATIENCE_S, f"an answer at port {port}")
+
+
+def _answers(port: int) -> bool:
+    try:
+        with redis.Redis(port=port) as client:
+            return bool(client.ping())
+    except redis.RedisError:
+        return False

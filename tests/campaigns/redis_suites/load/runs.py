@@ -1,0 +1,191 @@
+"""Runs the jobs of one library, with three workers and three producers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+import signal
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from statistics import median
+from time import monotonic
+from typing import Final
+
+from msgspec import Struct
+from redis import Redis, RedisError
+
+from tests.campaigns.redis_suites.killed_cluster import answering, killed_cluster
+from tests.campaigns.redis_suites.load.journal import Journal
+from tests.campaigns.redis_suites.load.queues import QUEUES, Command, Queue
+from tests.campaigns.redis_suites.packages import Missing
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, free_ports
+
+GATEWAYS: Final = 3
+# Sidekiq's pool has five connections.
+_SENDERS = 5
+# Of the first half of the jobs, each fifth is delayed. So the end of a run does not wait for a delay.
+_DELAYED_EACH = 5
+_DELAY_S = 1
+_OLD_RECORDS_PER_JOB = 1.5
+# Sidekiq looks for delayed jobs about every 15 s. After this time without any progress, the other jobs count as lost.
+_STANDSTILL_S = 60.0
+_POLL_S = 0.05
+_PROGRESS_S = 10.0
+_LINES_SHOWN = 8
+
+Show = Callable[[str], None]
+
+
+class Outcome(Struct, frozen=True):
+    """`seconds` is the time from the first job that was added to the last that ran."""
+
+    seconds: float
+    faults: list[str]
+
+
+class _Stopped(Exception):
+    """The run cannot go on."""
+
+
+class _Run:
+    def __init__(self, path: Path, jobs: int, show: Show, ends: ExitStack) -> None:
+        self.journal = Journal(path / "journal", jobs)
+        self.processes: dict[Path, subprocess.Popen[bytes]] = {}
+        """All that were started, by the file with their output."""
+        self._path = path
+        self._show = show
+        self._ends = ends
+
+    def start(self, role: str, command: Command, ports: Sequence[int]) -> list[subprocess.Popen[bytes]]:
+        """Start a process for each port."""
+        started, jobs = [], self.journal.jobs
+        for index, port in enumerate(ports):
+            share, log = self._path / f"jobs-{index}", self._path / f"{role}-{index}.log"
+            numbers = range(index, jobs, len(ports))
+            share.write_text("".join(f"{number} {_delay_s(number, jobs)}\n" for number in numbers))
+            told = {"ROLE": role, "PORT": port, "JOURNAL": self.journal.path, "JOBS": share, "SENDERS": _SENDERS}
+            environment = {**os.environ, "PYTHONPATH": str(ROOT), **{name: str(value) for name, value in told.items()}}
+            with log.open("wb") as output:
+                process = subprocess.Popen(
+                    command, env=environment, start_new_session=True,
+                    stdin=subprocess.DEVNULL, stdout=output, stderr=output,
+                )  # fmt: skip
+            self._ends.callback(_kill, process)
+            self.processes[log] = process
+            started.append(process)
+        return started
+
+    async def until(self, condition: Callable[[], object], what: str, poll_s: float = _POLL_S) -> float:
+        """Wait for the condition and show the progress. Return the time when it held. Raises `_Stopped`."""
+        journal, progress = self.journal, ""
+        moved = shown = monotonic()
+        while True:
+            journal.read()
+            now = monotonic()
+            if await asyncio.to_thread(condition):
+                return now
+            for log, process in self.processes.items():
+                if process.poll():
+                    raise _Stopped(f"{log.stem} ended with code {process.returncode}")
+            before, progress = progress, f"{len(journal.added):,} jobs added, {len(journal.runs):,} run"
+            if progress != before:
+                moved = now
+            if now - moved > _STANDSTILL_S:
+                raise _Stopped(f"nothing happened for {_STANDSTILL_S:g} s. Waited for {what}")
+            if now - shown > _PROGRESS_S:
+                self._show(f"{progress}, {len(journal.errors):,} errors")
+                shown = now
+            await asyncio.sleep(poll_s)
+
+
+def _delay_s(number: int, jobs: int) -> int:
+    return _DELAY_S if number < jobs // 2 and not number % _DELAYED_EACH else 0
+
+
+def _kill(process: subprocess.Popen[bytes]) -> None:
+    with suppress(ProcessLookupError):  # all have ended by themselves
+        os.killpg(process.pid, signal.SIGKILL)  # also ends its children
+    process.wait()
+
+
+async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, show: Show) -> Outcome:
+    """Write the old records, and run the jobs. The server must be empty. Raises `Missing`."""
+    worker, producer = await asyncio.to_thread(queue.commands)
+    with ExitStack() as ends:
+        run = _Run(Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="kvstore-jobs-"))), jobs, show, ends)
+        client = ends.enter_context(Redis(port=ports[0], socket_timeout=PATIENCE_S))
+        journal, seconds, faults = run.journal, 0.0, []
+        try:
+            await asyncio.to_thread(queue.age, client, round(jobs * _OLD_RECORDS_PER_JOB))
+            workers = run.start("worker", worker, ports)
+            await run.until(lambda: journal.ready == len(workers), "the workers to start")
+            producers = run.start("producer", producer, ports)
+            began = await run.until(lambda: journal.added, "the first job")
+            seconds = await run.until(lambda: len(journal.runs) == jobs, "all jobs to run") - began
+            await run.until(lambda: all(one.poll() == 0 for one in producers), "the producers to end")
+            # A job that the library still has could run again. So go on until it has none, and no worker is left.
+            await run.until(lambda: not client.exists(*queue.unfinished), f"the end of {queue.unfinished}", 0.5)
+            for one in workers:
+                one.terminate()
+            await run.until(lambda: all(one.poll() == 0 for one in workers), "the workers to end")
+            if not await asyncio.to_thread(queue.is_cleaned, client):
+                faults.append("the library has not removed its old records")
+        except (_Stopped, RedisError) as error:
+            faults.append(str(error))
+        journal.read()
+        if faults := faults + journal.faults():
+            for log in run.processes:
+                lines = log.read_text(errors="replace").splitlines()[-_LINES_SHOWN:]
+                faults += [f"{log.stem}: {line[:300]}" for line in lines]
+        return Outcome(seconds, faults)
+
+
+async def under_load(queue: Queue, jobs: int, kill_every_s: float, show: Show) -> tuple[bool, str]:
+    """Run the jobs on a new cluster. Return whether all went well, and what happened. Raises `Missing`."""
+    with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:
+        async with killed_cluster(Path(path), kill_every_s, GATEWAYS) as (ports, kills):
+            outcome = await run_jobs(queue, ports, jobs, show)
+    killed = f"the leader was killed {kills.count} times"
+    if outcome.faults:
+        return False, "\n".join([*outcome.faults, killed])
+    return True, f"{jobs:,} jobs ran once each in {outcome.seconds:.1f} s; {killed}"
+
+
+async def beside_redis(jobs: int, rounds: int, show: Show) -> tuple[bool, str]:
+    """Run BullMQ on Redis and on a cluster with one gateway in turn, without kills. Return whether each job has run
+    once, and the times. Raises `Missing`."""
+    queue, ratios = QUEUES["bullmq-load"], []
+    for _ in range(rounds):
+        with tempfile.TemporaryDirectory(prefix="kvstore-load-") as path:
+            async with _redis_server(Path(path)) as port:
+                theirs = await run_jobs(queue, [port] * GATEWAYS, jobs, show)
+            async with killed_cluster(Path(path), 0) as (ports, _):
+                ours = await run_jobs(queue, ports * GATEWAYS, jobs, show)
+        if faults := [f"on Redis: {fault}" for fault in theirs.faults] + ours.faults:
+            return False, "\n".join(faults)
+        show(f"{jobs:,} jobs: {ours.seconds:.1f} s, and {theirs.seconds:.1f} s on Redis")
+        ratios.append(ours.seconds / max(theirs.seconds, _POLL_S))
+    return True, f"{median(ratios):.1f} times as long as on Redis"
+
+
+@asynccontextmanager
+async def _redis_server(path: Path) -> AsyncIterator[int]:
+    """Yield the port of a Redis server that syncs each write."""
+    if not shutil.which("redis-server"):
+        raise Missing("Redis is not installed: apt install redis-server")
+    (port,) = free_ports(1)
+    process = await asyncio.create_subprocess_exec(
+        "redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", path, "--logfile", "redis.log",
+        "--save", "", "--appendonly", "yes", "--appendfsync", "always",
+    )  # fmt: skip
+    try:
+        await answering(port)
+        yield port
+    finally:
+        process.kill()
+        await process.wait()

@@ -1,0 +1,107 @@
+"""Checks what the real `redis_exporter` and `redis-cli --stat` show of a gateway whose keys and commands are known."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import subprocess
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+from prometheus_client.parser import text_string_to_metric_families
+from redis.asyncio import Redis
+
+from tests.campaigns.redis_suites.killed_cluster import killed_cluster
+from tests.campaigns.redis_suites.packages import Missing
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import free_ports, until
+
+_KEYS, _EXPIRING, _VALUE_BYTES = 3_001, 1_000, 1_000
+_BYTES = _KEYS * _VALUE_BYTES
+# The lowest and the highest value of each metric. Names of keys and headers of records add to the bytes.
+_EXPECTED = {
+    "redis_up": (1, 1),
+    "redis_db_keys db0": (_KEYS, _KEYS),
+    "redis_db_keys_expiring db0": (_EXPIRING, _EXPIRING),
+    "redis_db_keys db1": (0, 0),
+    "redis_memory_used_bytes": (_BYTES, 1.1 * _BYTES),
+    "redis_connected_clients": (3, 3),  # one has written, one waits, and one is the exporter
+    "redis_blocked_clients": (1, 1),
+    "redis_commands_total set": (_KEYS, _KEYS),
+    "redis_commands_failed_calls_total llen": (1, 1),
+    "redis_errors_total WRONGTYPE": (1, 1),
+    "redis_commands_processed_total": (_KEYS, 2 * _KEYS),
+    "redis_net_input_bytes_total": (_BYTES, 1.1 * _BYTES),
+}
+
+
+async def watched_by_tools() -> tuple[bool, str]:
+    """Return whether both programs show the truth, and what they have shown. Raises `Missing`."""
+    exporter = shutil.which("prometheus-redis-exporter") or shutil.which("redis_exporter")
+    if exporter is None or not shutil.which("redis-cli"):
+        raise Missing("redis_exporter or redis-cli is not installed: apt install prometheus-redis-exporter redis-tools")
+    with tempfile.TemporaryDirectory(prefix="kvstore-monitoring-") as path:
+        async with killed_cluster(Path(path), 0) as ((port,), _), Redis(port=port) as redis, Redis(port=port) as worker:
+            pipe = redis.pipeline(transaction=False)
+            for number in range(_KEYS):
+                pipe.set(str(number), bytes(_VALUE_BYTES), ex=3600 if number < _EXPIRING else None)
+            pipe.llen("0")
+            await pipe.execute(raise_on_error=False)
+            connection = await worker.connection_pool.get_connection()  # type: ignore[no-untyped-call]
+            await connection.send_command("BLPOP", "jobs", 0)
+
+            async def is_blocked() -> bool:
+                return any("b" in one["flags"] for one in await redis.client_list())
+
+            await until(is_blocked, PATIENCE_S, "a blocked client")
+            metrics, line = await _metrics(exporter, port), await _first_line(port)
+    faults = [
+        f"{name} is {metrics.get(name)}, and should be from {low} to {high}"
+        for name, (low, high) in _EXPECTED.items()
+        if not low <= metrics.get(name, -1) <= high
+    ]
+    keys, memory, _, blocked, requests, *_ = line.split()
+    if (keys, memory[-1], blocked) != (str(_KEYS), "M", "1") or not _KEYS < int(requests) < 2 * _KEYS:
+        faults.append("redis-cli --stat is wrong")
+    return not faults, "\n".join([*faults, f"{len(_EXPECTED)} metrics checked; redis-cli --stat shows: {line}"])
+
+
+async def _metrics(exporter: str, port: int) -> dict[str, float]:
+    """Return the values of one scrape, by their name and the values of their labels."""
+    address, text = f"127.0.0.1:{free_ports(1)[0]}", ""
+
+    async def scrape() -> bool:
+        nonlocal text
+        try:
+            async with aiohttp.request("GET", f"http://{address}/metrics") as answer:
+                text = await answer.text()
+        except aiohttp.ClientConnectorError:
+            return False
+        return True
+
+    async with _running(exporter, f"-redis.addr=127.0.0.1:{port}", f"-web.listen-address={address}"):
+        await until(scrape, PATIENCE_S, "an answer of the exporter")
+    samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
+    return {" ".join([sample.name, *sample.labels.values()]): sample.value for sample in samples}
+
+
+async def _first_line(port: int) -> str:
+    """Return the first line of numbers that `redis-cli --stat` prints."""
+    async with _running("stdbuf", "-oL", "redis-cli", "-p", str(port), "--stat") as output, asyncio.timeout(PATIENCE_S):
+        lines = [await output.readline() for _ in range(3)]
+    return " ".join(lines[-1].decode().split())
+
+
+@asynccontextmanager
+async def _running(*command: str) -> AsyncIterator[asyncio.StreamReader]:
+    process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
+    assert process.stdout is not None
+    try:
+        yield process.stdout
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.communicate()

@@ -1,0 +1,59 @@
+"""Installs the libraries below `build/`: a virtual environment for those in Python, and BullMQ.
+
+The bounds of those in Python contradict each other: some want redis-py 4, and some want 7. All work with redis-py 8.
+So `libraries.txt` names every package with its version, and pip installs them without a look at those bounds.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from tests.support.rig.cluster import ROOT
+
+LIST: Final = Path(__file__).with_name("libraries.txt")
+FOLDER: Final = ROOT / "build" / "redis-libraries"
+_BULLMQ = Path(__file__).with_name("bullmq.json")
+
+
+class Missing(Exception):
+    """A program is not installed. The message says how to install it."""
+
+
+def node_with_bullmq() -> tuple[str, ...]:
+    """Return the command of a Node.js that finds BullMQ. Raises `Missing` and `CalledProcessError`."""
+    if not shutil.which("npm"):
+        raise Missing("npm is not installed: apt install npm")
+    folder = ROOT / "build" / "bullmq"
+    installed = folder / _BULLMQ.name
+    if not installed.exists() or installed.read_bytes() != _BULLMQ.read_bytes():
+        folder.mkdir(parents=True, exist_ok=True)
+        shutil.copy(_BULLMQ, folder / "package.json")
+        options = ("--no-package-lock", "--ignore-scripts", "--no-audit", "--no-fund", "--loglevel=error")
+        subprocess.run(["npm", "install", *options], cwd=folder, check=True, stdout=subprocess.DEVNULL)
+        shutil.copy(_BULLMQ, installed)
+    return "env", f"NODE_PATH={folder / 'node_modules'}", "node"
+
+
+def python_with_libraries() -> Path:
+    """Return the path of a Python that has all of them. Raises `CalledProcessError`."""
+    return python_with(LIST, FOLDER)
+
+
+def python_with(packages: Path, folder: Path) -> Path:
+    """Return the path of a Python in `folder` that has the packages of a list. If the list has changed, install them
+    again. Raises `CalledProcessError`; then `pip.log` in `folder` says more."""
+    python, installed = folder / "bin" / "python", folder / packages.name
+    if not installed.exists() or installed.read_bytes() != packages.read_bytes():
+        shutil.rmtree(folder, ignore_errors=True)
+        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        with (folder / "pip.log").open("wb") as output:
+            subprocess.run(
+                [python, "-m", "pip", "install", "--no-deps", "--use-pep517", "--requirement", packages],
+                check=True, stdout=output, stderr=output,
+            )  # fmt: skip
+        shutil.copy(packages, installed)
+    return python

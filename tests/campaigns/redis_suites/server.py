@@ -1,0 +1,26 @@
+"""The server that a suite runs on."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Final
+
+from tests.kvstore.redis.gateway.test_gateway import gateway
+from tests.support.stores import embedded_store
+
+# Most tests send one write after the other. In memory, each takes a tenth of the time.
+_MEMORY: Final = Path("/dev/shm")
+
+
+@asynccontextmanager
+async def server(port: int) -> AsyncIterator[int]:
+    """Yield the port of a gateway with an empty store, or the given port if it is not 0."""
+    if port:
+        yield port
+        return
+    with tempfile.TemporaryDirectory(prefix="kvstore-", dir=_MEMORY if _MEMORY.is_dir() else None) as directory:
+        async with embedded_store(directory) as store, gateway(store) as opened:
+            yield int(opened.address.rpartition(":")[2])

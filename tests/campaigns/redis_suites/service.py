@@ -1,0 +1,132 @@
+"""Kills leaders under `examples/plain_redis.py`: `python -m tests.campaigns.redis_suites.service --seconds 60`.
+
+A web service on Redis hashes runs on the gateway of a cluster of three nodes. wrk asks it all the time, and compares
+each answer. The leader is killed again and again. No request may fail, and no answer may be wrong.
+
+It needs wrk: `apt install wrk`. `test_service.py` is a short run.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import re
+import shutil
+import signal
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+
+import redis
+from msgspec import Struct
+
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, NodeProcess, free_ports, until
+
+WRK = shutil.which("wrk")
+_COUNT = 1_000  # users, and as many orders
+_CONNECTIONS = 8
+# Of the time between two kills, the dead node is away for this part.
+_AWAY = 0.5
+
+
+class Result(Struct, frozen=True):
+    """`wrong` counts the answers that were wrong, late or missing."""
+
+    answers: int
+    wrong: int
+    slowest_ms: int
+    kills: int
+    first_wrong: str
+
+
+@contextmanager
+def running(path: Path, name: str, main: str, *arguments: str, **environment: str) -> Iterator[None]:
+    """Run a Python module beside the cluster, until the block ends."""
+    process = NodeProcess(name, path, 0, 0)
+    process.run(main, list(arguments), environment)
+    try:
+        yield
+    except BaseException:
+        print(process.log())
+        raise
+    finally:
+        process.signal(signal.SIGTERM)
+        process.reap()
+
+
+async def run(path: Path, seconds: int, kills: int) -> Result:
+    """Run the service for some seconds, and kill the leader some times."""
+    redis_port, port = free_ports(2)
+    redis_address, address = f"127.0.0.1:{redis_port}", f"127.0.0.1:{port}"
+    async with ClusterProcesses(path, nodes=3) as cluster:
+        gateway = ("redis", "--listen", redis_address, "--endpoints", cluster.endpoints)
+        service = (
+            "--threads", str(_CONNECTIONS), "--bind", address, "--chdir", str(ROOT / "examples"), "plain_redis:app",
+        )  # fmt: skip
+        with (
+            running(path, "gateway", COMMAND, *gateway),
+            running(path, "service", "gunicorn", *service, REDIS_PORT=str(redis_port)),
+        ):
+            for each in (redis_address, address):
+                await until(partial(_listens, each), PATIENCE_S, f"a listener at {each}")
+            await asyncio.to_thread(_fill, redis_port)
+            load = asyncio.create_task(_load(address, seconds))
+            for _ in range(kills):
+                await asyncio.sleep(seconds / (kills + 1) * (1 - _AWAY))
+                leader = await cluster.leader()
+                cluster.kill(leader)
+                await asyncio.sleep(seconds / (kills + 1) * _AWAY)
+                cluster.start(leader)
+            printed = await load
+    found = re.search(r"RESULT (\d+) (\d+) (\d+)", printed)
+    assert found is not None, printed
+    first = re.search(r"WRONG (.*)", printed)
+    return Result(int(found[1]), int(found[2]), int(found[3]), kills, first[1] if first else "")
+
+
+async def _listens(address: str) -> bool:
+    host, port = address.split(":")
+    try:
+        _, writer = await asyncio.open_connection(host, int(port))
+    except OSError:
+        return False
+    writer.close()
+    return True
+
+
+def _fill(port: int) -> None:
+    with redis.Redis(port=port) as store, store.pipeline(transaction=False) as pipeline:
+        for number in range(_COUNT):
+            for kind in ("user", "order"):
+                pipeline.hset(f"{kind}:{number}", "is", f"{kind} {number}")
+        pipeline.execute()
+
+
+async def _load(address: str, seconds: int) -> str:
+    """Return what wrk prints."""
+    assert WRK is not None, "wrk is not installed: apt install wrk"
+    process = await asyncio.create_subprocess_exec(
+        WRK, "--threads", str(_CONNECTIONS), "--connections", str(_CONNECTIONS), "--duration", f"{seconds}s",
+        "--timeout", f"{PATIENCE_S:.0f}s", "--script", str(Path(__file__).with_suffix(".lua")), f"http://{address}",
+        "--", str(_COUNT), stdout=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    printed, _ = await process.communicate()
+    return printed.decode()
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--seconds", type=int, default=60)
+    parser.add_argument("--kills", type=int, default=4)
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as directory:
+        result = asyncio.run(run(Path(directory), options.seconds, options.kills))
+    print(result)
+    raise SystemExit(result.wrong > 0)
+
+
+if __name__ == "__main__":
+    main()

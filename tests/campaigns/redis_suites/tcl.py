@@ -1,0 +1,152 @@
+"""Runs Redis's own tests on the gateway: `python -m tests.campaigns.redis_suites.tcl type/list multi`.
+
+They are written in Tcl, and can run on any server. Debian's source package has them, and apt fetches it into
+`build/redis-suite`. Nothing of them is in this repository.
+
+`tcl.toml` says how many tests of each unit pass on a real Redis server. It names those that fail here, and says why. If
+another one fails, or one of these does not, this ends with an error.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+import tomllib
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib import import_module
+from pathlib import Path
+from typing import Any, Final
+
+from msgspec import Struct
+from rich.console import Console
+
+from tests.campaigns.redis_suites.known import surprises
+from tests.campaigns.redis_suites.server import server
+from tests.support.rig.cluster import ROOT, free_ports
+
+KNOWN: Final = Path(__file__).with_name("tcl.toml")
+FOLDER: Final = ROOT / "build" / "redis-suite" / "tcl"
+RELEASE: Final = "redis-7.0.15"
+_PACKAGES = (
+    "deb-src [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] http://deb.debian.org/debian bookworm main"
+)
+_OPTIONS = ("--singledb", "--ignore-encoding", "--ignore-digest", "--durable", "--no-latency")
+# These need DEBUG, replicas, and a limit of the memory.
+_TAGS = "-needs:debug -needs:repl -needs:config-maxmemory -slow"
+# The unit is over if no test ends for so long. On a busy machine, `sort` writes for some minutes before its first test.
+_SILENCE_S = 900
+_OUTCOME = r"^\[(ok|err|exception|TIMEOUT)\]: (.*?)(?: \(\d+ ms\)| in tests/unit/\S+)?$"
+
+
+class Result(Struct, frozen=True):
+    """The tests of a unit. `failed` has names such as `type/list::LPUSH`."""
+
+    passed: int
+    failed: list[str]
+
+
+def fetch() -> Path:
+    """Return the folder of Redis's source. Raises `CalledProcessError`."""
+    source = FOLDER / RELEASE
+    if not source.exists():
+        FOLDER.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=FOLDER) as path:
+            _download(Path(path))
+            # In the Python of Debian 12, tarfile cannot keep the files inside the folder. tar does.
+            packed = Path(path, f"{RELEASE.replace('-', '_')}.orig.tar.gz")
+            subprocess.run(["tar", "--extract", "--no-same-owner", "--file", packed], cwd=FOLDER, check=True)
+    # This unit runs everything twice: with functions, which are left out here, and with EVAL.
+    scripting = source / "tests/unit/scripting.tcl"
+    scripting.write_bytes(scripting.read_bytes().replace(b"foreach is_eval {0 1}", b"foreach is_eval {1}"))
+    return source
+
+
+def _download(path: Path) -> None:
+    """Download the source package into an empty folder. Raises `CalledProcessError`."""
+    (path / "debian.list").write_text(_PACKAGES + "\n")
+    (path / "lists").mkdir()
+    # apt gets folders of its own. So this changes nothing of the system, and needs no rights.
+    options = (
+        f"Dir::Etc::sourcelist={path / 'debian.list'}", "Dir::Etc::sourceparts=/dev/null", f"Dir::Cache={path}",
+        f"Dir::State::lists={path / 'lists'}", "APT::Sandbox::User=root",
+    )  # fmt: skip
+    apt = ("apt-get", "-qq", *[part for option in options for part in ("-o", option)])
+    subprocess.run([*apt, "update"], cwd=path, check=True)
+    subprocess.run([*apt, "source", "--download-only", "redis"], cwd=path, check=True)
+
+
+async def run_unit(source: Path, unit: str, port: int, skipped: Sequence[str]) -> Result:
+    """Run the tests of a unit. Its log is in the build folder."""
+    log = FOLDER / f"{unit.replace('/', '-')}.log"
+    (own_port,) = free_ports(1)  # for its own processes. It takes a free one of the 32 below the port that it gets
+    with log.open("wb") as output:
+        process = await asyncio.create_subprocess_exec(
+            source / "runtest", "--host", "127.0.0.1", "--port", str(port), "--single", f"unit/{unit}", *_OPTIONS,
+            "--tags", _TAGS, "--timeout", str(_SILENCE_S), "--baseport", str(own_port + 32),
+            *[part for name in skipped for part in ("--skiptest", name)],
+            cwd=source, stdout=output, stderr=output, start_new_session=True,
+        )  # fmt: skip
+        try:
+            await process.wait()
+        finally:
+            with suppress(ProcessLookupError):  # all have ended by themselves
+                os.killpg(process.pid, signal.SIGKILL)
+    text = re.sub(r"\x1b\[[\d;]*m", "", log.read_text(errors="replace")).partition("\n                   The End")[0]
+    ended = re.findall(_OUTCOME, text, re.MULTILINE)
+    return Result(
+        sum(outcome == "ok" for outcome, _ in ended),
+        [f"{unit}::{name}" for outcome, name in ended if outcome != "ok"],
+    )
+
+
+async def run(units: Sequence[str], port: int, console: Console) -> bool:
+    """Run some units, or all. Returns whether exactly the known tests have failed."""
+    known: dict[str, Any] = tomllib.loads(KNOWN.read_text())
+    skipped = [name for reason in known["skipped"] for name in reason["tests"]]
+    source = await asyncio.to_thread(fetch)
+    found: list[str] = []
+    console.print(f"{'':22} Redis   here  failed")
+    for unit in units or known["passed_by_redis"]:
+        before, expected = time.monotonic(), known["passed_by_redis"][unit]
+        names = [name.partition("::")[2] for name in skipped if name.startswith(f"{unit}::")]
+        async with server(port) as listening:
+            result = await run_unit(source, unit, listening, [] if port else names)
+        console.print(
+            f"{unit:22} {expected:5}  {result.passed:5}  {len(result.failed):6} {time.monotonic() - before:5.0f} s"
+        )
+        for name in result.failed:
+            console.print(f"  {name}")
+        if port:
+            continue
+        found += surprises(KNOWN, result.failed, {unit})
+        missing = expected - result.passed - len(result.failed) - len(names)
+        if missing > 0:
+            found.append(f"{missing} tests of {unit} did not run")
+    for line in found:
+        console.print(line)
+    return not found
+
+
+def main() -> int:
+    known = tomllib.loads(KNOWN.read_text())["passed_by_redis"]
+    parser = argparse.ArgumentParser(prog="python -m tests.campaigns.redis_suites.tcl", description=__doc__)
+    parser.add_argument("units", nargs="*", metavar="UNIT", help=f"of {', '.join(known)} (default: all)")
+    parser.add_argument("--port", type=int, default=0, help="of another server, such as a real Redis, to compare with")
+    arguments = parser.parse_args()
+    if unknown := set(arguments.units) - known.keys():
+        parser.error(f"there is no unit {', '.join(sorted(unknown))}")
+    console = Console(highlight=False, soft_wrap=True, markup=False)
+    with asyncio.Runner(loop_factory=import_module("uvloop").new_event_loop) as runner:
+        return not runner.run(run(arguments.units, arguments.port, console))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,32 @@
+"""The judge of job queues under load. `make verify` runs the queues themselves."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.campaigns.redis_suites.load.journal import Journal
+
+_GOOD = "ready \nadded 0\nran 1\nran 0\nadded 1\n"
+
+
+@pytest.mark.parametrize(
+    ("lines", "faults"),
+    [
+        (_GOOD, []),
+        (_GOOD + "ran 1\n", ["1 jobs ran more than once, such as [1]"]),
+        (_GOOD + "error job 1 failed\n", ["1 errors, such as ['job 1 failed']"]),
+        (_GOOD.replace("ran 0\n", ""), ["1 jobs were added and did not run, such as [0]"]),
+        (_GOOD.replace("added 1\n", ""), ["1 jobs were not added, such as [1]"]),
+    ],
+)
+def test_the_journal_finds_each_fault_even_if_lines_come_in_pieces(
+    tmp_path: Path, lines: str, faults: list[str]
+) -> None:
+    journal = Journal(tmp_path / "journal", 2)
+    with journal.path.open("ab", buffering=0) as file:
+        for letter in lines:
+            file.write(letter.encode())
+            journal.read()
+    assert journal.faults() == faults

@@ -1,0 +1,17 @@
+"""A short run of `service.py`: a web service on the gateway answers everything, although the leader dies."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.campaigns.redis_suites.service import WRK, run
+from tests.support.length import length
+
+
+@pytest.mark.skipif(WRK is None, reason="wrk is not installed: apt install wrk")
+async def test_a_service_on_the_gateway_survives_the_leader(tmp_path: Path) -> None:
+    result = await run(tmp_path, seconds=length(short=3, long=6), kills=1)
+    assert (result.wrong, result.first_wrong) == (0, "")
+    assert result.answers > 0

@@ -1,0 +1,287 @@
+"""The runner of the campaigns on real processes: `tests/campaigns/chaos`, `tests/campaigns/chaos_shop`, `tests/campaigns/hardships`, `tests/campaigns/drill`.
+
+A campaign is a package with such a class. Its `__main__.py` calls `sys.exit(Storm.parse(Options).main())`.
+
+    class Options(msgspec.Struct, frozen=True):
+        kills: Annotated[int, option("how often a node is killed")] = 3
+
+    class Storm(Campaign[Options]):
+        title = "A storm"
+
+        async def play(self) -> None:
+            async with ClusterProcesses(self.path) as cluster:
+                ...
+                self.say("no more kills")
+                with checking("replicas are equal"):
+                    await cluster.converged()
+
+The runner adds the command line, the directory, the progress on the terminal, the report and the exit code. Ctrl-C and
+SIGTERM cancel `play`. So start each process in an `async with` that kills it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import platform
+import shlex
+import shutil
+import signal
+import sys
+import time
+import traceback
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Iterable, Iterator, Sequence
+from contextlib import chdir, contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from random import Random
+from typing import Any, ClassVar, Generic, Self, TypeVar
+
+import msgspec
+import uvloop
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+
+from tests.support.checkers.verdict import Inconsistent
+from tests.support.environment import work_folder
+
+T = TypeVar("T")
+OptionsT = TypeVar("OptionsT", bound=msgspec.Struct)
+
+
+class Violation(Exception):
+    """Raised when something happened that must not. `rule` names the broken rule."""
+
+    def __init__(self, rule: str, message: str) -> None:
+        super().__init__(f"{rule}: {message}")
+        self.rule = rule
+        self.message = message
+
+
+class Promise(msgspec.Struct, frozen=True):
+    """A result that a campaign must reach."""
+
+    text: str
+    measured: str
+    kept: bool
+
+
+def option(text: str) -> msgspec.Meta:
+    """Return the annotation that puts a field of the options on the command line. `text` is its help."""
+    return msgspec.Meta(description=text)
+
+
+class Campaign(ABC, Generic[OptionsT]):
+    """A test calls `run` once, and reads `violations`. A command calls `main`."""
+
+    title: ClassVar[str]
+
+    def __init__(self, options: OptionsT, out: Path) -> None:
+        """`out` is the directory of the report."""
+        self.options = options
+        self.out = out.resolve()
+        self.path = self.out / "files"
+        """The directory for the data and logs of all processes."""
+        self.command = ""
+        self.violations: list[Violation] = []
+        self.began = time.monotonic()
+        """The moment from which `now` counts. `play` may set it again when its processes are ready."""
+        self._started = datetime.now(UTC).strftime("%Y-%m-%d %H:%M UTC")
+        self._said: list[str] = []
+        self._console = Console(highlight=False, markup=False, emoji=False, soft_wrap=True)
+
+    # --- what each campaign defines -----------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def play(self) -> None:
+        """Start the processes, cause the events, and check. Any exception is a violation, and ends the campaign."""
+
+    def status(self) -> str:
+        """Return the text of the status line. Another thread calls this, so it must change nothing."""
+        return ""
+
+    def promises(self) -> list[Promise]:
+        """Return the results, also if `play` ended early. If one is not kept, the campaign fails."""
+        return []
+
+    def statistics(self) -> object:
+        """Return the measurements for `report.json`."""
+        return None
+
+    def details(self) -> list[str]:
+        """Return the lines at the end of `report.md`."""
+        return ["## What happened", "", "```", *self._said, "```"]
+
+    # --- what each campaign uses --------------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        """Return the seconds since the campaign began."""
+        return time.monotonic() - self.began
+
+    def say(self, text: str) -> None:
+        """Print a line of progress, with the time."""
+        self._said.append(f"{clock(self.now()):>6}  {text}")
+        self._console.print(self._said[-1])
+
+    def found(self, rule: str, message: str) -> None:
+        """Record a violation after which the campaign can go on."""
+        self.violations.append(Violation(rule, message))
+
+    @contextmanager
+    def collecting(self, rule: str) -> Iterator[None]:
+        """Record an exception of the block as a violation (see `checking`), and go on after the block."""
+        try:
+            with checking(rule):
+                yield
+        except Violation as violation:
+            self.violations.append(violation)
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    @classmethod
+    def parse(cls, options: type[OptionsT], arguments: Sequence[str] | None = None) -> Self:
+        """Return the campaign that the command line asks for. If that is wrong, say why and exit with 2."""
+        package = cls.__module__.rpartition(".")[0]
+        parser = argparse.ArgumentParser(
+            f"python -m {package}", description=cls.title, formatter_class=argparse.ArgumentDefaultsHelpFormatter
+        )
+        for field in msgspec.structs.fields(options):
+            for meta in getattr(field.type, "__metadata__", ()):
+                flag = f"--{field.name.replace('_', '-')}"
+                parser.add_argument(flag, type=type(field.default), default=field.default, help=meta.description)
+        out = Path("build", package.removeprefix("tests.").replace("_", "-"))
+        parser.add_argument("--out", type=Path, default=out, help="the directory of the report")
+        arguments = sys.argv[1:] if arguments is None else arguments
+        given = vars(parser.parse_args(arguments))
+        try:
+            campaign = cls(msgspec.convert(given, options), given["out"])
+        except msgspec.ValidationError as error:
+            parser.error(str(error))
+        campaign.command = f"{parser.prog} {shlex.join(arguments)}".strip()
+        return campaign
+
+    async def run(self) -> None:
+        """Play in an empty directory. Violations are not raised, but collected in `violations`."""
+        shutil.rmtree(self.path, ignore_errors=True)
+        self.path.mkdir(parents=True)
+        with chdir(work_folder()), self.collecting("the campaign cannot go on"):
+            await self.play()
+
+    @property
+    def is_good(self) -> bool:
+        return not self.violations and all(promise.kept for promise in self.promises())
+
+    def main(self) -> int:
+        """Run, and write the report. Return the exit code: 0 if all is well, 1 if not, 130 after Ctrl-C or SIGTERM.
+        Unless all is well, the files of the processes stay."""
+        console = self._console
+        for name in ("report.md", "report.json"):  # nobody must take an old report for that of this run
+            (self.out / name).unlink(missing_ok=True)
+        try:
+            with Live(console=console, get_renderable=self._status_line, transient=True):
+                uvloop.run(self._run_until_signal())
+        except asyncio.CancelledError:
+            console.print("interrupted: no report")
+            return 130
+        for promise in self.promises():
+            console.print(f"{'kept' if promise.kept else 'NOT KEPT'}: {promise.text}: {promise.measured}")
+        for violation in self.violations:
+            console.print(f"VIOLATION {violation}", style="bold red")
+        self.write_report()
+        console.print(f"{self._verdict()} Report: {self.out / 'report.md'}")
+        if not self.is_good:
+            console.print(f"The directories and logs of the processes stay in {self.path}")
+            return 1
+        shutil.rmtree(self.path)
+        return 0
+
+    async def _run_until_signal(self) -> None:
+        running = asyncio.create_task(self.run())
+        for number in (signal.SIGINT, signal.SIGTERM):
+            asyncio.get_running_loop().add_signal_handler(number, running.cancel)
+        await running
+
+    def _status_line(self) -> Text:
+        return Text(f"{clock(self.now()):>6}  {self.status()}", style="bold", no_wrap=True, overflow="ellipsis")
+
+    # --- the report ---------------------------------------------------------------------------------------------------
+
+    def _verdict(self) -> str:
+        missed = sum(not promise.kept for promise in self.promises())
+        return "All is well." if self.is_good else f"FAILED: {len(self.violations)} violations, {missed} not kept."
+
+    def markdown(self) -> str:
+        """Return the text of `report.md`."""
+        lines = [f"# {self.title}", "", f"**{self._verdict()}** {self._started}; {_machine()}.", ""]
+        lines += [f"    {self.command}", ""]
+        for violation in self.violations:
+            lines += ["```", str(violation), "```", ""]
+        if rows := [(one.text, one.measured, "yes" if one.kept else "**no**") for one in self.promises()]:
+            lines += table("Promises", "promise | measured | kept", rows)
+        return "\n".join([*lines, *self.details(), ""])
+
+    def write_report(self) -> None:
+        """Write `report.md` for people, and `report.json` with all measurements."""
+        report = {
+            "command": self.command, "options": self.options, "started": self._started, "machine": _machine(),
+            "violations": list(map(str, self.violations)), "promises": self.promises(), "statistics": self.statistics(),
+        }  # fmt: skip
+        (self.out / "report.json").write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=1))
+        (self.out / "report.md").write_text(self.markdown())
+
+
+@contextmanager
+def checking(rule: str) -> Iterator[None]:
+    """Raise an exception of the block as a `Violation` of this rule, unless it names a rule of its own."""
+    try:
+        yield
+    except Violation:
+        raise
+    except Inconsistent as error:
+        raise Violation(f"history: {error.rule}", error.message) from error
+    except Exception as error:
+        is_explained = isinstance(error, AssertionError) and error.args
+        raise Violation(rule, str(error) if is_explained else "".join(traceback.format_exception(error))) from error
+
+
+async def together(*work: Awaitable[object], beside: Iterable[Awaitable[object]] = ()) -> None:
+    """Await all `work` at the same time, while the endless tasks of `beside` run. Raises the first error of any of
+    them. All have ended when this returns or raises."""
+    watching = [asyncio.ensure_future(one) for one in beside]
+    working = [asyncio.ensure_future(one) for one in work]
+    ends: list[asyncio.Future[Any]] = [*watching, asyncio.gather(*working)]
+    try:
+        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        next(end for end in ends if end.done()).result()
+    finally:
+        for task in (*watching, *working):
+            task.cancel()
+        await asyncio.gather(*ends, *working, return_exceptions=True)
+
+
+def rounds(chance: Random, times: dict[T, int]) -> Iterator[T]:
+    """Yield events without end. Each round has each event as often as `times` says, in a new order."""
+    assert any(times.values()), "a round needs an event"
+    while True:
+        events = [event for event, count in times.items() for _ in range(count)]
+        chance.shuffle(events)
+        yield from events
+
+
+def table(title: str, heads: str, rows: Iterable[Iterable[object]], text: str = "") -> list[str]:
+    """Return the lines of a section in Markdown. `heads` is like "code | times". `text` comes before the table."""
+    body = [f"| {' | '.join(map(str, row))} |" for row in rows]
+    line = "|---" * (heads.count("|") + 1) + "|"
+    return [f"## {title}", "", *([text, ""] if text else []), f"| {heads} |", line, *body, ""]
+
+
+def clock(seconds: float) -> str:
+    """Return minutes and seconds."""
+    return f"{int(seconds) // 60}:{int(seconds) % 60:02d}"
+
+
+def _machine() -> str:
+    return f"{os.cpu_count()} cores, {platform.system()} {platform.release()}, Python {platform.python_version()}"

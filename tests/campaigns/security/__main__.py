@@ -1,0 +1,115 @@
+"""`python -m tests.campaigns.security`: attacks three running nodes and the services, as docs/security.md lists it.
+
+    python -m tests.campaigns.security                        all attacks
+    python -m tests.campaigns.security eavesdrop late-mail    only these
+    python -m tests.campaigns.security urls --seed 123        malformed input from this seed on
+
+Prints a line for each attack: what the attacker wanted, and what stopped them.
+Exit codes: 0: none succeeded; 1: some did; 2: wrong usage.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections import Counter, defaultdict
+from collections.abc import Iterable
+from typing import Final
+
+import pytest
+
+from tests.campaigns.security.attacks import Attack, attacks
+from tests.campaigns.security.effort import EFFORT, Effort
+from tests.support.imports import ROOT
+
+NODES: Final = 3
+# Attacks that go on for as long as there is time.
+ENDLESS: Final = "security/test_ports.py"
+
+
+class Reporter:
+    """A plugin of pytest. It sorts the tests by attack, and prints a line when the last one of an attack has ended."""
+
+    def __init__(self, tried: Iterable[Attack], effort: Effort) -> None:
+        self._tried = list(tried)
+        self._effort = effort
+        self._left: Counter[str] = Counter()
+        self._of: dict[str, Attack] = {}
+        self._notes: defaultdict[str, list[str]] = defaultdict(list)
+        self._skipped: set[str] = set()
+        self.succeeded: list[str] = []
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_configure(self, config: pytest.Config) -> None:
+        config.stash[EFFORT] = self._effort
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
+        self._lines = config.get_terminal_writer()
+        places = {f"tests/{test}": place for place, one in enumerate(self._tried) for test in one.tests}
+
+        def place_of(item: pytest.Item) -> int:
+            test = item.nodeid.partition("[")[0]
+            return places[test] if test in places else places[test.partition("::")[0]]
+
+        items.sort(key=place_of)
+        self._of = {item.nodeid: self._tried[place_of(item)] for item in items}
+        self._left = Counter(attack.name for attack in self._of.values())
+
+    def pytest_report_teststatus(self) -> tuple[str, str, str]:
+        return "", "", ""  # no dots
+
+    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        attack = self._of[report.nodeid]
+        if report.failed:
+            self.succeeded.append(attack.name)
+            self._lines.line(f"\n{report.longreprtext}\n{report.capstdout[-500:]}")
+        if report.skipped:
+            self._skipped.add(attack.name)
+        if report.when != "teardown":
+            return
+        self._notes[attack.name] += [str(value) for name, value in report.user_properties if name == "tried"]
+        self._left[attack.name] -= 1
+        if not self._left[attack.name]:
+            notes = "".join(f" ({note})" for note in self._notes[attack.name])
+            verdict = "not tried" if attack.name in self._skipped else "stopped"
+            if attack.name in self.succeeded:
+                verdict = "SUCCEEDED"
+            self._lines.line(f"{verdict:<9}  {attack.name:<15}  {attack.wanted} → {attack.answer}{notes}")
+
+
+def main(arguments: list[str]) -> int:
+    known = attacks()
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.security",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("attacks", nargs="*", metavar="ATTACK", help="a name from docs/security.md (default: all)")
+    parser.add_argument("--minutes", type=float, default=0.0, help="for malformed input, in all (default: a few cases)")
+    parser.add_argument("--seed", type=int, default=1, help="of the first case of malformed input (default: 1)")
+    parser.add_argument("--nodes", type=int, default=NODES, help="how many nodes run (default: 3)")
+    options = parser.parse_args(arguments)
+    if unknown := sorted(set(options.attacks) - known.keys()):
+        parser.error(f"docs/security.md has no attack {', '.join(unknown)}")
+    tried = [known[name] for name in options.attacks or known]
+    tests = [test for attack in tried for test in attack.tests]
+    endless = sum(test.startswith(ENDLESS) for test in tests)
+    seconds = 60 * options.minutes / max(1, endless)
+    reporter = Reporter(tried, Effort(nodes=options.nodes, seed=options.seed, seconds=seconds))
+    quiet = ["-qq", "--no-header", "--no-summary", "--tb=short", "-p", "no:cacheprovider", "-p", "no:xdist"]
+    quiet += ["-o", "console_output_style=classic"]
+    timeout_s = 600 + int(seconds)
+    code = pytest.main(
+        [*quiet, f"--rootdir={ROOT}", f"--time-limit={timeout_s}", *(f"{ROOT}/tests/{test}" for test in tests)],
+        plugins=[reporter],
+    )
+    if reporter.succeeded:
+        print(f"{len(set(reporter.succeeded))} of {len(tried)} attacks succeeded")
+    elif code == 0:
+        print(f"{len(tried)} attacks, and none succeeded")
+    return int(code)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

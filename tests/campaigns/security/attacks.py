@@ -1,0 +1,308 @@
+"""The attacks, and the tests that try them. docs/security.md says what each attacker wants, and what stops them.
+
+To add an attack, write a test. Then add its name here, and a row to a table of the page.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from msgspec import Struct
+
+from tests.support.imports import ROOT
+
+PAGE: Final = ROOT / "docs" / "security.md"
+_ROW: Final = re.compile(r"^\| (.+?) \| (.+?) \| `([\w-]+)` \|$", re.MULTILINE)
+
+# Below `tests/`, as pytest takes them. No test belongs to two attacks.
+TESTS: Final[dict[str, tuple[str, ...]]] = {
+    # on the network
+    "eavesdrop": (
+        "security/test_running_nodes.py::test_a_copy_of_all_bytes_is_of_no_use",
+        "kvstore/system/test_tls.py::test_bytes_arrive_unchanged_and_unreadable_on_the_wire",
+    ),
+    "tamper": ("kvstore/system/test_tls.py::test_bytes_that_were_changed_on_their_way_end_the_connection",),
+    "stranger": (
+        "security/test_running_nodes.py::test_strangers_learn_nothing",
+        "kvstore/server/test_certificate.py::test_all_others_are_told_at_once_what_is_wrong",
+    ),
+    "false-node": ("kvstore/raft/wire/test_transport_certificates.py::test_a_node_cannot_pretend_to_be_another",),
+    "wrong-purpose": (
+        "kvstore/system/test_trust.py::test_only_the_certificate_of_a_client_opens_the_port_for_clients",
+        "kvstore/system/test_trust.py::test_a_client_does_not_take_a_server_for_a_node",
+        "kvstore/system/test_trust.py::test_an_address_in_the_certificate_of_a_node_is_not_the_name_of_a_node",
+    ),
+    "false-sender": ("kvstore/server/test_relay.py::test_nobody_gets_around_the_access_keys_at_the_port_for_nodes",),
+    "flood": (
+        "security/test_running_nodes.py::test_a_flood_of_connections_keeps_nobody_out",
+        "kvstore/system/test_tls.py::test_handshakes_that_never_end",
+        "kvstore/server/test_native.py::test_connections_without_a_greeting_make_room_for_clients",
+        "kvstore/raft/wire/test_transport.py::test_the_number_of_connected_strangers_is_bounded",
+        "kvstore/raft/wire/test_transport.py::test_silent_connections_make_room_for_a_member",
+        "security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
+        "kvstore/raft/test_parts.py::test_strangers_cannot_fill_the_memory",
+    ),
+    "used-up-pools": (
+        "kvstore/test_shares.py",
+        "kvstore/server/test_relay.py::test_an_access_key_has_a_share_of_the_stream",
+    ),
+    "costly-key": ("kvstore/test_time_shares.py",),
+    "endless-script": ("kvstore/redis/gateway/test_sandbox.py",),
+    "greedy-redis-client": (
+        "kvstore/redis/gateway/test_shares.py::test_a_stranger_gets_next_to_no_memory",
+        "kvstore/redis/gateway/test_shares.py::test_a_command_of_many_large_arguments_is_refused_early",
+        "kvstore/redis/gateway/test_shares.py::test_each_key_has_a_share_of_the_memory",
+        "kvstore/redis/gateway/test_shares.py::test_each_key_has_a_share_of_the_connections",
+        "kvstore/redis/gateway/test_shares.py::test_patterns_are_bounded",
+    ),
+    "false-script": (
+        "kvstore/redis/gateway/test_shares.py::test_a_key_without_rights_runs_no_script",
+        "kvstore/redis/gateway/test_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
+    ),
+    "curious-redis-client": ("kvstore/redis/gateway/test_declared_rights.py",),
+    "filled-log": ("kvstore/server/test_screening.py",),
+    "slow-clients": ("services/shared/web/test_slow_clients.py",),
+    "hidden-request": (
+        "services/shared/web/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",
+    ),
+    "costly-requests": (
+        "services/shared/web/test_bodies.py::test_a_field_name_that_looks_like_an_error_text_costs_no_time",
+        "services/shared/web/test_bodies.py::test_no_pattern_of_the_api_needs_long_for_any_text",
+        "services/shared/web/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
+        "services/users/test_users.py::test_no_password_makes_its_estimate_costly",
+        "kvstore/protocol/test_codec.py::test_a_large_frame_that_comes_byte_by_byte_costs_no_time",
+    ),
+    "unknown-keys": ("services/shared/web/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
+    "endless-work": ("kvstore/test_work.py", "costs/test_slice.py"),
+    "own-root": (
+        "kvstore/redis/gateway/test_rights.py::test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice",
+        "kvstore/redis/gateway/test_rights.py::test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another",
+    ),
+    "many-addresses": (
+        "services/shared/web/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",
+        "services/shared/web/test_clients.py::test_the_address_of_a_client",
+        "services/shared/web/test_clients.py::test_a_rate_limit_counts_the_network_of_an_ipv6_client",
+    ),
+    "console": ("kvstore/console/test_app.py", "kvstore/console/test_pages.py"),
+    "metrics": (
+        "services/shared/web/test_web.py::test_clients_get_no_metrics",
+        "services/test_service_process.py::test_metrics_need_a_port_of_their_own",
+    ),
+    "open-port": (
+        "services/test_service_process.py::test_a_public_address_needs_insecure",
+        "services/shared/web/test_https.py::test_https_everywhere_and_http_only_on_loopback",
+    ),
+    # a node that is not a voter
+    "no-member": (
+        "security/test_running_nodes.py::test_the_certificate_of_a_node_does_not_make_a_member",
+        "kvstore/raft/test_admission.py::test_a_node_that_was_never_admitted_gets_no_connection",
+        "kvstore/raft/test_admission.py::test_a_handshake_for_one_node_is_worthless_at_another",
+    ),
+    "removed-member": (
+        "kvstore/raft/test_admission.py::test_a_removed_member_gets_no_connection",
+        "kvstore/raft/test_admission.py::test_the_open_connections_of_a_member_end_with_its_removal",
+    ),
+    "learner-leads": ("kvstore/raft/test_admission.py::test_a_learner_cannot_lead",),
+    "last-term": (
+        "kvstore/raft/test_admission.py::test_no_message_of_a_voter_uses_up_the_terms",
+        "kvstore/raft/test_admission.py::test_no_snapshot_uses_up_the_terms_or_the_indexes",
+    ),
+    # a disk or a backup
+    "other-users": ("kvstore/system/test_private.py", "kvstore/cli/test_certs.py::test_nobody_else_can_read_a_key"),
+    "forged-token": (
+        "services/shared/web/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
+        "services/shared/web/test_tokens.py::test_a_key_is_published_before_it_signs_and_signs_for_a_day",
+        "services/shared/web/test_tokens.py::test_public_keys_make_no_tokens",
+        "services/shared/web/test_tokens.py::test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_backup",
+    ),
+    "stored-secrets": (
+        "services/users/test_users.py::test_only_the_argon2id_hash_of_a_password_is_stored",
+        "services/users/test_sessions.py::test_only_hashes_of_refresh_tokens_are_kept",
+    ),
+    "customer-data": (
+        "services/shared/store/test_personal_data.py::test_no_copy_of_the_data_names_a_customer",
+        "services/shared/store/test_personal_data.py::test_a_record_is_read_with_its_own_key_only",
+    ),
+    "erased-customer": (
+        "services/shared/store/test_personal_data.py::test_a_restored_backup_does_not_bring_an_erased_customer_back",
+        "services/test_between_services.py::test_a_restored_order_service_gets_its_events_again",
+        "services/test_between_services.py::test_a_restore_of_users_ends_all_sessions_and_repeats_erasures",
+    ),
+    # a stolen secret
+    "old-token": ("services/users/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),
+    "copied-token": ("services/users/test_sessions.py::test_a_reused_token_ends_its_session",),
+    "late-mail": ("services/users/test_takeovers.py::test_mails_from_before_an_account_was_secured_give_nothing",),
+    "guessing": (
+        "services/users/test_throttle.py::test_a_guesser_locks_out_only_the_own_address",
+        "services/users/test_throttle.py::test_one_address_over_many_accounts",
+        "services/users/test_throttle.py::test_simultaneous_attempts_do_not_get_around_the_throttle",
+    ),
+    "copied-cookie": (
+        "services/pages/test_second_factor.py::test_a_copied_cookie_ends_with_the_password",
+        "services/users/test_recovery.py::test_a_password_change_ends_all_sessions_and_begins_a_new_one",
+    ),
+    "staff-password": (
+        "services/users/test_second_factor.py::test_a_password_alone_gives_no_rights_of_staff",
+        "services/users/test_second_factor.py::test_guesses_of_codes_are_throttled_from_all_addresses",
+        "services/users/test_second_factor.py::test_slow_guesses_are_reported_though_the_mailbox_gets_no_more_notices",
+        "services/users/test_second_factor.py::test_a_stranger_cannot_hide_an_enrolment",
+        "services/users/test_second_factor.py::test_another_phone_needs_a_code_of_the_old_one",
+    ),
+    "seen-code": (
+        "services/users/test_second_factor.py::test_no_code_is_accepted_twice",
+        "services/users/test_second_factor.py::test_a_restore_brings_no_used_recovery_code_back",
+    ),
+    "staff-mailbox": ("services/users/test_second_factor.py::test_the_mailbox_does_not_get_around_the_second_factor",),
+    "admin-session": (
+        "services/users/test_second_factor.py::test_a_stolen_session_of_an_admin_changes_no_role",
+        "services/users/test_second_factor.py::test_only_another_admin_or_the_operator_resets_it",
+        "services/users/test_second_factor.py::test_sessions_of_staff_end_after_hours_whatever_they_do",
+    ),
+    "known-secret": ("services/shared/test_secrets.py",),
+    "ended-secret": (
+        "kvstore/server/test_access.py::test_watches_and_connections_end_with_their_right",
+        "kvstore/server/test_access.py::test_a_secret_is_replaced_while_its_programs_go_on",
+        "kvstore/state/test_access.py::test_a_removed_key_is_unknown_and_its_number_never_comes_back",
+    ),
+    "revoked-certificate": (
+        "kvstore/system/test_trust.py::test_revoked_certificates_end_at_once_and_stay_revoked",
+        "kvstore/system/test_trust.py::test_older_certificates_are_revoked_and_nobody_locks_themselves_out",
+        "kvstore/system/test_trust.py::test_a_revoked_node_is_cut_off_in_both_directions",
+        "kvstore/server/test_relay.py::test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on",
+    ),
+    "restored-key": (
+        "kvstore/client/test_restored_access.py::test_a_restore_to_before_a_break_in_keeps_the_thief_out",
+        "kvstore/client/test_restored_access.py::test_removals_count_after_a_gap_and_after_a_damaged_file",
+    ),
+    "old-connection": (
+        "kvstore/system/test_trust.py::test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed",
+        "kvstore/system/test_trust.py::test_a_client_leaves_a_node_whose_ca_it_trusts_no_more",
+        "kvstore/system/test_trust.py::test_a_connection_ends_when_its_certificate_or_ca_expires",
+        "kvstore/system/test_trust.py::test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed",
+    ),
+    "old-subscriber": ("kvstore/redis/gateway/test_ended_rights.py",),
+    "replaced-file": (
+        "services/shared/test_renewed_secrets.py",
+        "kvstore/server/test_access.py::test_a_client_takes_up_the_new_secret_in_its_file",
+    ),
+    "shown-secret": (
+        "kvstore/client/test_url.py::test_an_error_does_not_repeat_a_secret",
+        "kvstore/client/test_url.py::test_a_malformed_access_key_is_refused_without_its_secret",
+        "services/shared/web/test_web.py::test_an_unexpected_error_reveals_nothing_to_the_client",
+    ),
+    # staff
+    "former-staff": (
+        "services/test_lost_rights.py::test_a_former_admin_can_do_nothing_more",
+        "services/test_lost_rights.py::test_blocked_staff_can_change_no_price",
+        "services/test_lost_rights.py::test_a_repeated_command_of_former_staff_is_not_answered",
+    ),
+    "promotion": ("services/users/test_administration.py::test_each_role_has_its_rights",),
+    "coupons": (
+        "services/orders/prices/test_selling.py::test_guessing_codes_is_limited",
+        "services/orders/prices/test_selling.py::test_500_buyers_at_once_get_exactly_100_of_100_coupons",
+    ),
+    "unpaid-stock": ("services/orders/checkout/test_budget.py",),
+    "unpaid-mails": (
+        "services/orders/emails/test_mail_budget.py::test_the_shop_sends_only_its_budget_but_always_receipts",
+        "services/orders/emails/test_mail_budget.py::test_days_and_further_emails_begin_when_the_mailbox_is_proved",
+    ),
+    "mail-flood": (
+        "services/orders/emails/test_mail_budget.py::test_a_stranger_cannot_flood_a_mailbox",
+        "services/shared/emails/test_mail.py::test_a_mail_arrives_as_text_and_html_at_one_receiver",
+    ),
+    "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
+    "own-order": (
+        "services/orders/staff/test_own_orders.py::test_staff_decide_nothing_on_the_money_of_their_own_order",
+        "services/orders/staff/test_own_orders.py::test_staff_who_ship_their_own_order_are_flagged_and_cannot_write_it_off",
+        "services/orders/staff/test_own_orders.py::test_an_order_with_their_mailbox_is_their_own",
+        "services/orders/staff/test_own_orders.py::test_the_decision_of_an_admin_on_their_own_order_is_flagged",
+    ),
+    "credit-from-nothing": (
+        "services/orders/staff/test_own_orders.py::test_money_that_was_marked_by_hand_becomes_credit_only_by_an_admin",
+        "services/orders/staff/test_own_orders.py::test_the_auditor_finds_staff_who_got_around_these_rules",
+    ),
+    "false-seller": ("services/orders/staff/test_own_orders.py::test_only_admins_change_the_sellers_details",),
+    "curiosity": (
+        "services/shared/store/test_audit_log.py::test_the_log_tells_who_touched_an_order_and_who_looked_at_its_customer",
+        "services/test_lost_rights.py::test_each_look_at_a_person_is_recorded",
+    ),
+    "no-traces": (
+        "services/shared/store/test_audit_log.py::test_erased_staff_lose_their_addresses_but_their_work_stays_in_the_log",
+    ),
+    # a customer
+    "other-customers": (
+        "services/orders/test_around_orders.py::test_parts_of_another_users_order_are_not_found",
+        "services/orders/checkout/test_carts.py::test_another_users_cart_is_not_found",
+        "services/users/test_users.py::test_another_users_account_is_not_found",
+    ),
+    "early-account": ("services/users/test_takeovers.py::test_only_the_owner_of_a_mailbox_gets_rights",),
+    "fill-the-store": ("services/shared/web/test_allowance.py",),
+    "full-store": (
+        "services/shared/store/test_full_store.py::test_what_exists_can_be_used_and_ended_while_the_store_is_full",
+        "services/shared/store/test_full_store.py::test_a_service_is_not_ready_while_the_store_is_full",
+    ),
+    "bait": ("services/users/test_mails.py",),
+    "who-is-here": (
+        "services/users/test_users.py::test_wrong_password_and_unknown_email_look_alike",
+        "services/users/test_users.py::test_wrong_password_and_unknown_email_need_the_same_work",
+        "services/users/test_recovery.py::test_a_reset_request_does_not_reveal_whether_an_account_exists",
+    ),
+    "foreign-form": (
+        "services/pages/test_safety.py::test_another_site_cannot_send_a_form",
+        "services/pages/test_safety.py::test_the_buttons_of_the_demo_answer_only_under_a_name_of_this_machine",
+    ),
+    "planted-script": ("services/pages/test_safety.py::test_the_words_of_a_stranger_never_become_a_script",),
+    "closed-pages": ("services/pages/test_safety.py::test_each_visitor_gets_only_the_pages_of_the_role",),
+    "false-payment": ("services/orders/test_around_orders.py::test_a_forged_webhook_changes_nothing",),
+    "hostile-receiver": (
+        "services/shared/events/test_delivery.py::test_no_spelling_of_an_internal_address_is_reached",
+        "services/shared/events/test_delivery.py::test_answers_that_are_endless_slow_or_redirects",
+        "services/shared/events/test_delivery.py::test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured",
+    ),
+    "hostile-file": (
+        "services/orders/catalogue/import_export/test_importer.py::test_pictures_come_from_public_addresses_and_from_the_folder_only",
+        "services/orders/catalogue/import_export/test_imports.py::test_an_import_ends_with_the_session_that_started_it",
+    ),
+    "foreign-events": (
+        "services/shared/events/test_reading.py::test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else",
+    ),
+    # a program
+    "foreign-records": (
+        "kvstore/state/test_rights.py",
+        "kvstore/server/test_access.py::test_without_an_admin_key_a_client_cannot_act_on_the_cluster",
+        "kvstore/state/test_access.py::test_a_refusal_names_the_missing_right_and_changes_nothing",
+    ),
+    "taken-over": (
+        "services/test_taken_over.py",
+        "services/shared/store/test_audit_log.py::test_nothing_that_a_stolen_key_writes_hides_an_entry",
+    ),
+    "rewritten-log": ("kvstore/state/test_append.py",),
+    "foreign-leases": (
+        "kvstore/state/test_access.py::test_a_lease_looks_missing_to_all_other_keys",
+        "kvstore/state/test_access.py::test_the_keys_under_a_lease_are_hidden_from_its_owner_without_the_right_to_read_them",
+        "kvstore/state/test_access.py::test_a_session_belongs_to_the_key_that_opened_it",
+    ),
+    # malformed input
+    "requests": ("security/test_ports.py::test_requests",),
+    "messages": ("security/test_ports.py::test_messages_of_nodes",),
+    "handshakes": ("security/test_ports.py::test_tls_handshakes",),
+    "certificates": ("security/test_ports.py::test_certificates",),
+    "urls": ("security/test_ports.py::test_urls",),
+    "hostile-input": ("services/pages/test_hostile_input.py",),
+}
+
+
+class Attack(Struct, frozen=True):
+    """`wanted` and `answer` are the words of the page, without links."""
+
+    name: str
+    wanted: str
+    answer: str
+    tests: tuple[str, ...]
+
+
+def attacks() -> dict[str, Attack]:
+    """Return all attacks, in the order of the page. Raises KeyError if the page has one without a test."""
+    rows = _ROW.findall(re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", PAGE.read_text(encoding="utf-8")))
+    return {name: Attack(name, wanted, answer, TESTS[name]) for wanted, answer, name in rows}

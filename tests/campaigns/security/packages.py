@@ -1,0 +1,102 @@
+"""`python -m tests.campaigns.security.packages`: are there known vulnerabilities in the packages of constraints.txt?
+
+pip-audit asks the database of PyPI. The answers are kept in build/security/packages.json. Without a network, they are
+used again, and the output says how old they are.
+
+Exit codes: 0: nothing is known; 1: something is; 77: nothing is known, but answers are missing or older than a week.
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+from msgspec import Struct
+
+from tests.campaigns.verify import NOT_RUN
+from tests.support.imports import ROOT
+
+KEPT: Final = ROOT / "build" / "security" / "packages.json"
+# New vulnerabilities are published every day. After a week, somebody should look again.
+OLD_S: Final = 7 * 86400.0
+
+
+class Answer(Struct, frozen=True):
+    """The known vulnerabilities of one version of a package, and when somebody asked (seconds since 1970)."""
+
+    asked_s: float
+    vulnerabilities: tuple[str, ...]
+
+
+Answers = dict[str, Answer]
+
+
+def pinned(constraints: str) -> list[str]:
+    """Return the lines `name==version` of a constraints file, with the names as PyPI writes them."""
+    return [_normal(*line.split("==")) for line in constraints.split() if "==" in line]
+
+
+def _normal(name: str, version: str) -> str:
+    return f"{re.sub('[-_.]+', '-', name).lower()}=={version}"
+
+
+def answers_in(report: bytes, now_s: float) -> Answers:
+    """Return the answers in a JSON report of pip-audit. Packages that it could not look up are not in them."""
+    packages: list[dict[str, Any]] = msgspec.json.decode(report)["dependencies"] if report.strip() else []
+    return {
+        _normal(one["name"], one["version"]): Answer(now_s, tuple(found["id"] for found in one["vulns"]))
+        for one in packages
+        if "skip_reason" not in one
+    }
+
+
+def ask(constraints: Path) -> Answers:
+    """Ask the database. Returns nothing if it cannot be reached."""
+    command = [sys.executable, "-m", "pip_audit", "--requirement", str(constraints), "--no-deps", "--disable-pip"]
+    ran = subprocess.run([*command, "--format", "json", "--progress-spinner", "off"], capture_output=True)
+    if not ran.stdout.strip():
+        print(f"pip-audit has failed: {ran.stderr.decode().strip().rpartition(chr(10))[2]}", file=sys.stderr)
+    return answers_in(ran.stdout, time.time())
+
+
+def judge(pins: Iterable[str], answers: Answers, now_s: float) -> tuple[list[str], bool, bool]:
+    """Return lines for people, whether a vulnerability is known, and whether all answers are there and new."""
+    pins = list(pins)
+    known = {pin: answers[pin] for pin in pins if pin in answers}
+    lines = [f"{pin}: {', '.join(one.vulnerabilities)}" for pin, one in known.items() if one.vulnerabilities]
+    is_known = bool(lines)
+    if missing := len(pins) - len(known):
+        lines.append(f"{missing} of {len(pins)} packages were NOT looked up: the database cannot be reached from here")
+    age_s = max((now_s - one.asked_s for one in known.values()), default=0.0)
+    if known:
+        lines.append(f"{len(known)} packages were looked up. The oldest answer is from {age_s / 86400:.0f} days ago")
+    return lines, is_known, not missing and age_s < OLD_S
+
+
+def main(arguments: list[str]) -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.security.packages",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("--constraints", type=Path, default=ROOT / "constraints.txt", metavar="FILE")
+    options = parser.parse_args(arguments)
+    pins = pinned(options.constraints.read_text())
+    kept = msgspec.json.decode(KEPT.read_bytes(), type=Answers) if KEPT.exists() else {}
+    answers = kept | ask(options.constraints)
+    KEPT.parent.mkdir(parents=True, exist_ok=True)
+    KEPT.write_bytes(msgspec.json.encode(answers))
+    lines, is_known, is_complete = judge(pins, answers, time.time())
+    print("\n".join(lines))
+    return 1 if is_known else 0 if is_complete else NOT_RUN
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

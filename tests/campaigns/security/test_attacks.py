@@ -1,0 +1,56 @@
+"""The list of attacks fits the page, and a successful attack is reported."""
+
+from __future__ import annotations
+
+import re
+from types import SimpleNamespace
+from typing import Any, cast
+
+from tests.campaigns.security.__main__ import Reporter
+from tests.campaigns.security.attacks import TESTS, Attack, attacks
+from tests.campaigns.security.effort import Effort
+from tests.support.imports import ROOT
+
+
+def test_the_page_has_each_attack_once() -> None:
+    assert sorted(attacks()) == sorted(TESTS)
+
+
+def test_the_tests_of_all_attacks_exist() -> None:
+    named = [test for tests in TESTS.values() for test in tests]
+    assert len(named) == len(set(named))
+    for test in named:
+        file, _, function = test.partition("::")
+        text = (ROOT / "tests" / file).read_text(encoding="utf-8")
+        assert not function or re.search(rf"^(async )?def {function}\(", text, re.MULTILINE), f"there is no {test}"
+
+
+def test_an_attack_that_succeeds_is_reported() -> None:
+    """It is an attack with a test that fails."""
+    lines: list[str] = []
+    config = SimpleNamespace(get_terminal_writer=lambda: SimpleNamespace(line=lines.append))
+    good = Attack("good", "read a letter", "It is sealed", ("a.py::test_seal",))
+    bad = Attack("bad", "open a listener", "It is locked", ("a.py::test_lock", "b.py"))
+    untried = Attack("untried", "use a tool", "It is not here", ("c.py",))
+    reporter = Reporter([good, bad, untried], Effort())
+    items = [
+        SimpleNamespace(nodeid=f"tests/{test}")
+        for test in ("b.py::test_key", "a.py::test_lock[1]", "a.py::test_lock[2]", "a.py::test_seal", "c.py::test_tool")
+    ]
+    reporter.pytest_collection_modifyitems(cast(Any, config), cast(Any, items))
+    for item in items:
+        for when in ("setup", "call", "teardown"):
+            failed = (item.nodeid, when) == ("tests/a.py::test_lock[1]", "call")
+            report = SimpleNamespace(
+                nodeid=item.nodeid, when=when, failed=failed, skipped="tool" in item.nodeid, capstdout="",
+                longreprtext="It was open!",
+                user_properties=[("tried", "7 keys")] if when == "teardown" and "key" in item.nodeid else [],
+            )  # fmt: skip
+            reporter.pytest_runtest_logreport(cast(Any, report))
+    assert reporter.succeeded == ["bad"]
+    assert lines == [
+        "stopped    good             read a letter → It is sealed",
+        "\nIt was open!\n",
+        "SUCCEEDED  bad              open a listener → It is locked (7 keys)",
+        "not tried  untried          use a tool → It is not here",
+    ]

@@ -1,0 +1,184 @@
+"""The `python -m tests.campaigns.simulation` command: runs a campaign, replays a seed, or shrinks a violation."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import NoReturn
+
+from rich.console import Console
+
+from tests.campaigns.simulation.faults.aims import AIMS
+from tests.campaigns.simulation.faults.nemesis import FAULTS
+from tests.campaigns.simulation.report.campaign import campaign, nodes_of
+from tests.campaigns.simulation.report.outcome import Options, Outcome
+from tests.campaigns.simulation.report.shrink import shrink
+from tests.campaigns.simulation.report.terminal import Display, coloured, print_outcome, print_summary
+
+EPILOG = """
+exit code: 0: no violation; 1: a violation, or a full campaign in which too little happened; 130: interrupted.
+docs/testing.md says how to read a story, and docs/simulation.md how to add a fault or a check."""
+
+
+def parse(arguments: list[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.simulation",
+        description=(
+            "Simulates whole clusters in virtual time, with faults. The seed decides everything that happens in a run."
+        ),
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    what = parser.add_mutually_exclusive_group(required=True)
+    what.add_argument("--seeds", type=int, metavar="N", help="run a campaign of N seeds on all cores")
+    what.add_argument("--seed", type=int, metavar="SEED", help="replay one seed and print its story")
+    what.add_argument("--shrink", type=int, metavar="SEED", help="look for the smallest run with the same violation")
+    parser.add_argument("--first", type=int, default=1, metavar="SEED", help="the campaign's first seed (default: 1)")
+    parser.add_argument(
+        "--nodes",
+        choices=["1", "3", "5", "both"],
+        help="both: 3 nodes for odd seeds, 5 for even ones (default; with an aim: its sizes)",
+    )
+    parser.add_argument(
+        "--duration", type=float, metavar="S", help="virtual seconds of load and faults (default: 60, or the aim's)"
+    )
+    parser.add_argument("--mutant", default="", metavar="NAME", help="remove this protection from the product first")
+    parser.add_argument("--aim", metavar="NAME", help="settings from faults/aims.py (default: those of the mutant)")
+    parser.add_argument(
+        "--without",
+        metavar="KINDS",
+        help="kinds of fault to leave out, separated by commas (default: those of the aim)",
+    )
+    parser.add_argument("--jobs", type=int, metavar="N", help="processes (default: one per core)")
+    parser.add_argument("--fail-fast", action="store_true", help="end the campaign at the first violation")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results of the campaign to this file")
+    parser.add_argument("--verbose", action="store_true", help="in a replay: also print every message")
+    options = parser.parse_args(arguments)
+    options.jobs = options.jobs or len(os.sched_getaffinity(0))
+    options.aim = _aim_of(parser, options.mutant, options.aim)
+    aim = AIMS[options.aim]
+    options.duration = aim.duration_s if options.duration is None else options.duration
+    if options.jobs < 1 or options.duration <= 0 or (options.seeds is not None and options.seeds < 1):
+        parser.error("--seeds, --jobs and --duration must be greater than 0")
+    sizes, without = aim.nodes_for, aim.without
+    options.nodes_for = {None: sizes, "both": nodes_of}.get(options.nodes, lambda _seed: int(options.nodes))
+    if options.without is not None:
+        without = tuple(kind.strip() for kind in options.without.split(",") if kind.strip())
+    options.without = without
+    _check_faults(parser, options.without)
+    return options
+
+
+def _aim_of(parser: argparse.ArgumentParser, mutant: str, aim: str | None) -> str:
+    """Return the name of the aim: the given one, or else that of the mutant. Rejects an unknown mutant, because a run
+    without a mutant would silently test nothing."""
+    if aim is not None and aim not in AIMS:
+        parser.error(f"no such aim: {aim}; there are: {', '.join(filter(None, AIMS))}")
+    if not mutant:
+        return aim or ""
+    from tests.campaigns.simulation.faults.mutants import MUTANTS
+
+    if mutant not in MUTANTS:
+        parser.error(f"no such mutant: {mutant}; there are: {', '.join(MUTANTS)}")
+    return MUTANTS[mutant].aim if aim is None else aim
+
+
+def _check_faults(parser: argparse.ArgumentParser, kinds: tuple[str, ...]) -> None:
+    unknown = [kind for kind in kinds if kind not in FAULTS]
+    if unknown:
+        parser.error(f"no such fault: {', '.join(unknown)}; there are: {', '.join(FAULTS)}")
+
+
+def main(arguments: list[str]) -> int:
+    options = parse(arguments)
+    # In a file or a pipe a table is as wide as it needs to be.
+    console = Console() if sys.stdout.isatty() else Console(width=200)
+    if options.seed is not None:
+        return replay(options, console)
+    if options.shrink is not None:
+        return shrink(_run_with(), _options(options, options.shrink), options.jobs, console)
+    return run_campaign(options, console)
+
+
+def _run_with() -> Callable[[Options], Outcome]:
+    # imported late: it loads the whole product, and --help need not wait for that
+    from tests.campaigns.simulation.cluster.world import run
+
+    return run
+
+
+def _options(options: argparse.Namespace, seed: int) -> Options:
+    return Options(
+        seed=seed,
+        nodes=options.nodes_for(seed),
+        duration_s=options.duration,
+        mutant=options.mutant,
+        without=options.without,
+        aim=options.aim,
+    )
+
+
+def run_campaign(options: argparse.Namespace, console: Console) -> int:
+    seeds = range(options.first, options.first + options.seeds)
+    todo = [_options(options, seed) for seed in seeds]
+    with Display(console, len(todo)) as display:
+        summary = campaign(
+            _run_with(),
+            todo,
+            options.jobs,
+            noted=display.noted,
+            tick=display.tick,
+            fail_fast=options.fail_fast,
+        )
+    print_summary(console, summary)
+    if options.json:
+        options.json.write_bytes(summary.to_json())
+    return summary.exit_code
+
+
+def replay(options: argparse.Namespace, console: Console) -> int:
+    from tests.campaigns.simulation.cluster.world import run
+    from tests.campaigns.simulation.report.tap import tapped
+
+    one = _options(options, options.seed)
+    began_s = time.perf_counter()
+
+    def print_line(line: str) -> None:
+        if console.is_terminal:
+            console.print(coloured(line), soft_wrap=True)
+        else:
+            print(line)
+
+    with tapped(print_line, every_message=options.verbose):
+        outcome = run(one, print_line)
+    print_outcome(console, outcome, time.perf_counter() - began_s)
+    return 1 if outcome.rule else 0
+
+
+def _interrupted(_signal: int, _frame: object) -> NoReturn:
+    raise KeyboardInterrupt
+
+
+def enter() -> int:
+    """Run with a fixed hash seed, because the order of sets of strings must also follow from the seed."""
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        sys.stdout.flush()
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
+    signal.signal(signal.SIGTERM, _interrupted)  # end our child processes also after SIGTERM
+    try:
+        return main(sys.argv[1:])
+    except KeyboardInterrupt:
+        return 130
+    except BrokenPipeError:
+        # The reader of the pipe has gone (`| head`). Without this, Python would fail again when it flushes at exit.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return 1
+
+
+if __name__ == "__main__":
+    sys.exit(enter())

@@ -1,0 +1,194 @@
+"""The last check of a run: a healthy cluster must be able to hand leadership over.
+
+During a run, faults make many hand-overs fail, and rightly so. At the end nothing is broken, so a failure is the
+product's fault. The seed chooses one of these for each run:
+
+- **hand over under load** to every other voter in turn; each must take over quickly;
+- **hand over to a node that lags**: it was down and needs a snapshot, and must take over as soon as it has caught up;
+- **a replacement while a node is down**: a member is replaced by a new one of the same name and becomes leader. When
+  the absent node comes back, it must follow that leader;
+- **hand over to a node that does not answer**, because its machine is paused: the leader must give up, and take writes
+  again while the other node still sleeps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+from typing import TYPE_CHECKING
+
+from kvstore.protocol.errors import KvError
+
+if TYPE_CHECKING:
+    from tests.campaigns.simulation.cluster.machine import Machine
+    from tests.campaigns.simulation.cluster.world import World
+
+# This many writers keep the leader's pipeline of four entries full, so that some entry is always in flight.
+WRITERS = 8
+# After this time in office, a leader has all its connections.
+CALM_S, CALM_WITHIN_S = 2.0, 10.0
+# A hand-over is tried for two election timeouts. The election at its end takes one or two round trips.
+TAKEN_OVER_S, ELECTED_S = 3.0, 0.3
+# The target sleeps longer than the leader's attempt and a write can take together.
+SLEEP_S, WRITTEN_S = 8.0, 4.5
+# More entries than any run keeps in its log or applies without a flush. They are written in rounds, so that log entries
+# have an ordinary size.
+MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
+
+
+async def check_final_hand_over(world: World, chance: Random) -> None:
+    """Run the check. Call it when everything is healed, every member is up, and the clients have stopped."""
+    leader = await _calm(world)
+    others = [name for name in world.machines if name != leader.name]
+    if not others:
+        return
+    kind = chance.random() if len(others) > 1 else 0.0  # in a cluster of two, nobody can write while one is down
+    if kind < 0.4:
+        await _hand_over_to_each(world, others)
+    elif kind < 0.6:
+        await _hand_over_to_a_lagging_node(world, chance.choice(others))
+    elif kind < 0.8 and len(others) > 3:  # with two nodes away, the others must still be a quorum
+        await _replace_while_away(world, *chance.sample(others, 2))
+    else:
+        await _hand_over_to_a_sleeper(world, leader, chance.choice(others))
+
+
+async def _calm(world: World) -> Machine:
+    """Wait until one leader has been in office for `CALM_S`, and all nodes can follow it."""
+    since_s, last = world.time.now_s, None
+
+    def calm() -> bool:
+        nonlocal since_s, last
+        leader = world.leader()
+        term = leader.node.raft.term if leader is not None and leader.node is not None else 0
+        if leader is None or (leader.name, term) != last:
+            since_s, last = world.time.now_s, (leader.name, term) if leader is not None else None
+        if leader is None or world.time.now_s - since_s < CALM_S:
+            return False
+        return _all_connected(world) and not _waits_for_a_snapshot(leader)
+
+    await world.wait(calm, CALM_WITHIN_S, "one leader stays")
+    leader = world.leader()
+    assert leader is not None
+    return leader
+
+
+def _waits_for_a_snapshot(leader: Machine) -> bool:
+    """Return whether a peer needs a snapshot. If a fault has ended the last one, the next comes after some seconds."""
+    assert leader.node is not None
+    return bool(leader.node.raft._replicas._need_snapshot)
+
+
+def _all_connected(world: World) -> bool:
+    nodes = {name: machine.node for name, machine in world.machines.items()}
+    return all(
+        node is not None and (name == other or node.raft._transport.connected(other))  # type: ignore[attr-defined]
+        for name, node in nodes.items()
+        for other in nodes
+    )
+
+
+async def _hand_over_to_each(world: World, names: list[str]) -> None:
+    is_over = False
+
+    async def write(number: int) -> None:
+        while not is_over:
+            await world.operator.client.put(b"last/%d" % number, b"%f" % world.time.now_s, timeout=TAKEN_OVER_S)
+
+    writers = [world.loop.create_task(write(number)) for number in range(WRITERS)]
+    for name in names:
+        world.story.tell("final", "hand over under load", name=name)
+        await _hand_over(world, name)
+    is_over = True
+    await asyncio.wait(writers)
+    for writer in writers:
+        if writer.exception() is not None:
+            world.violation("hand-over", f"a write during the hand-overs failed: {writer.exception()!r}")
+
+
+async def _hand_over_to_a_lagging_node(world: World, name: str) -> None:
+    world.story.tell("final", "hand over to a node that lags", name=name)
+    machine, put = world.machines[name], world.operator.client.put
+    machine.kill()
+    for _ in range(MISSED_ROUNDS):
+        writes = [put(b"last/%d" % number, MISSED_VALUE, timeout=TAKEN_OVER_S) for number in range(WRITERS)]
+        for outcome in await asyncio.gather(*writes, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                world.violation(
+                    "liveness", f"only one of {len(world.machines)} nodes is down, but a write failed: {outcome!r}"
+                )
+    _boot(machine)
+    await _hand_over(world, name)
+
+
+async def _replace_while_away(world: World, absent: str, replaced: str) -> None:
+    world.story.tell("final", "replacement while another node is down", name=absent, replaced=replaced)
+    sleeper = world.machines[absent]
+    await _until_the_leader_hears(world, set(world.machines))
+    sleeper.kill()
+    world.machines[replaced].switch_off()
+    await world.operator.replace_under_its_name(replaced)
+    await _hand_over(world, replaced, hears=set(world.machines) - {absent})
+    _boot(sleeper)
+
+    def has_caught_up() -> bool:
+        leader, node = world.machines[replaced].node, sleeper.node
+        return leader is not None and node is not None and node.machine.applied_index >= leader.machine.applied_index
+
+    await world.wait(
+        has_caught_up, CALM_WITHIN_S, f"{absent} follows {replaced}, which was replaced while {absent} was down"
+    )
+
+
+def _boot(machine: Machine) -> None:
+    if machine.process is None:  # an earlier fault may have started it already
+        machine.boot()
+
+
+async def _until_the_leader_hears(world: World, names: set[str]) -> None:
+    def hears_them() -> bool:
+        leader = world.leader()
+        return leader is not None and leader.node is not None and leader.node.raft.alive() >= names
+
+    await world.wait(hears_them, CALM_WITHIN_S, f"the leader hears {' '.join(sorted(names))}")
+
+
+async def _hand_over(world: World, name: str, hears: set[str] | None = None) -> None:
+    """Hand leadership to `name`, and wait until it leads. `hears`: the nodes that can answer; None means all."""
+    await _until_the_leader_hears(world, hears or set(world.machines))
+    try:
+        await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
+    except KvError as error:
+        world.violation("hand-over", f"nothing is broken, but {name} could not be made the leader: {error!r}")
+
+    def leads() -> bool:
+        leader = world.leader()
+        return leader is not None and leader.name == name
+
+    until_s = world.time.now_s + ELECTED_S
+    while not leads():
+        if world.time.now_s > until_s:
+            leader = world.leader()
+            who = leader.name if leader is not None else "nobody"
+            world.violation(
+                "hand-over", f"the hand-over to {name} was reported as done, but {ELECTED_S} s later {who} leads"
+            )
+        await asyncio.sleep(0.01)
+
+
+async def _hand_over_to_a_sleeper(world: World, leader: Machine, name: str) -> None:
+    world.story.tell("final", "hand over to a node that sleeps", name=name)
+    world.machines[name].block(SLEEP_S)
+    try:
+        await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
+    except KvError as error:
+        world.story.tell("final", "hand-over ended", code=error.code)
+    try:
+        await world.operator.client.put(b"last", b"%f" % world.time.now_s, timeout=WRITTEN_S)
+    except KvError as error:
+        message = (
+            f"{leader.name} tried to hand over to {name}, which sleeps; {WRITTEN_S} s "
+            "after it gave up, writes still fail"
+        )
+        world.violation("hand-over", f"{message}: {error!r}")
+    world.machines[name].ready_at_s = world.time.now_s

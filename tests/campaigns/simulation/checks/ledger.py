@@ -1,0 +1,237 @@
+"""The record of everything that a cluster has done: entries, leaders, votes, commits, results.
+
+Each method is told of one event and compares it with all earlier events. It raises `Broken` if both cannot be
+true. The ledger never asks a node, and it forgets nothing: an entry that was once committed must be in every
+later state of every node. The rules are those of the Raft paper (figure 3) and of Ongaro's thesis. Comments mark
+where the code demands more.
+
+Each method costs O(1); those about configurations cost O(members).
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from kvstore.raft.fsm import EntryKind
+from kvstore.raft.members import Configuration
+from tests.campaigns.simulation.report.outcome import Counts
+
+NOOP = bytes([EntryKind.NOOP])
+# Log time may run 1 % ahead of a leader's monotonic clock, which itself may run up to 1 % fast.
+LOG_TIME_RATE = 1.02
+# The check sees an entry when it is applied. The first entry may have waited longer for that than this one: a leader
+# waits for its quorum for up to a second.
+LOG_TIME_SLACK_MS = 2000.0
+
+
+class Broken(Exception):
+    """Raised when a rule is broken. `at` holds the indexes of the entries concerned."""
+
+    def __init__(self, rule: str, message: str, *at: int) -> None:
+        super().__init__(f"{rule}: {message}")
+        self.rule = rule
+        self.message = message
+        self.at = at
+
+
+class Entry(NamedTuple):
+    payload: bytes
+    previous_term: int | None  # None if unknown, because the entry was the first of a log
+
+
+class Applied(NamedTuple):
+    result: Any
+    by: str
+
+
+class Ledger:
+    """The ledger. `committed[i]` is the term of the committed entry i. The last element belongs to the highest one."""
+
+    def __init__(self, counts: Counts) -> None:
+        self.counts = counts
+        # Every log begins with this entry. No leader made it.
+        self.entries: dict[tuple[int, int], Entry] = {(1, 0): Entry(NOOP, None)}
+        self.committed: list[int] = [0, 0]
+        self.configuration: Configuration | None = None  # the newest committed one
+        self.configuration_index = 0
+        self._commit_in: dict[int, int] = {}  # term -> the last entry that its leader has committed
+        self.removed: set[str] = set()  # ids of nodes whose removal was committed at least once
+        self.leaders: dict[int, str] = {}  # term -> node id
+        self.votes: dict[tuple[str, int], str] = {}  # (node id, term) -> the name voted for
+        self.applied: dict[int, Applied] = {}
+        self.acknowledged = 0  # the highest index whose result a client was told
+        self.log_time: tuple[int, int, float] | None = None  # the first DATA entry: index, log time, real time
+        self.log_time_ms = 0
+        self.digests: dict[int, tuple[str, str]] = {}  # index -> (digest, name of the node)
+
+    @property
+    def commit(self) -> int:
+        return len(self.committed) - 1
+
+    # --- log matching -------------------------------------------------------------------------------------------------
+
+    def appended(self, who: str, payload: bytes, index: int, term: int, previous_term: int | None) -> bool:
+        """Note that a log holds an entry. Return False if the entry was never seen before."""
+        known = self.entries.get((index, term))
+        if known is None:
+            self.entries[index, term] = Entry(payload, previous_term)
+            return False
+        if known[0] is not payload and known[0] != payload:
+            message = f"{who} has another entry {index} of term {term}: {text(payload)}, not {text(known[0])}"
+            raise Broken("log matching", message, index)
+        if known[1] != previous_term:
+            if previous_term is not None and known[1] is not None:
+                message = (
+                    f"{who} has an entry of term {previous_term} before entry {index} of term {term}; other "
+                    f"logs have one of term {known[1]}"
+                )
+                raise Broken("log matching", message, index - 1, index)
+            if known[1] is None:
+                self.entries[index, term] = Entry(known[0], previous_term)
+        return True
+
+    # --- terms, votes, leaders ----------------------------------------------------------------------------------------
+
+    def voted(self, who: str, node_id: str, term: int, candidate: str) -> None:
+        before = self.votes.setdefault((node_id, term), candidate)
+        if before != candidate:
+            raise Broken("one vote", f"{who} voted for {before} and for {candidate} in term {term}")
+
+    def elected(self, who: str, node_id: str, term: int) -> None:
+        before = self.leaders.get(term)
+        if before is not None:
+            again = "a second time" if before == node_id else f"after node {before}"
+            raise Broken("election safety", f"{who} (node {node_id}) became leader of term {term} {again}")
+        self.leaders[term] = node_id
+        self.counts.elections += 1
+
+    # --- commit -------------------------------------------------------------------------------------------------------
+
+    def is_committed(self, index: int, term: int) -> bool:
+        return index < len(self.committed) and self.committed[index] == term
+
+    def committed_before(self, term: int) -> int:
+        """Return the last entry that leaders of earlier terms have committed."""
+        return max((index for earlier, index in self._commit_in.items() if earlier < term), default=0)
+
+    def commits(self, log: list[tuple[bytes, int, int]], upto: int, term: int) -> None:
+        """A leader of this term has committed its log up to `upto`. The caller has checked that it may."""
+        self._commit_in[term] = upto
+        committed = self.committed
+        begin = len(committed)
+        first = log[0][1]
+        for payload, index, term in log[begin - first : upto + 1 - first]:
+            assert index == len(committed)
+            committed.append(term)
+            if payload[0] == EntryKind.MEMBERS:
+                self._configuration_committed(index, Configuration.decode(payload[1:]))
+        self.counts.entries += len(committed) - begin
+
+    def _configuration_committed(self, index: int, configuration: Configuration) -> None:
+        before, self.configuration, self.configuration_index = self.configuration, configuration, index
+        # The node ids and addresses that members report are recorded as well. They do not change who is a member.
+        if before is not None and _who(before) != _who(configuration):
+            self.counts.membership_changes += 1
+            self.removed |= {m.node_id for m in before.members} - {m.node_id for m in configuration.members}
+
+    def is_member(self, name: str, node_id: str) -> bool:
+        """Return whether this node is a member by the newest committed configuration."""
+        if self.configuration is None:
+            return True
+        member = self.configuration.get(name)
+        return member is not None and member.node_id in ("", node_id)
+
+    def check_follower_commit(self, who: str, index: int, term: int | None) -> None:
+        """A node regards `index` as committed, and holds an entry of `term` there. Check both."""
+        if index >= len(self.committed):
+            message = f"{who} regards entry {index} of term {term} as committed, but leaders have committed only up to"
+            raise Broken("commit safety", f"{message} {self.commit}", index)
+        if self.committed[index] != term:
+            message = f"{who} regards its entry {index} of term {term} as committed, but the committed one is of term"
+            raise Broken("commit safety", f"{message} {self.committed[index]}", index)
+
+    # --- apply --------------------------------------------------------------------------------------------------------
+
+    def check_applied(self, who: str, index: int, term: int) -> None:
+        """Check a node whose state ends with entry `index` of `term`."""
+        if index and not self.is_committed(index, term):
+            known = (
+                f"the committed one is of term {self.committed[index]}"
+                if index <= self.commit
+                else "nothing is committed there"
+            )
+            message = f"the state of {who} contains entry {index} of term {term}, but {known}"
+            raise Broken("state machine safety", message, index)
+
+    def has_applied(self, who: str, index: int, result: Any) -> bool:
+        """Record the result of an entry. Return False if no node has applied it before."""
+        known = self.applied.get(index)
+        if known is None:
+            self.applied[index] = Applied(result, who)
+            return False
+        if known[0] != result:
+            message = f"entry {index} gave {shortened(result)} on {who}, and {shortened(known[0])} on {known[1]}"
+            raise Broken("replicas equal", message, index)
+        return True
+
+    def stamped(self, who: str, index: int, log_time_ms: int, now_s: float) -> None:
+        """A DATA entry was applied for the first time. `log_time_ms` is the state's log time after it."""
+        if log_time_ms < self.log_time_ms:
+            message = f"entry {index} sets log time back from {self.log_time_ms} to {log_time_ms} ms on {who}"
+            raise Broken("log time", message, index)
+        self.log_time_ms = log_time_ms
+        if self.log_time is None:
+            self.log_time = (index, log_time_ms, now_s)
+            return
+        first, began_ms, began_s = self.log_time
+        ahead_ms = log_time_ms - began_ms - (now_s - began_s) * 1000
+        if ahead_ms > (now_s - began_s) * 1000 * (LOG_TIME_RATE - 1) + LOG_TIME_SLACK_MS:
+            message = (
+                f"log time ran {ahead_ms:.0f} ms ahead of real time in the {now_s - began_s:.3f} s from entry {first}"
+            )
+            raise Broken("log time", f"{message} to {index}, on {who}", index)
+
+    def digested(self, who: str, index: int, digest: str) -> None:
+        known = self.digests.setdefault(index, (digest, who))
+        if known[0] != digest:
+            message = f"after entry {index} the state of {who} has digest {digest}, that of {known[1]} {known[0]}"
+            raise Broken("replicas equal", message, index)
+
+    # --- configurations -----------------------------------------------------------------------------------------------
+
+
+def check_change(who: str, before: Configuration, after: Configuration, index: int) -> None:
+    """Check two successive configurations of a log: every majority of one must share a voter with every
+    majority of the other."""
+    changed = before.voters ^ after.voters
+    if len(changed) > 1:
+        message = f"entry {index} on {who} changes {len(changed)} voters at once ({', '.join(sorted(changed))})"
+        raise Broken("configuration", message, index)
+
+
+def _who(configuration: Configuration) -> list[tuple[str, bool]]:
+    return [(member.name, member.voter) for member in configuration.members]
+
+
+def text(payload: bytes) -> str:
+    """Return the payload of an entry as one readable line."""
+    if not payload:
+        return "nothing"
+    try:
+        kind = EntryKind(payload[0]).name
+    except ValueError:
+        kind = f"kind {payload[0]}"
+    if kind == "MEMBERS":
+        return f"MEMBERS {describe_members(Configuration.decode(payload[1:]))}"
+    return f"{kind} of {len(payload)} bytes {payload[1:25]!r}{'…' if len(payload) > 25 else ''}"
+
+
+def describe_members(configuration: Configuration) -> str:
+    return " ".join(
+        f"{m.name}{'' if m.voter else '(learner)'}{'' if m.node_id else '?'}" for m in configuration.members
+    )
+
+
+def shortened(value: object) -> str:
+    told = repr(value)
+    return told if len(told) <= 200 else f"{told[:200]}… ({len(told)} characters)"

@@ -1,0 +1,570 @@
+"""A simulated computer: its disk, its clocks, and the process that may run on it.
+
+A `Machine` outlives its processes: its disk and clocks go on. A `Process` is one run of the real `ServerNode`. The
+process's callbacks end with it. All its code is entered through `Process.run`, one callback at a time. The process
+
+- dies if its disk stops it (`Stopped`, in the middle of a file operation);
+- does not run while the machine is blocked: paused, or in a slow sync or a slow apply;
+- is checked after each callback.
+
+The process reads the machine's clocks: the monotonic one runs a little fast or slow, and the wall clock may jump.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import math
+from collections.abc import Callable, Coroutine
+from functools import partial
+from random import Random
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.model import Member
+from kvstore.raft.membership.bootstrap import founding_id
+from kvstore.server.assembly import build_node
+from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.system.env import Environment
+from tests.campaigns.simulation.cluster.loop import VirtualLoop
+from tests.campaigns.simulation.cluster.storage import FileStorage
+from tests.campaigns.simulation.report.outcome import Violation
+from tests.support.fakes.files import FaultyFile, FaultyFiles, Stopped, keep_random
+from tests.support.fakes.network import run
+
+if TYPE_CHECKING:
+    from tests.campaigns.simulation.cluster.world import World
+
+T = TypeVar("T")
+
+# Real clocks drift by 0.02 %. Twenty-five times that leaves no doubt.
+DRIFT_MAX = 0.005
+# The time of a hop to a thread and back, as measured beside a busy loop. Drawn anew for each hop.
+THREAD_MIN_S, THREAD_MAX_S = 0.0002, 0.010
+DATA_DIR = "/data"
+# Error codes with which a node may stop, or refuse to start, while its disk fails or is full.
+DISK_FAILURES = frozenset({"storage_failed", "startup_failed"})
+# After this many batches the storage flushes by itself, as RocksDB does. It happens seldom, but in each run.
+OWN_FLUSH_SHARE = 0.005
+
+
+class MachineClock:
+    """Monotonic and wall clock of one machine. Time also passes within a callback that blocks, as in a slow sync."""
+
+    def __init__(self, machine: Machine, rate: float) -> None:
+        self._machine = machine
+        self._time = machine.world.time
+        self._rate = rate
+        self._jump_ms = 0
+        self._wrong_until_s = -math.inf
+        self._stall_readings = 0
+        self._stall_share = self._stall_s = 0.0
+        self._has_stalled = False
+
+    def stalls(self, readings: int, share: float, seconds: float) -> None:
+        """Let the process stand still at some of the next `readings` of its clock. `share`: the part of the readings;
+        `seconds`: how long each time."""
+        self._stall_readings, self._stall_share, self._stall_s = readings, share, seconds
+        self._has_stalled = False
+
+    def monotonic(self) -> float:
+        machine = self._machine
+        if self._stall_readings:
+            self._stall_readings -= 1
+            if machine.chance.random() < self._stall_share:
+                machine.block(self._stall_s)
+                if not self._has_stalled:
+                    self._has_stalled = True
+                    machine.world.nemesis.stalled()
+        now_s = self._time.now_s
+        if machine.ready_at_s > now_s:
+            now_s = machine.ready_at_s
+        return (now_s + machine.thread_lag_s) * self._rate
+
+    @property
+    def jump_ms(self) -> int:
+        """How far the wall clock is ahead."""
+        return self._jump_ms
+
+    @jump_ms.setter
+    def jump_ms(self, jump_ms: int) -> None:
+        if jump_ms or self._jump_ms:
+            self._wrong_until_s = math.inf if jump_ms else self._time.now_s
+        self._jump_ms = jump_ms
+
+    def was_wrong(self, within_s: float) -> bool:
+        """Return whether the wall clock was wrong in the last seconds."""
+        return self._wrong_until_s > self._time.now_s - within_s
+
+    def wall_ms(self) -> int:
+        return self._time.wall_ms() + self._jump_ms
+
+    def processor_wait_s(self) -> float:
+        return 0.0
+
+    def elapse_s(self, delay_s: float) -> float:
+        """Return how long a delay by this clock takes in virtual time."""
+        return delay_s / self._rate
+
+
+class _Handle:
+    """A callback that the process will run. It can be cancelled until then, also while the machine is blocked."""
+
+    __slots__ = ("args", "callback", "timer")
+
+    def __init__(self, callback: Callable[..., object], args: tuple[Any, ...]) -> None:
+        self.callback: Callable[..., object] | None = callback
+        self.args = args
+        self.timer: Any = None
+
+    def cancel(self) -> None:
+        self.callback = None
+        if self.timer is not None:
+            self.timer.cancel()
+
+
+class _ProcessLoop(VirtualLoop):
+    """An event loop whose process dies if the disk stops one of the loop's tasks."""
+
+    machine: Machine
+
+    def create_task(self, coro: Coroutine[Any, Any, T], **options: Any) -> asyncio.Task[T]:
+        task = super().create_task(coro, **options)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        if not task.cancelled() and isinstance(task.exception(), Stopped):
+            self.machine.stopped_inside()
+
+
+class Process:
+    """One run of a node, with its scheduler, its loop and its environment."""
+
+    def __init__(self, machine: Machine, files: FaultyFiles) -> None:
+        self.machine = machine
+        self.is_alive = True
+        self._time = machine.world.time
+        self._clock = machine.clock
+        self.loop = _ProcessLoop(self.call_later, machine.clock.monotonic, self._loop_failed)
+        self.loop.machine = machine
+        self.env = Environment(machine.clock, machine.chance, self, machine.world.network.host(machine.name), files)
+
+    # --- env.Scheduler ------------------------------------------------------------------------------------------------
+
+    def call_soon(self, callback: Callable[..., object], *args: Any) -> _Handle:
+        lag_s = self.machine.ready_at_s - self._time.now_s
+        return self._call_later(lag_s if lag_s > 0.0 else 0.0, callback, args)
+
+    def call_later(self, delay_s: float, callback: Callable[..., object], *args: Any) -> _Handle:
+        lag_s = self.machine.ready_at_s - self._time.now_s
+        return self._call_later((lag_s if lag_s > 0.0 else 0.0) + self._clock.elapse_s(delay_s), callback, args)
+
+    def _call_later(self, delay_s: float, callback: Callable[..., object], args: tuple[Any, ...]) -> _Handle:
+        handle = _Handle(callback, args)
+        handle.timer = self._time.call_later(delay_s, self._due, handle)
+        return handle
+
+    def _due(self, handle: _Handle) -> None:
+        machine, callback = self.machine, handle.callback
+        if callback is None or not self.is_alive:
+            return
+        if machine.ready_at_s > self._time.now_s:
+            handle.timer = self._time.call_at(machine.ready_at_s, self._due, handle)
+        else:
+            self.enter(callback, *handle.args)
+
+    def run_in_thread(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+        """Do the work at once, so that a sync covers only earlier writes. The result becomes durable, and `done` is
+        called, after the time that a thread would need."""
+        machine = self.machine
+        result: Any = None
+        error: BaseException | None = None
+        token = machine.files.begin_deferred()
+        machine.in_thread = True
+        try:
+            result = work()
+        except Exception as raised:
+            error = raised
+        finally:
+            machine.in_thread = False
+            took_s, machine.thread_lag_s = machine.thread_lag_s, 0.0
+            machine.files.end_deferred(token)
+
+        def ended() -> None:
+            machine.files.commit(token)
+            done(result, error)
+
+        chance = machine.chance
+        took_s += THREAD_MIN_S + (THREAD_MAX_S - THREAD_MIN_S) * chance.random() ** 4
+        self._time.call_later(took_s, self.run, ended)
+
+    # --- its code -----------------------------------------------------------------------------------------------------
+
+    def run(self, callback: Callable[..., object], *args: Any) -> None:
+        """Run a callback of this process as soon as its machine is not blocked."""
+        self._due(_Handle(callback, args))
+
+    def enter(self, callback: Callable[..., object], *args: Any) -> None:
+        machine = self.machine
+        if not self.is_alive:
+            return
+        outer = asyncio._get_running_loop()
+        asyncio._set_running_loop(self.loop)
+        try:
+            callback(*args)
+        except Stopped:
+            machine.stopped_inside()
+            return
+        except Violation:
+            raise
+        except Exception as error:
+            machine.world.violation("no exception", f"a callback of {machine.name} raised {error!r}", error)
+        finally:
+            asyncio._set_running_loop(outer)
+        if self.is_alive:
+            machine.world.checks.observe(machine)
+
+    def _loop_failed(self, context: dict[str, Any]) -> None:
+        if self.is_alive:
+            error = context.get("exception")
+            if isinstance(error, Stopped):
+                self.machine.stopped_inside()
+                return
+            self.machine.world.violation("no exception", f"in a task of {self.machine.name}: {context}", error)
+
+
+class StoryLog:
+    """Receives a process's structured log and adds it to the story. Faults that wait for an event listen here."""
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+
+    def info(self, event: str, /, **fields: Any) -> None:
+        machine = self._machine
+        machine.world.story.tell(machine.name, event, **fields)
+        machine.world.heard(machine, event)
+
+    warning = error = info
+
+
+class _Silent:
+    """A log that tells nothing, so that no fault waits for its events."""
+
+    def info(self, event: str, /, **fields: Any) -> None:
+        """Drop the line."""
+
+    warning = error = info
+
+
+class _Disk(FaultyFiles):
+    """The disk of one machine. When it fails, the machine's node may report that, and the fault counts as happened."""
+
+    machine: Machine
+
+    def open(self, path: str, create: bool = False) -> FaultyFile:
+        super().open(path, create)
+        return _DiskFile(self, self._inode(path), path)
+
+    def take_sync_failure(self) -> bool:
+        fails = super().take_sync_failure()
+        if fails:
+            self.fails("failing sync")
+        return fails
+
+    def fails(self, kind: str) -> None:
+        machine = self.machine
+        machine.expected_failures |= DISK_FAILURES
+        machine.world.nemesis.met(machine, kind)
+
+
+class _DiskFile(FaultyFile):
+    _files: _Disk
+
+    def write_at(self, *arguments: Any) -> None:
+        try:
+            super().write_at(*arguments)
+        except OSError as error:
+            self._failed(error)
+            raise
+
+    def allocate(self, size_bytes: int) -> None:
+        try:
+            super().allocate(size_bytes)
+        except OSError as error:
+            self._failed(error)
+            raise
+
+    def _failed(self, error: OSError) -> None:
+        if error.errno == errno.ENOSPC:
+            self._files.fails("full disk")
+
+
+class _Storage(FileStorage):
+    """Storage that can be slow when entries are applied. Like RocksDB, it may flush by itself after any batch."""
+
+    machine: Machine
+
+    def write(self, batch: Any) -> None:
+        super().write(batch)
+        machine = self.machine
+        if machine.apply_takes_s:
+            machine.block(machine.apply_takes_s)
+            machine.world.nemesis.met(machine, "slow apply")
+        if machine.chance.random() < OWN_FLUSH_SHARE and machine.may_flush:
+            self.flush()
+
+
+class Machine:
+    """One computer. `node` is the node of the running process, None while it is down."""
+
+    def __init__(self, world: World, name: str, number: int) -> None:
+        self.world = world
+        self.name = name
+        self.chance = Random(world.chance.getrandbits(64))
+        self.files = self._new_disk(Random(world.chance.getrandbits(64)))
+        self.peer_address = f"127.0.0.{number}:7410"
+        self.client_address = f"127.0.0.{number}:7420"
+        self.ready_at_s = 0.0
+        self.in_thread = False
+        self.thread_lag_s = 0.0
+        self.apply_takes_s = 0.0
+        self.clock = MachineClock(self, 1.0 + DRIFT_MAX * (2.0 * self.chance.random() - 1.0))
+        self.process: Process | None = None
+        self.node: ServerNode | None = None
+        self.starting: ServerNode | None = None
+        # It starts with the line of a founder, `serve --peers`, also if its disk is empty.
+        self.is_founder = False
+        # The node that runs while the real disk is away (`nemesis.py`). The checks do not look into it.
+        self.on_empty_disk: ServerNode | None = None
+        # The starts that wait for a birth. Keep them: to collect one would run the code of a dead process.
+        self._births: list[asyncio.Task[None]] = []
+        # Error codes with which this machine's node may stop taking part. A fault adds them when it strikes.
+        self.expected_failures: set[str] = set()
+        # Why the disk is lost for good: the machine must not be used again, and its node is to be replaced.
+        self.is_broken = ""
+        # Some data on the disk is damaged, perhaps still unnoticed.
+        self.is_rotten = False
+        # The node was removed from the cluster. It may still run, and is switched off some time later.
+        self.is_removed = False
+        self.stops_by_power_loss = False
+        self.members: tuple[Member, ...] = ()
+
+    @property
+    def is_up(self) -> bool:
+        return self.node is not None
+
+    @property
+    def endpoint(self) -> Member:
+        return Member(self.name, self.peer_address, self.client_address, "", voter=True)
+
+    @property
+    def may_flush(self) -> bool:
+        """Return whether no other flush is running."""
+        if self.node is None:
+            return False
+        raft: Any = self.node.raft
+        return not raft._flush.running and not raft._snapshots.taking
+
+    def block(self, seconds: float) -> None:
+        """Let no code of this machine run for some time. Called by a fault, or by a slow sync."""
+        if self.in_thread:
+            self.thread_lag_s += seconds
+        else:
+            self.ready_at_s = max(self.ready_at_s, self.world.time.now_s) + seconds
+
+    # --- life ---------------------------------------------------------------------------------------------------------
+
+    def boot(self, members: tuple[Member, ...] | None = None) -> bool:
+        """Start the node. `members` are the first members of a new cluster. Returns False if the node refuses to start
+        or dies while it starts. A founder without a cluster is not up until the cluster is born."""
+        assert self.process is None
+        if members is not None:
+            self.members = members
+        world = self.world
+        process, options = self._new_process(self.files)
+        world.nemesis.booting(self)
+        node = build_node(options, process.env, StoryLog(self), self._open_storage)
+        self._listen_to_recovery(node)
+        if self.is_founder and not self.files.exists(f"{DATA_DIR}/META"):
+            self._found(process, node, partial(self._born, node))
+            return True
+        self.starting = node
+        outer = asyncio._get_running_loop()
+        asyncio._set_running_loop(process.loop)
+        try:
+            run(node.start())
+        except Stopped:
+            self.stopped_inside()
+            return False
+        except StartupError as error:
+            world.story.tell(self.name, "refused to start", code=error.code, message=error.message)
+            if error.code not in self.expected_failures:
+                world.violation("starts again", f"{self.name} refuses to start: {error} [{error.code}]", error)
+            self._gone(silently=False)
+            self.files.kill()
+            if error.code != "startup_failed":  # the disk had only a passing failure
+                self.is_broken = self.is_broken or error.code
+            return False
+        except Exception as error:
+            if not isinstance(error, Violation):
+                world.violation("no exception", f"{self.name} raised {error!r} in its start", error)
+            raise
+        finally:
+            asyncio._set_running_loop(outer)
+            self.starting = None
+        self.node = node
+        self._is_up("up")
+        return True
+
+    def boot_with_empty_disk(self) -> None:
+        """Start the node on an empty disk. The real disk stays as it is, for the next `boot`."""
+        files = FaultyFiles(Random(self.chance.getrandbits(64)))
+        process, options = self._new_process(files)
+        self.on_empty_disk = build_node(options, process.env, _Silent(), partial(FileStorage, files))
+        self._found(process, self.on_empty_disk, lambda: None)
+
+    def _new_process(self, files: FaultyFiles) -> tuple[Process, ServerOptions]:
+        world = self.world
+        world.network.revive(self.name)
+        self.ready_at_s = world.time.now_s
+        self.process = Process(self, files)
+        return self.process, ServerOptions(
+            name=self.name,
+            data_dir=DATA_DIR,
+            founding_id=founding_id([member.name for member in self.members], "simulated") if self.is_founder else "",
+            cluster_id="" if self.is_founder else world.cluster_id,
+            members=self.members,
+            peer_listen=self.peer_address,
+            client_listen=self.client_address,
+        )
+
+    def _found(self, process: Process, node: ServerNode, born: Callable[[], None]) -> None:
+        """Start a node that has to wait for the birth of its cluster."""
+
+        async def start() -> None:
+            try:
+                await node.start()
+            except Exception as error:
+                if process.is_alive:  # otherwise `abandon` has closed it, and it tried to clean up without a loop
+                    rule = "starts again" if isinstance(error, StartupError) else "no exception"
+                    self.world.violation(rule, f"{self.name} raised {error!r} at the birth", error)
+            else:
+                born()
+
+        process.enter(lambda: self._births.append(process.loop.create_task(start())))
+
+    def abandon(self) -> None:
+        """End the process at the end of the run. Starts that still wait are closed now, not during another run."""
+        if self.process is not None:
+            self.process.is_alive = False
+        for birth in self._births:
+            birth._log_destroy_pending = False  # type: ignore[attr-defined]
+            birth.get_coro().close()
+
+    def _born(self, node: ServerNode) -> None:
+        self.node = node
+        self._is_up("up")
+
+    def _listen_to_recovery(self, node: ServerNode) -> None:
+        """Listen for a node that opens its log and state again. For the checks this is the same as a restart."""
+        open_raft = node._open_raft
+
+        def opening(*arguments: Any) -> Any:
+            if self.node is node:
+                self.world.checks.crashed(self)
+            return open_raft(*arguments)
+
+        def recovered() -> None:
+            self.world.counts.recoveries += 1
+            self._is_up("back")
+
+        node._open_raft, node.on_recovered = opening, recovered
+
+    def _is_up(self, how: str) -> None:
+        assert self.node is not None
+        if self.files.capacity_bytes is None and not self.files.sync_failures_due:
+            self.expected_failures -= DISK_FAILURES
+        self.world.story.tell(self.name, how, term=self.node.raft.term, applied=self.node.machine.applied_index)
+        self.world.booted(self)
+
+    def _open_storage(self, path: str, read_only: bool = False) -> Any:
+        storage = _Storage(self.files, path, read_only)
+        storage.machine = self
+        return storage
+
+    def wipe(self) -> None:
+        """Lose all that was on the disk. Nobody may rely on this machine again under its present name and id."""
+        assert self.process is None
+        self.files = self._new_disk(Random(self.chance.getrandbits(64)))
+        self.is_broken = "wiped"
+        self.is_founder = False  # it will start with the id of the cluster, so that only its node id gives it away
+
+    def _new_disk(self, chance: Random) -> _Disk:
+        disk = _Disk(chance)
+        disk.machine = self
+        disk.on_slow = self.block
+        return disk
+
+    def kill(self) -> None:
+        """Kill the process (SIGKILL). Written data stays written."""
+        self._died("killed", power_loss=False)
+
+    def switch_off(self) -> None:
+        """The operator switches the machine off. This is not a fault, but as sudden as a SIGKILL."""
+        if self.process is not None:
+            self.world.story.tell(self.name, "switched off")
+            self._gone(silently=False)
+            self.files.kill()
+
+    def lose_power(self) -> None:
+        """Lose power. Each unsynced sector is kept, lost or torn. The process gets no warning."""
+        self._died("power lost", power_loss=True)
+
+    def stopped_inside(self) -> None:
+        self._died("stopped inside a file operation", power_loss=self.stops_by_power_loss)
+        self.world.nemesis.stopped_inside(self)
+
+    def _died(self, how: str, *, power_loss: bool) -> None:
+        if self.process is None:
+            return
+        self.world.story.tell(self.name, how)
+        self.world.counts.crashes += 1
+        self._gone(silently=power_loss)
+        if power_loss:
+            self.files.crash(keep_random(self.files.chance))
+        else:
+            self.files.kill()
+
+    async def stop(self) -> None:
+        """Stop the node in an orderly way, as SIGTERM does."""
+        node, process = self.node, self.process
+        assert node is not None
+        assert process is not None
+        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+        def done(task: asyncio.Task[None]) -> None:
+            error = task.exception()
+            if error is not None and not isinstance(error, Stopped):
+                self.world.violation("no exception", f"{self.name} raised {error!r} in its stop", error)
+            if not ended.done():
+                ended.set_result(None)
+
+        process.run(lambda: process.loop.create_task(node.stop()).add_done_callback(done))
+        await self.world.wait(lambda: ended.done() or not process.is_alive, within_s=30.0, what=f"{self.name} stops")
+        if process.is_alive:
+            self.world.story.tell(self.name, "stopped")
+            self._gone(silently=False)
+            self.files.kill()
+
+    def _gone(self, *, silently: bool) -> None:
+        process = self.process
+        assert process is not None
+        if self.node is not None:
+            self.world.checks.crashed(self)
+        process.is_alive = False
+        self.process = self.node = self.on_empty_disk = None
+        self.world.network.kill(self.name, silently=silently)
+        self.ready_at_s = 0.0
+        self.thread_lag_s = 0.0
+        self.in_thread = False

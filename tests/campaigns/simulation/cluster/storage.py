@@ -1,0 +1,243 @@
+"""`FileStorage`: the storage of a state machine, made durable in the files of a simulated machine.
+
+It is a `kvstore.state.storage.storage.Storage` and keeps the promises stated there. A property test compares it with the other
+storages. All data is in memory. The files hold it durably:
+
+    LOCK          locked by the process that has it open for writing
+    N.part        numbered files of steps, applied in order; a flag says "forget all earlier files"
+    N.tmp         a file that is being written: synced, then renamed to N.part, then the directory is synced
+
+- A flush writes all changes since the last one as one new file. Now and then it writes the whole map instead, and
+  removes the older files. A checkpoint is the whole map in several files, so that a transfer can break off between two.
+- Every file has its number, the number of files that follow in the same copy, and a checksum over everything. A file is
+  renamed to `.part` only after it was synced. So a power loss can only tear a `.tmp`, and the next open removes that. A
+  wrong `.part` is damage: `StartupError(state_damaged)`.
+- After a failed flush, the next one writes its steps as well.
+- All data that an open finds is durable when the open returns.
+- The files belong to a process. After its end (`generation` has changed), every call raises `StorageFailed(EBADF)`.
+
+Damage is noticed when the storage is opened, not while it runs, because reads come from memory. A read-only open
+notices only files that cannot be read at all. That is like RocksDB, which checks a block only when it is read.
+"""
+
+from __future__ import annotations
+
+import errno
+import re
+from collections.abc import Callable
+from typing import Any
+
+import google_crc32c
+import msgspec
+
+from kvstore.protocol.errors import StartupError
+from kvstore.state.storage.storage import OpenStorage, StorageFailed
+from tests.support.fakes.files import FaultyFiles
+from tests.support.fakes.storage import InMemory, MemoryBatch, SortedMap
+
+# Few enough that opening is quick, and enough that the whole map is seldom written.
+PARTS_MAX = 8
+# The files of a checkpoint: enough that a transfer can end in the middle.
+CHECKPOINT_PARTS = 3
+
+_MAGIC = b"part"
+_CHECKSUM_BYTES = 4
+_PART = re.compile(r"(\d{1,15})\.part")
+
+
+class _Content(msgspec.Struct, array_like=True):
+    number: int
+    begins: bool  # forget all earlier files
+    more: int  # how many more files belong to the same copy of the map
+    steps: list[tuple[Any, ...]]
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(_Content).decode
+
+
+class FileStorage(InMemory):
+    """The storage described in the module's docstring. Made by the function that `opener` returns."""
+
+    def __init__(self, files: FaultyFiles, path: str, read_only: bool = False) -> None:
+        self._files = files
+        self._path = path
+        self._read_only = read_only
+        self._generation = files.generation
+        self._is_open = True
+        self._map = SortedMap({})
+        self._unflushed: list[tuple[Any, ...]] = []
+        self._first = self._next = 0  # the first file that counts, and the next new one
+        self._release: Callable[[], None] = _nothing
+        try:
+            if not read_only:
+                files.make_dirs(path)
+                release = files.lock(f"{path}/LOCK")
+                if release is None:
+                    raise StartupError(f"{path} is in use by another process", code="data_dir_in_use")
+                self._release = release
+            self._load()
+        except OSError as error:
+            self._release()
+            raise _failed(f"opening {path}", error) from error
+        except StartupError:
+            self._release()
+            raise
+
+    @staticmethod
+    def opener(files: FaultyFiles) -> OpenStorage:
+        """Return the `open_storage` function for a machine with these files."""
+
+        def open_storage(path: str, read_only: bool = False, /) -> FileStorage:
+            return FileStorage(files, path, read_only)
+
+        return open_storage
+
+    # --- Storage ------------------------------------------------------------------------------------------------------
+
+    def get(self, key: bytes, /) -> bytes | None:
+        if not self._is_open or self._generation != self._files.generation:
+            raise _dead("reading")
+        return self._map.values.get(key)
+
+    def write(self, batch: MemoryBatch) -> None:
+        self._check("writing")
+        assert not self._read_only
+        self._map.apply(batch.steps)
+        self._unflushed += batch.steps
+
+    def flush(self) -> None:
+        self._check("flushing")
+        if not self._unflushed:
+            return
+        steps, self._unflushed = self._unflushed, []
+        whole = self._next - self._first >= PARTS_MAX
+        try:
+            if whole:
+                self._write_part(self._path, self._next, True, 0, list(self._map.values.items()))
+            else:
+                self._write_part(self._path, self._next, False, 0, steps)
+            self._files.sync_dir(self._path)
+        except OSError as error:
+            self._unflushed = steps + self._unflushed
+            raise _failed("flushing", error) from error
+        self._next += 1
+        if whole:
+            obsolete, self._first = range(self._first, self._next - 1), self._next - 1
+            self._remove([f"{number}.part" for number in obsolete])
+
+    def checkpoint(self, path: str) -> None:
+        self._check("writing a checkpoint")
+        files = self._files
+        try:
+            if files.exists(path):
+                raise FileExistsError(errno.EEXIST, "File exists", path)
+            files.make_dirs(path)
+            pairs = list(self._map.values.items())
+            share = -(-len(pairs) // CHECKPOINT_PARTS)
+            for part in range(CHECKPOINT_PARTS):
+                steps = pairs[part * share : (part + 1) * share]
+                self._write_part(path, part, part == 0, CHECKPOINT_PARTS - 1 - part, steps)
+            files.sync_dir(path)
+            files.sync_dir(path.rpartition("/")[0])
+        except OSError as error:
+            raise _failed(f"writing a checkpoint to {path}", error) from error
+
+    def close(self) -> None:
+        if self._is_open:
+            self._is_open = False
+            self._release()
+
+    # --- files --------------------------------------------------------------------------------------------------------
+
+    def _write_part(self, path: str, number: int, begins: bool, more: int, steps: list[Any]) -> None:
+        """Write a file and give it its name. The name is not durable yet. Raises OSError."""
+        files = self._files
+        name = f"{path}/{number}"
+        temporary = f"{name}.tmp"
+        if files.exists(temporary):
+            files.remove(temporary)  # of a flush that failed
+        body = _MAGIC + _encode(_Content(number, begins, more, steps))
+        file = files.open(temporary, create=True)
+        try:
+            file.write_at(0, [google_crc32c.value(body).to_bytes(_CHECKSUM_BYTES, "big"), body])
+            file.sync()
+        finally:
+            file.close()
+        files.rename(temporary, f"{name}.part")
+
+    def _load(self) -> None:
+        files, path = self._files, self._path
+        numbers, others = [], []
+        for name in files.list_dir(path):
+            match = _PART.fullmatch(name)
+            if match is not None:
+                numbers.append(int(match[1]))
+            elif name != "LOCK":
+                others.append(name)
+        numbers.sort()
+        if self._read_only and not numbers:
+            raise _damaged(path, "there is none")
+        contents = [self._read_part(number) for number in numbers]
+        # An interrupted flush may not have removed the files that it replaced.
+        begin = max((at for at, content in enumerate(contents) if content.begins), default=0)
+        more = 0
+        for content, expected in zip(contents[begin:], range(numbers[begin] if numbers else 0, 2**62), strict=False):
+            if content.number != expected:
+                raise _damaged(path, f"{expected}.part is missing")
+            if more and content.more != more - 1:
+                raise _damaged(path, f"{expected}.part does not belong to the copy before it")
+            more = content.more
+            self._map.apply(content.steps)
+        if more:
+            raise _damaged(path, f"{more} files are missing at the end")
+        if numbers and not contents[begin].begins and numbers[begin] != 0:
+            raise _damaged(path, "the first files are missing")
+        if numbers:
+            self._first, self._next = numbers[begin], numbers[-1] + 1
+        if not self._read_only:
+            if numbers:
+                files.sync_dir(path)  # an earlier process may have died between a rename and its sync
+            self._remove(others + [f"{number}.part" for number in numbers[:begin]])
+
+    def _read_part(self, number: int) -> _Content:
+        name = f"{self._path}/{number}.part"
+        try:
+            raw = self._files.read(name)
+        except OSError as error:
+            raise _failed(f"reading {name}", error) from error
+        checksum, body = raw[:_CHECKSUM_BYTES], raw[_CHECKSUM_BYTES:]
+        is_right = google_crc32c.value(body).to_bytes(_CHECKSUM_BYTES, "big") == checksum
+        if not body.startswith(_MAGIC) or not (is_right or self._read_only):
+            raise _damaged(self._path, f"the checksum of {number}.part is wrong")
+        try:
+            content = _decode(body[len(_MAGIC) :])
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise _damaged(self._path, f"{number}.part cannot be read: {error}") from None
+        if content.number != number:
+            raise _damaged(self._path, f"{number}.part is the file of number {content.number}")
+        return content
+
+    def _remove(self, names: list[str]) -> None:
+        for name in names:
+            self._files.remove(f"{self._path}/{name}")
+
+    def _check(self, what: str) -> None:
+        if not self._is_open or self._generation != self._files.generation:
+            raise _dead(what)
+
+
+def _nothing() -> None:
+    pass
+
+
+def _dead(what: str) -> StorageFailed:
+    return StorageFailed(errno.EBADF, f"{what} failed: the storage is closed, or its process ended")
+
+
+def _failed(what: str, error: OSError) -> StorageFailed:
+    return StorageFailed(error.errno or errno.EIO, f"{what} failed: {error}")
+
+
+def _damaged(path: str, why: str) -> StartupError:
+    return StartupError(f"the state in {path} is damaged: {why}", code="state_damaged")

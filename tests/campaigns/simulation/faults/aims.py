@@ -1,0 +1,128 @@
+"""Aims: settings that lead a simulated run into one kind of situation, again and again.
+
+A run of a campaign has dozens of kinds of fault and all workloads, so a rare situation needs up to a hundred seeds.
+Any change of the product changes which seeds these are. Therefore a mutant that needs such a situation names an aim,
+with which a few short runs catch it. An aim only chooses what happens. It changes no check.
+
+    python -m tests.campaigns.simulation --seeds 20 --mutant no_pre_vote --aim 'deposed leaders'    how many seeds catch it?
+    python -m tests.campaigns.simulation --seeds 20 --aim 'deposed leaders'                         the product must pass
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from tests.campaigns.simulation.faults.nemesis import FAULTS
+from tests.campaigns.simulation.report.outcome import Options
+
+
+class Aim(NamedTuple):
+    """The defaults are the settings of a campaign."""
+
+    faults: tuple[str, ...] = tuple(FAULTS)
+    nodes: tuple[int, ...] = (3, 5)  # the seed chooses one of these sizes
+    duration_s: float = 60.0  # virtual seconds of faults and load
+    pause_s: float | None = None  # the mean time between two faults; None: the seed chooses it
+    workloads: tuple[str, ...] = ()  # the clients run only the workloads with these names; empty: all
+    weights: Mapping[str, float] = {}  # instead of those in `FAULTS`
+    limits: Mapping[str, int] = {}  # small limits (`cluster/world.py`) that the seed does not choose
+    flips_headers: bool = False  # a flipped byte is always in the header of a record of the log
+
+    @property
+    def without(self) -> tuple[str, ...]:
+        """The kinds of fault that are left out."""
+        return tuple(kind for kind in FAULTS if kind not in self.faults)
+
+    def nodes_for(self, seed: int) -> int:
+        """Return the size of the cluster for the run of this seed."""
+        return self.nodes[(seed + 1) % len(self.nodes)]
+
+
+def _short(faults: str, duration_s: float, pause_s: float, workloads: str = "counters", **others: Any) -> Aim:
+    """Return an aim for three nodes, by default with the cheapest workload. Commas separate the names."""
+    return Aim(tuple(faults.split(", ")), (3,), duration_s, pause_s, tuple(workloads.split(", ")))._replace(**others)
+
+
+# The log is so short that a node needs a snapshot after a moment of absence.
+_SHORT_LOG = {"FLUSH_REQUESTS": 10, "LOG_TAIL_BYTES": 256}
+_SHORT_SEGMENTS = _SHORT_LOG | {"SEGMENT_BYTES": 1024}
+_NO_FLUSH = {"FLUSH_REQUESTS": 100_000}
+
+AIMS: dict[str, Aim] = {
+    "": Aim(),
+    # --- consensus
+    "one node": Aim(nodes=(1,)),
+    "deposed leaders": _short(
+        "lonely leader, deposed and back", 15, 1.0, nodes=(5,), limits={"APPEND_BYTES_MAX": 4096}
+    ),
+    "leaders that come back": _short("deposed and back", 15, 2.5, nodes=(5,)),
+    "conflicting logs": _short("lonely leader, echo", 15, 1.0, nodes=(5,), limits={"APPEND_BYTES_MAX": 4096}),
+    "votes that come twice": _short("echo", 10, 1.5, nodes=(5,)),
+    "mute successors": _short("mute successor", 2, 1.0, nodes=(5,)),
+    "stalled leaders": _short("stall, hand over, lonely leader", 15, 0.3),
+    "reads at a lonely leader": _short("burst of reads, lonely leader, delay", 6, 0.5, nodes=(5,)),
+    "reads at a new leader": _short("kill, hand over, burst of reads, slow disk", 6, 0.3),
+    "slow reads": _short("burst of reads, delay, slow apply", 4, 0.3),
+    # These are about the last check of a run (`checks/final_hand_over.py`), so they go there at once.
+    "last hand-over": _short("hand over", 1, 1.0, limits=_SHORT_LOG),
+    "last replacement": _short("hand over", 1, 1.0, nodes=(5,)),
+    # --- members
+    "births": _short("kill", 1, 1.0),
+    "empty disks": Aim(("empty disks", "kill", "delay", "reset")),
+    "intruders": Aim(("intruder", "join and leave", "hand over")),
+    "first starts": _short("join and leave, stop in its start", 15, 0.4, weights={"stop in its start": 0.1}),
+    "slow voters": _short("join and leave, slow disk, pause", 12, 0.3, weights={"pause": 0.5}),
+    "absent members": _short("join and leave, isolate, reset", 6, 0.2, weights={"isolate": 1}),
+    "hasty removals": _short("hasty removal", 10, 0.7),
+    # --- snapshots
+    "needless snapshots": _short("needless snapshot, delay, slow link", 8, 0.2),
+    "snapshots of a new term": _short(
+        "kill, hand over, needless snapshot", 12, 0.1, weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG
+    ),
+    "damaged snapshots": _short("flip in a snapshot, kill", 10, 0.7, limits=_SHORT_LOG),
+    "stopped installs": _short("stop in an install, stop behind a rename, power loss", 20, 0.5, limits=_SHORT_LOG),
+    "renamed pointers": _short(
+        "stop behind a rename, isolate", 25, 0.3, weights={"stop behind a rename": 6},
+        limits=_SHORT_LOG | {"SEGMENT_BYTES": 1 << 20},
+    ),
+    # --- the log
+    "renamed segments": _short("stop behind a rename", 20, 0.3, nodes=(1,), limits=_SHORT_SEGMENTS),
+    "removed segments": _short("loss behind a removal, slow disk", 15, 0.2, limits=_SHORT_SEGMENTS),
+    "torn writes": _short("stop in a file operation", 15, 0.3),
+    "failing syncs": _short("failing sync", 15, 0.5),
+    "flipped bytes": _short("flipped byte", 20, 0.3, limits=_NO_FLUSH),
+    "flipped headers": _short("flipped byte", 15, 0.3, limits=_NO_FLUSH, flips_headers=True),
+    # --- time
+    "wrong clocks": Aim(("clock jump", "hand over", "kill", "restart")),
+    "leases and wrong clocks": _short("clock jump, hand over", 30, 0.7, "leases", weights={"hand over": 3}),
+    # A request must reach a new leader before it has replayed its log. The many requests make large entries.
+    "writes after a power loss": _short(
+        "power loss of all, late request, slow disk, slow apply, clock jump", 4, 0.008,
+        weights={"power loss of all": 0.7, "late request": 100, "slow disk": 10, "slow apply": 10, "clock jump": 4},
+        limits=_NO_FLUSH | {"APPEND_BYTES_MAX": 2 << 20},
+    ),
+    # --- clients
+    "expiring sessions": _short("client cut", 20, 0.5, limits={"TTL_MS": 1500}),
+    "lost connections": _short("kill, client cut", 10, 0.5),
+    "silent nodes": _short("power loss, join and leave", 20, 0.15, "watches", nodes=(5,), weights={"power loss": 0.5}),
+    "locks": _short("client cut, isolate, pause", 20, 0.5, "locks", weights={"client cut": 4}),
+    "cut revisions": _short("cut in a revision", 8, 0.5, "watches", limits={"FRAME_BYTES": 40}),
+    "changing rights": _short("delay, isolate, slow apply", 15, 1.0, "access"),
+    # --- Redis
+    "scripts": _short("delay", 6, 2.0, "redis keys, raffle", limits={"SMALL_MEMBERS_MAX": 2, "_TRUSTED_AFTER": 0}),
+    "slow scripts": _short(
+        "slow apply, delay", 12, 0.15, "redis keys", weights={"delay": 6}, limits={"SMALL_MEMBERS_MAX": 2}
+    ),
+    "expiring locks": _short("clock jump, delay, hand over", 12, 0.3, "redis locks"),
+    "calm locks": _short("compaction", 20, 5.0, "redis locks"),  # scripts travel as effects only if the time is sure
+    "cleanup": _short("delay", 4, 2.0, "redis expiry"),
+}  # fmt: skip
+
+
+def aimed(name: str, seed: int, mutant: str = "") -> Options:
+    """Return the options of the run of this seed with the aim of this name."""
+    aim = AIMS[name]
+    return Options(
+        seed=seed, nodes=aim.nodes_for(seed), duration_s=aim.duration_s, mutant=mutant, without=aim.without, aim=name
+    )

@@ -1,0 +1,95 @@
+"""Nodes that lie: strangers, former members and learners that want to lead, and voters that report huge terms.
+
+An intruder makes its handshake and sends its messages within one callback of the victim. So the fault knows exactly
+what the victim has applied. A node that has missed a removal is not attacked: it cannot defend itself
+(docs/security.md). If a victim believes a lie, the usual checks notice: its log has an entry that no leader has made.
+"""
+
+from __future__ import annotations
+
+from random import Random
+from typing import TYPE_CHECKING, Any, cast
+
+from msgspec.structs import replace
+
+from kvstore.raft.fsm import EntryKind
+from kvstore.raft.members import Configuration
+from kvstore.raft.membership.proofs import NodeKey
+from kvstore.raft.wire import messages
+from kvstore.raft.wire.transport import Identity
+
+if TYPE_CHECKING:
+    from tests.campaigns.simulation.cluster.machine import Machine
+    from tests.campaigns.simulation.cluster.world import World
+
+_FAR = 1 << 61
+_OWN_KEY = NodeKey(bytes(32))
+
+
+class Intruders:
+    """The fault `intruder`."""
+
+    def __init__(self, world: World, chance: Random) -> None:
+        self._world, self._chance = world, chance
+        self._stolen: dict[str, tuple[Any, NodeKey]] = {}  # by node id: the roster of its last process, and its key
+
+    def booted(self, machine: Machine) -> None:
+        if machine.node is not None:
+            raft = cast("Any", machine.node.raft)
+            self._stolen[raft.node_id] = raft._roster, raft._key
+
+    def attack(self, victim: Machine) -> None:
+        """Let all intruders try. Call it as a callback of the victim's process."""
+        if victim.node is None or self._world.is_over:
+            return
+        raft = cast("Any", victim.node.raft)
+        raft._turn()  # messages that wait could change its members
+        if raft.failure is not None or not raft.machine.members:
+            return
+        applied = Configuration.decode(raft.machine.members)
+        if not applied.number:
+            return
+        for identity, key in self._strangers(raft, applied) + self._former_members(raft):
+            if raft.accept(key.introduce(replace(identity, key=key.public), victim.name)) is None:
+                self._lie(raft, identity.name)
+        for learner in sorted(applied.learners - raft._roster.voters - {victim.name}):
+            self._lie(raft, learner)
+        if voters := sorted(applied.voters - {victim.name}):
+            # The first is too high. The second is the highest that earlier programs took, and the cluster goes on.
+            term = messages.NUMBER_MAX - 1 if self._chance.random() < 0.9 else (1 << 62) - 1
+            raft.received(self._chance.choice(voters), messages.encode(messages.TermNotice(term)))
+        raft._turn()
+
+    def _strangers(self, raft: Any, applied: Configuration) -> list[tuple[Identity, NodeKey]]:
+        """Return one that has made up its admission, and one that uses the name and the id of a member."""
+        cluster_id = raft.config.cluster_id
+        real = self._chance.choice(applied.credentials)
+        member = applied.get(real.name)
+        assert member is not None
+        forged = replace(_OWN_KEY.admit(cluster_id, _OWN_KEY.public, _FAR), signer=real.key)
+        made = [Identity(cluster_id, "stranger", "id", member_at=(_FAR, _FAR), admissions=(forged,))]
+        if real.name != raft.config.name and raft._members.holds(member.name, member.node_id):
+            made.append(Identity(cluster_id, member.name, member.node_id))
+        return [(identity, _OWN_KEY) for identity in made]
+
+    def _former_members(self, raft: Any) -> list[tuple[Identity, NodeKey]]:
+        """Return the removed members with their real keys and admissions, if the victim has applied their removal."""
+        ledger = self._world.checks.ledger
+        if raft.machine.applied_index < ledger.configuration_index:
+            return []
+        found = []
+        for node_id, (roster, key) in self._stolen.items():
+            own = roster.own
+            is_member = ledger.is_member(own.name, node_id) or raft._members.holds(own.name, node_id)
+            if node_id in ledger.removed and not is_member and own.name != raft.config.name:
+                found.append((replace(own, member_at=(_FAR, _FAR)), key))
+        return found
+
+    def _lie(self, raft: Any, name: str) -> None:
+        wal = raft._wal
+        term, entry = wal.term + 1000, bytes([EntryKind.NOOP]) + b"forged"
+        for message in (
+            messages.AppendEntries(term, 0, wal.last_index, wal.last_term, ((term, entry),)),
+            messages.RequestVote(term + 1, _FAR, term, transfer=True),
+        ):
+            raft.received(name, messages.encode(message))

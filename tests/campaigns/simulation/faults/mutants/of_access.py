@@ -1,0 +1,43 @@
+"""Mutants of the rules about access keys (X17)."""
+
+from __future__ import annotations
+
+from kvstore.server.node import ServerNode
+from kvstore.server.reads.reads import Reads
+from kvstore.state.machine import Machine
+from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
+
+catalogue = Catalogue()
+mutant = catalogue.mutant
+
+
+@mutant("X17a")
+def writes_need_no_right(patches: Patches) -> None:
+    """A request is executed whatever the rights of its access key are."""
+    patches.rewrite(Machine, "_apply_batch", ("if not rights.is_admin and", "if False and"))
+    patches.rewrite(Machine, "refusal_of_write", ("_denied(rights, request)", "None"))
+
+
+@mutant("X17b", aim="changing rights")
+def reads_are_judged_when_they_come(patches: Patches) -> None:
+    """A node judges a read by the access keys that it knows when the read comes, which may be old."""
+    patches.rewrite(
+        Reads,
+        "linearizable",
+        (
+            "    self._collecting.append(read)",
+            "    actor = NOBODY if read.connection is None else read.connection.actor\n"
+            "    refused = self._machine().refusal(read.request, actor)\n"
+            "    if refused is not None:\n"
+            "        read.reply(codec.Answer(read.id, Raw(refused)))\n"
+            "        return\n"
+            "    self._collecting.append(read)",
+        ),
+    )
+    patches.rewrite(Reads, "_answer", ("self._machine().refusal(request, actor)", "None"))
+
+
+@mutant("X17c", aim="changing rights")
+def watches_outlive_their_right(patches: Patches) -> None:
+    """A watch goes on although its access key has lost the right to it."""
+    patches.rewrite(ServerNode, "_access_changed", ("self._watches.access_changed()", "pass"))

@@ -1,0 +1,166 @@
+"""Mutants of the guard's rules about replicating the log: terms of messages, appends, acknowledgements, snapshots, and
+junk (G1 to G4, G8, G11)."""
+
+from __future__ import annotations
+
+from kvstore.raft import guard as guard_module
+from kvstore.raft.engine import Engine
+from kvstore.raft.guard import Guard
+from kvstore.raft.log.wal import Wal
+from kvstore.raft.node import RaftNode
+from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
+
+catalogue = Catalogue()
+mutant = catalogue.mutant
+
+# --- G1: the term of a message ----------------------------------------------------------------------------------------
+
+
+@mutant("G1a", aim="leaders that come back")
+def acknowledgements_of_other_terms(patches: Patches) -> None:
+    """A leader counts acknowledgements from any term."""
+    patches.rewrite(
+        Guard,
+        "_append_reply",
+        ("if m.term != engine.term or not engine.is_leader:", "if not engine.is_leader:"),
+    )
+
+
+@mutant("G1c", aim="deposed leaders")
+def acknowledgements_outlive_their_term(patches: Patches) -> None:
+    """A leader remembers acknowledgements from an earlier term of its own."""
+    patches.rewrite(Guard, "term_changed", ("self._acked.clear()", "pass"))
+
+
+# --- G2: appends ------------------------------------------------------------------------------------------------------
+
+
+@mutant("G2a")
+def resent_prefix_truncates(patches: Patches) -> None:
+    """A follower truncates its log where an append begins, although the entries match (stock pysyncobj)."""
+    patches.rewrite(
+        Guard,
+        "_append_entries",
+        ("        if log.term_at(previous + matched + 1) != term:\n            break", "        break"),
+    )
+
+
+@mutant("G2c", aim="deposed leaders")
+def acknowledges_its_whole_log(patches: Patches) -> None:
+    """A follower acknowledges its whole log, not only the part that the message proved."""
+    patches.rewrite(
+        Guard,
+        "_append_entries",
+        (
+            "self._heartbeat(peer, m, previous, previous + 1, True)",
+            "self._heartbeat(peer, m, previous, log.last_index + 1, True)",
+        ),
+    )
+
+
+@mutant("G2d", aim="deposed leaders")
+def commit_index_is_not_clamped(patches: Patches) -> None:
+    """A follower adopts the leader's commit index for its whole log, also for entries that were not proven to match."""
+    patches.rewrite(Guard, "_heartbeat", ("min(m.commit_index, proven)", "m.commit_index"))
+
+
+@mutant("G2e", aim="deposed leaders")
+def refusal_names_the_end_of_the_log(patches: Patches) -> None:
+    """A follower with a conflict asks the leader to go on after its own last entry, where nothing can match."""
+    patches.rewrite(
+        Guard,
+        "_append_entries",
+        (
+            "self._heartbeat(peer, m, commit, commit + 1, False)",
+            "self._heartbeat(peer, m, commit, log.last_index + 1, False)",
+        ),
+    )
+
+
+@mutant("G2f", aim="conflicting logs")
+def refusal_leads_away_from_the_conflict(patches: Patches) -> None:
+    """A refusal of entries after a conflict leads the leader away from the conflict again."""
+    patches.rewrite(
+        Guard,
+        "_append_reply",
+        ("if self._refused.get(peer, next_index + 1) <= next_index:", "if self._refused.get(peer) == next_index:"),
+    )
+
+
+# --- G3: acknowledgements ---------------------------------------------------------------------------------------------
+
+
+@mutant("G3")
+def acknowledgement_moves_back(patches: Patches) -> None:
+    """An acknowledgement sets the peer's next index back, although later entries are in flight (stock pysyncobj)."""
+    patches.rewrite(Engine, "deliver_ack", ("if success and before > next_indexes.get(node, 0):", "if False:"))
+
+
+# --- G4: the leader's own disk ----------------------------------------------------------------------------------------
+
+
+@mutant("G4a")
+def leader_counts_unsynced_entries(patches: Patches) -> None:
+    """A leader counts itself for entries that its own disk does not have yet."""
+    patches.rewrite(Guard, "_append_reply", ("min(acked, self.log.durable_index) + 1, True", "acked + 1, True"))
+
+
+@mutant("G4d", aim="one node")
+def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
+    """A sole voter ticks, commits and answers before its disk has the entries."""
+    patches.rewrite(RaftNode, "_waits_for_disk", ("return self._sole_voter and", "return False and"))
+    patches.rewrite(
+        RaftNode,
+        "committed",
+        ("return min(commit, self._wal.durable_index) if self._sole_voter else commit", "return commit"),
+    )
+
+
+@mutant("G4e", aim="deposed leaders")
+def truncation_leaves_the_durable_index(patches: Patches) -> None:
+    """After a truncation the durable index stays, although the entries below it are new and not synced."""
+    patches.rewrite(
+        Wal,
+        "_truncate",
+        ("self.durable_index = min(self.durable_index, last)", "pass"),
+        ("self._covered_index = min(self._covered_index, last)", "pass"),
+    )
+
+
+# --- G8: snapshots ----------------------------------------------------------------------------------------------------
+
+
+@mutant("G8b")
+def snapshot_acknowledged_when_offered(patches: Patches) -> None:
+    """A follower acknowledges a snapshot when it is offered, not when it is installed."""
+    patches.rewrite(
+        RaftNode,
+        "snapshot_offered",
+        (
+            "    return self._why_not_believed(",
+            "    reply = AppendReply(self._engine.term, checkpoint.index + 1, True)\n"
+            "    self._outbox.add(peer, reply, self._wal.position)\n"
+            "    return self._why_not_believed(",
+        ),
+    )
+
+
+@mutant("G8c", aim="needless snapshots")
+def snapshot_replaces_a_longer_log(patches: Patches) -> None:
+    """A snapshot is installed although the log has its last entry, or is committed beyond it."""
+    patches.replace(RaftNode, "_holds", lambda _self, _checkpoint: False)
+
+
+# --- G11: messages that no real node sends ----------------------------------------------------------------------------
+
+
+@mutant("G11b")
+def unreadable_message_raises(patches: Patches) -> None:
+    """A message that cannot be decoded raises an exception in the turn that reads it."""
+    patches.rewrite(RaftNode, "_receive_all", ('self._guard.dropped["malformed"] += 1', "raise"))
+
+
+@mutant("G11d")
+def malformed_appends_are_taken(patches: Patches) -> None:
+    """An append is accepted with any entries: none, entries of the engine's own kinds, impossible terms."""
+    patches.replace(guard_module, "_well_formed", lambda _message: True)

@@ -1,0 +1,165 @@
+"""Mutants of the handling of requests: exactly once, log time, transactions; in the state machine and in the client (X1
+to X5, X7, X8, X10, X11)."""
+
+from __future__ import annotations
+
+from kvstore.client.transactions.transaction import Transaction
+from kvstore.client.transport.call import Call
+from kvstore.client.transport.frames import ClientProtocol
+from kvstore.client.transport.session import WriteCall
+from kvstore.protocol import counter
+from kvstore.server.writes.log_clock import LogClock
+from kvstore.state import txn
+from kvstore.state.machine import Machine
+from kvstore.state.sessions import Sessions
+from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
+
+catalogue = Catalogue()
+mutant = catalogue.mutant
+
+# --- exactly once -----------------------------------------------------------------------------------------------------
+
+
+@mutant("X1")
+def repeated_requests_run_again(patches: Patches) -> None:
+    """The state machine does not check whether it has already answered a request."""
+    patches.rewrite(Sessions, "admit", ("answer = session.answers.get(seq)", "answer = None"))
+
+
+@mutant("X2")
+def stale_requests_run(patches: Patches) -> None:
+    """A late request is executed, although its client has given it up and acknowledged it."""
+    patches.rewrite(
+        Sessions,
+        "admit",
+        (
+            "            answer = _STALE if seq > 0 else _BAD_SEQUENCE\n",
+            "            return session\n",
+        ),
+    )
+
+
+@mutant("X3")
+def answers_are_lost_at_a_restart(patches: Patches) -> None:
+    """After a restart the sessions are there, but not the answers to their requests."""
+    patches.rewrite(Sessions, "load", ("session.answers = dict(record.answers)", "session.answers = {}"))
+    patches.rewrite(Sessions, "_replay", ("if isinstance(answer, bytes):", "if False:"))
+
+
+@mutant("X4", aim="expiring sessions")
+def expired_session_is_replaced_under_way(patches: Patches) -> None:
+    """When a session has expired, its client sends a mutation in doubt again under a new session."""
+    patches.rewrite(
+        WriteCall,
+        "refused",
+        ("        if self.in_doubt:", "        self.in_doubt = False\n        if self.in_doubt:"),
+    )
+
+
+@mutant("X7")
+def retry_takes_a_new_number(patches: Patches) -> None:
+    """A client gives a mutation a new number when it sends it again."""
+
+    def lost(self: WriteCall) -> None:
+        if self.session is not None:
+            self.session.over(self.seq)
+            self.seq = self.session.take()
+        Call.lost(self)
+
+    patches.override(WriteCall, "lost", lost)
+
+
+@mutant("X8", aim="lost connections")
+def lost_connection_leaves_no_doubt(patches: Patches) -> None:
+    """A client reports a mutation as surely not executed when the connection was lost."""
+    patches.rewrite(Call, "on_lost", ("self.in_doubt = True", "self.in_doubt = False"))
+
+
+@mutant("X13", aim="silent nodes")
+def own_probe_is_a_sign_of_life(patches: Patches) -> None:
+    """A client takes its own unsent data as a sign that a silent node is alive."""
+    patches.rewrite(
+        ClientProtocol,
+        "_poll",
+        ("(waited_bytes and unsent_bytes < waited_bytes + written_bytes)", "unsent_bytes != waited_bytes"),
+    )
+
+
+# --- log time ---------------------------------------------------------------------------------------------------------
+
+
+@mutant("X5a")
+def log_time_goes_back(patches: Patches) -> None:
+    """Log time is the stamp of the last entry, even if a leader with a slower clock made that stamp."""
+    patches.rewrite(
+        Machine,
+        "_apply_batch",
+        ("max(self._position.log_time_ms, entry.log_time_ms)", "entry.log_time_ms"),
+    )
+
+
+@mutant("X5b")
+def stamp_is_the_wall_clock(patches: Patches) -> None:
+    """A leader stamps entries with its wall clock, however far ahead that is."""
+    patches.rewrite(
+        LogClock,
+        "_limit_ms",
+        ("return min(wall_ms, self._base_ms + (now - self._base_at) * 1000.0 * _RATE)", "return wall_ms"),
+    )
+
+
+@mutant("X5c", aim="writes after a power loss")
+def first_stamp_before_the_log_is_replayed(patches: Patches) -> None:
+    """A leader whose state has no log time uses its wall clock at once, although its log may hold a log time."""
+    patches.replace(LogClock, "is_known", property(lambda _self: True))
+    patches.rewrite(LogClock, "_limit_ms", ("return wall_ms if self._is_empty else 0.0", "return wall_ms"))
+
+
+@mutant("X5d", aim="leases and wrong clocks")
+def log_time_jumps_after_a_pause(patches: Patches) -> None:
+    """A new leader counts time from the first entry with the newest log time, not from the last one."""
+    patches.rewrite(
+        LogClock, "observe", ("if stamped_index > self._applied_index:", "if log_time_ms > self._applied_ms:")
+    )
+
+
+# --- transactions -----------------------------------------------------------------------------------------------------
+
+
+@mutant("X10a")
+def keys_read_are_not_compared(patches: Patches) -> None:
+    """A transaction's commit does not compare the keys that the transaction read."""
+    patches.rewrite(Transaction, "_try_commit", ("in self._points.items()]", "in ()]"))
+
+
+@mutant("X10b")
+def phantoms(patches: Patches) -> None:
+    """A transaction's commit does not compare the number of records in the ranges that the transaction read."""
+    patches.rewrite(
+        Transaction,
+        "_try_commit",
+        ("compares.append(Compare(start, Target.COUNT, Relation.EQUAL, held, end))", "pass"),
+    )
+
+
+@mutant("X11a")
+def bounds_are_ignored(patches: Patches) -> None:
+    """An `Add` is executed although the result is below its minimum."""
+    patches.rewrite(counter, "sum_after", ("if add.min is not None and number < add.min:", "if False:"), also=(txn,))
+
+
+@mutant("X11b")
+def refused_transaction_happens_in_part(patches: Patches) -> None:
+    """When an operation of a transaction is refused, the writes before it stay."""
+    patches.rewrite(
+        txn,
+        "_transaction",
+        (
+            "    result = run.transaction(txn)\n",
+            "    try:\n"
+            "        result = run.transaction(txn)\n"
+            "    except Refused:\n"
+            "        run.finish()\n"
+            "        raise\n",
+        ),
+    )

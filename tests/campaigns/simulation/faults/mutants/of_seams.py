@@ -1,0 +1,129 @@
+"""Mutants of the connections between the engine and our code (S3, S5, S7, S8). The other rules S replace parts whose
+rules stand elsewhere; docs/raft.md says which."""
+
+from __future__ import annotations
+
+import pysyncobj.syncobj
+
+from kvstore.raft import engine as engine_module
+from kvstore.raft import node as node_module
+from kvstore.raft import node as raft_node
+from kvstore.raft.engine import Engine, _WalJournal
+from kvstore.raft.guard import Guard
+from kvstore.raft.members import Configuration
+from kvstore.raft.proposals import Proposals
+from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Outdated, Patches
+
+catalogue = Catalogue()
+mutant = catalogue.mutant
+
+# --- S3: proposals and their answers ----------------------------------------------------------------------------------
+
+
+@mutant("S3a")
+def answers_found_by_index_alone(patches: Patches) -> None:
+    """A proposal gets the result of the entry at its index, even if that entry is from another term."""
+    patches.rewrite(Proposals, "applied", ("if waiting[0] == term:", "if True:"))
+    patches.rewrite(Proposals, "end", ("by_index, self._by_index = self._by_index, {}", "by_index = {}"))
+
+
+@mutant("S3b")
+def lost_proposals_count_as_not_taken(patches: Patches) -> None:
+    """A leader that is deposed says that the entries in its log were surely not taken."""
+    patches.rewrite(
+        Proposals,
+        "end",
+        ("done(None, OutcomeUnknown(why))", 'done(None, Unavailable(why, code="not_leader"))'),
+    )
+
+
+@mutant("S3c", aim="stalled leaders")
+def refused_proposals_stay_queued(patches: Patches) -> None:
+    """A proposal that a tick refused stays in the engine's queue, although its caller was told so."""
+    patches.replace(Engine, "drop_proposals", lambda _self: None)
+
+
+# --- S5: log and state at a start -------------------------------------------------------------------------------------
+
+
+@mutant("S5a")
+def whole_log_is_committed_at_start(patches: Patches) -> None:
+    """A node that starts regards its whole log as committed (stock pysyncobj may, after a crash)."""
+    patches.rewrite(
+        Engine,
+        "__init__",
+        (
+            "core._SyncObj__raftCommitIndex = max(1, applied_index)",
+            "max(1, applied_index)\n    core._SyncObj__raftCommitIndex = max(1, wal.last_index)",
+        ),
+    )
+
+
+@mutant("S5c", aim="stopped installs")
+def log_is_left_behind_the_state(patches: Patches) -> None:
+    """A log that lacks the entry at which the state ends is not replaced at a start."""
+    patches.rewrite(
+        raft_node,
+        "reconcile",
+        ("if applied and wal.term_at(applied) != machine.applied_term:", "if False:"),
+    )
+
+
+# --- S7: members ------------------------------------------------------------------------------------------------------
+
+
+@mutant("S7a")
+def configuration_counts_when_applied(patches: Patches) -> None:
+    """A configuration takes effect when it is applied, not when it is appended."""
+    patches.replace(
+        node_module,
+        "newest_configuration",
+        lambda _entries, applied, at, initial: (
+            (Configuration.decode(applied), at) if applied else (Configuration.of(initial), (0, 0))
+        ),
+    )
+
+
+@mutant("S7b", aim="deposed leaders")
+def configuration_outlives_its_truncation(patches: Patches) -> None:
+    """A configuration that was truncated from the log stays in force."""
+    patches.rewrite(_WalJournal, "deleteEntriesFrom", ("self._members_changed()", "pass"))
+
+
+@mutant("S7c", aim="slow voters")
+def learners_count_for_commits(patches: Patches) -> None:
+    """A leader counts entries held by a learner as if a voter held them."""
+    # The engine follows this rule by itself if it knows the learners. So the mutant changes the engine's private copy.
+    counts = "\n                    if self.__raftMatchIndex[node] >= commitIdx:"
+    old, new = (f"for node in self.__otherNodes{more}:{counts}" for more in ("", " | self.__readonlyNodes"))
+    path = pysyncobj.syncobj.__file__
+    with open(path, encoding="utf-8") as file:
+        source = file.read()
+    if source.count(old) != 1:
+        raise Outdated("the engine counts who holds an entry in another way now")
+    compiled = engine_module._compiled_module()[0], compile(source.replace(old, new), path, "exec")
+    patches.replace(engine_module, "_compiled_module", lambda: compiled)
+
+
+@mutant("S7d")
+def acknowledgements_of_strangers(patches: Patches) -> None:
+    """The engine receives acknowledgements of nodes that are not members, or not any more."""
+    patches.rewrite(Guard, "_append_reply", ("if self.members.get(peer) is None:", "if False:"))
+
+
+# --- S8: elections ----------------------------------------------------------------------------------------------------
+
+
+@mutant("S8")
+def engine_holds_elections_by_itself(patches: Patches) -> None:
+    """The engine's own election timeout is active: it campaigns without a pre-vote, also as a learner."""
+    patches.replace(Engine, "_has_work", lambda _self: True)
+    patches.rewrite(
+        Engine,
+        "tick",
+        (
+            "core._SyncObj__raftElectionDeadline = 0 if campaign else math.inf",
+            "if campaign:\n        core._SyncObj__raftElectionDeadline = 0",
+        ),
+        ("core.doTick(0)\n    core._SyncObj__raftElectionDeadline = math.inf", "core.doTick(0)"),
+    )

@@ -1,0 +1,135 @@
+"""Mutants of the state's durability: snapshots, flushes, and the owner of a data directory (D7 to D10, D13, D22)."""
+
+from __future__ import annotations
+
+from kvstore.raft.flush import StateFlush
+from kvstore.raft.membership.roster import Roster
+from kvstore.raft.node import RaftNode
+from kvstore.raft.snapshot.receiver import SnapshotReceiver
+from kvstore.raft.snapshot.state_directory import StateDirectory
+from kvstore.server.node import ServerNode
+from kvstore.state.machine import Machine
+from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
+
+catalogue = Catalogue()
+mutant = catalogue.mutant
+
+# --- snapshots --------------------------------------------------------------------------------------------------------
+
+
+@mutant("D8", aim="stopped installs")
+def log_is_reset_before_the_state_is_switched(patches: Patches) -> None:
+    """An install resets the log before it makes the received state the current one."""
+    patches.rewrite(
+        RaftNode,
+        "snapshot_received",
+        ("            self._state_directory.switch(path)\n", ""),
+        (
+            "            self._wal.sync()\n",
+            "            self._wal.sync()\n            self._state_directory.switch(path)\n",
+        ),
+    )
+
+
+@mutant("D9a", aim="damaged snapshots")
+def snapshot_is_not_verified(patches: Patches) -> None:
+    """The files of a received snapshot are not compared with the checksums of its offer."""
+    patches.rewrite(SnapshotReceiver, "_verify", ("if describe(files, partial.path, info.name) != info:", "if False:"))
+
+
+@mutant("D9b", aim="stopped installs")
+def snapshot_is_not_synced(patches: Patches) -> None:
+    """The files of a received snapshot are not synced before the pointer names them."""
+    patches.rewrite(SnapshotReceiver, "_verify", ("file.sync()", "pass"))
+
+
+# --- flushes ----------------------------------------------------------------------------------------------------------
+
+
+@mutant("D10a", aim="removed segments")
+def log_is_dropped_before_the_flush(patches: Patches) -> None:
+    """The log's head is dropped when a flush begins, not when it has ended."""
+    patches.rewrite(
+        StateFlush,
+        "step",
+        (
+            "        self._env.scheduler.run_in_thread(",
+            "        self._wal.drop_before(machine.applied_index, 0)\n        self._env.scheduler.run_in_thread(",
+        ),
+    )
+
+
+@mutant("D10b", aim="removed segments")
+def log_is_dropped_up_to_the_applied_entry(patches: Patches) -> None:
+    """After a flush, the log's head is dropped up to the applied entry, not up to the entry that the flush covered."""
+    patches.rewrite(
+        StateFlush,
+        "step",
+        (
+            "self._env.scheduler.run_in_thread(machine.flush, self._ended)",
+            "self._env.scheduler.run_in_thread(\n"
+            "            machine.flush, lambda index, error: self._ended(machine.applied_index, error)\n"
+            "        )",
+        ),
+    )
+    patches.rewrite(
+        StateFlush,
+        "_ended",
+        ("self._wal.drop_before(needed, LOG_TAIL_BYTES)", "self._wal.drop_before(index, 0)"),
+    )
+
+
+@mutant("D22")
+def position_in_a_batch_of_its_own(patches: Patches) -> None:
+    """An entry's changes and the position that says so are written in two storage batches."""
+    patches.rewrite(
+        Machine,
+        "_commit",
+        (
+            "batch.put(M_POSITION, layout.encode(position))",
+            "first = self._storage.batch()\n"
+            "    first.put(M_POSITION, layout.encode(position))\n"
+            "    self._storage.write(first)",
+        ),
+    )
+
+
+@mutant("D21b", aim="renamed pointers")
+def found_pointer_is_trusted(patches: Patches) -> None:
+    """The state's pointer is trusted when it is read, although an earlier process may have died between
+    its rename and its sync."""
+    patches.rewrite(
+        StateDirectory,
+        "_read_pointer",
+        ("        files.sync_dir(directory)\n        name = _decode", "        name = _decode"),
+    )
+
+
+# --- the owner of a data directory ------------------------------------------------------------------------------------
+
+
+@mutant("D13a", aim="first starts")
+def directory_is_claimed_first(patches: Patches) -> None:
+    """META is written before the log whose existence it asserts."""
+    patches.rewrite(
+        ServerNode,
+        "_open",
+        (
+            "self._directory.first_log(self._env.chance)",
+            "self._directory.claim(Meta.of(options.name, options.cluster_id))",
+        ),
+    )
+
+
+@mutant("D13c")
+def wiped_node_is_let_in(patches: Patches) -> None:
+    """A node that lost its data directory is accepted as the member that it was."""
+    patches.replace(Roster, "judge", lambda _self, _identity: None)
+
+
+@mutant("D13d", aim="last replacement")
+def replaced_member_is_kept_out(patches: Patches) -> None:
+    """A node that was away while a member was replaced under its name refuses the new member for good."""
+    patches.rewrite(
+        Roster, "judge", ("if self._is_admitted(identity):", "if member is None and self._is_admitted(identity):")
+    )

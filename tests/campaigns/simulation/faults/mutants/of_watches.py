@@ -1,0 +1,57 @@
+"""Mutants of the rules about watches (X15)."""
+
+from __future__ import annotations
+
+from kvstore.client.watch import Stream
+from kvstore.server.reads.watch import WatchHub
+from kvstore.state import feed
+from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
+
+catalogue = Catalogue()
+mutant = catalogue.mutant
+
+
+@mutant("X15a")
+def watches_resume_without_a_barrier(patches: Patches) -> None:
+    """A replica that lags accepts a watch at once, although the client's revision is in the replica's future."""
+    patches.rewrite(WatchHub, "_barrier", ("self._raft.read_index(partial(self.order.run, passed))", "passed(None)"))
+
+
+@mutant("X15b")
+def watches_miss_changes_in_a_snapshot(patches: Patches) -> None:
+    """Watches miss the changes that a node received in a snapshot instead of applying them."""
+    patches.rewrite(WatchHub, "_all_fall_behind", ("watch.state is _State.LIVE", "False"))
+
+
+@mutant("X15c", aim="cut revisions")
+def half_a_revision_counts_as_seen(patches: Patches) -> None:
+    """After losing its node, a watch resumes after a revision of which it has received only a part."""
+    patches.rewrite(
+        Stream,
+        "_on_events",
+        ("self._partial.extend(frame.events)", "self._partial.extend(frame.events); self.next = frame.revision + 1"),
+    )
+
+
+@mutant("X15d")
+def catching_up_skips_the_revisions_of_one_batch(patches: Patches) -> None:
+    """History is read from the next batch on, although the requested revision lies within a batch."""
+    patches.rewrite(feed.Feed, "read", ("start = batch_key", "pass"))
+
+
+@mutant("X15e")
+def previous_record_is_from_before_the_batch(patches: Patches) -> None:
+    """If one batch changes a key twice, the second event shows the record from before the batch."""
+    patches.rewrite(feed, "_changes", ("before.get(key, change.before)", "change.before"))
+
+
+@mutant("X15f")
+def watches_further_behind_get_the_slice(patches: Patches) -> None:
+    """A slice of history is delivered to every watch that is behind, also to those that miss earlier changes."""
+    patches.rewrite(WatchHub, "_deliver", ("first <= watch.place <= here", "watch.place <= here"))
+
+
+@mutant("X15g")
+def large_revisions_are_skipped(patches: Patches) -> None:
+    """A revision with very many changes is skipped by all live watches, also by those that it matches."""
+    patches.rewrite(WatchHub, "_pass_over", ("watch.state is _State.LIVE", "False"))

@@ -1,0 +1,1332 @@
+"""The faults of a simulated run, and the nemesis that causes them as the seed decides.
+
+A fault is a method of `Nemesis` whose name stands in `FAULTS`. Each run chooses some of the kinds and a pace, because
+different runs find more than runs that all do everything. Faults may overlap, within two bounds. Fewer than a
+majority of the disks may be lost for good, because nobody can bring back data that a majority has lost. And the
+operator does one thing at a time.
+
+To add a fault, write the method, add its line to `FAULTS`, and describe it in `docs/simulation.md`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Collection
+from random import Random
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+import msgspec
+from msgspec import Raw
+
+from kvstore.protocol import codec, versions
+from kvstore.protocol.errors import KvError
+from kvstore.protocol.model import Member, Range, RangeResult
+from kvstore.raft.fsm import EntryKind
+from kvstore.raft.log import record_format
+from kvstore.raft.wire import messages
+from tests.campaigns.simulation.faults.intruders import Intruders
+
+if TYPE_CHECKING:
+    from kvstore.client.transport.frames import ClientProtocol
+    from tests.campaigns.simulation.cluster.machine import Machine
+    from tests.campaigns.simulation.cluster.world import World
+
+# Kind of fault -> its weight in the random choice.
+FAULTS: dict[str, float] = {
+    "delay": 2,
+    "slow link": 1,
+    "reset": 2,
+    "isolate": 2,
+    "partition": 2,
+    "one way": 2,
+    "duplicate": 1,
+    "client cut": 1,
+    "client crash": 1,
+    "kill": 3,
+    "power loss": 3,
+    "power loss of all": 1,
+    "stop in a file operation": 3,
+    "ambush": 3,
+    "restart": 1,
+    "pause": 2,
+    "slow disk": 2,
+    "failing sync": 1,
+    "full disk": 1,
+    "flipped byte": 1,
+    "slow apply": 1,
+    "clock jump": 1,
+    "compaction": 1,
+    "hand over": 2,
+    "join and leave": 2,
+    "replace": 1,
+    "empty disks": 1,
+    "intruder": 2,
+    "echo": 1,
+    "late request": 2,
+    "stall": 2,
+    "stop in its start": 1,
+    "stop in an install": 1,
+    "stop behind a rename": 1,
+    "loss behind a removal": 1,
+    "flip in a snapshot": 1,
+    "hasty removal": 1,
+    "rivals": 1,
+    "needless snapshot": 1,
+    "lonely leader": 4,
+    "burst of reads": 2,
+    "deposed and back": 5,
+    "mute successor": 1,
+    "junk message": 1,
+    "cut in a revision": 2,
+}
+# Each run must have four kinds of fault that really happened (`campaign.py`). Some wait for an event that may not come,
+# so a run chooses more than four.
+KINDS_MIN = 8
+# These kinds count when they strike, not when they begin.
+STRIKE_LATER = frozenset({"stall", "hasty removal"})
+# Kinds that need at least two nodes: for links, for a hand-over, or for another copy of the data.
+NEED_TWO = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "hand over", "replace"})
+# After the planned duration of the run, faults are this many times rarer.
+PEACE = 4.0
+# An ambush waits for a log line with one of these words.
+MOMENTS = ("leads", "leads", "follows", "membership change", "installing a snapshot", "log restarts", "up")
+# At most this many old messages of a node are delivered again when two nodes connect again.
+KEPT_MESSAGES = 12
+# A disk stays full until a write found no space, but no longer than this. Meanwhile, freed space is filled up
+# again at this interval.
+FULL_MAX_S, FILL_EVERY_S = 15.0, 0.5
+
+
+# This many old requests of clients are kept, to be sent again.
+KEPT_REQUESTS = 16
+# Time for an election or two. With this jitter, messages of one link overtake those of others.
+ECHOES_S, ECHO_JITTER_S = 3.0, 0.3
+# Long enough for the others to elect a leader, but not long enough for this one to miss its quorum and for an election.
+MAROONED_S = 1.3
+# Duration of a sync that runs in a thread, and how long disks stay slow after the leader is back.
+SLOW_SYNC_S, SLOW_AFTER_S = 0.2, 2.0
+# How often and how many times somebody tries to make the deposed leader the leader again.
+CALL_BACK_S, CALL_BACKS_MAX = 0.03, 120
+# Reads in a burst (some hundred a second at each node), and its duration. Clients write at the same time.
+BURST_READS, BURST_S = 600, 1.0
+# The other node sleeps for this long, and old messages arrive again meanwhile.
+SLEEPS_S = 0.5
+# The last messages that a node received.
+KEPT_HEARD = 40
+# Some junk messages are unreadable, some are readable. The leader sends true messages in the same moment.
+JUNK_MESSAGES, JUNK_S = 12, 0.5
+# An install takes eight operations on files. A start takes some twenty, the first one more.
+INSTALL_OPERATIONS, START_OPERATIONS = 10, 40
+# How long a machine may run before it loses power again; and the time until a removal has reached the disk.
+REPRIEVE_S, MOMENT_S = 1.0, 0.01
+# In this fault a process stalls at some of its clock readings: the number of readings (a few busy seconds), the share
+# that stalls, and for how long. A stall is longer than the 0.1 s for which the engine takes commands in a tick.
+STALL_READINGS, STALL_SHARE, STALL_S = 400, 0.02, 0.15
+# Enough draws to find a place for a flipped byte, also if only the headers of records will do.
+FLIP_DRAWS = 64
+# Few revisions come in parts, and few clients receive them, so this many streams are cut.
+CUTS = 3
+# Frames that are not messages: not msgpack, cut short, not an array, of unknown kinds or kinds that only the engine
+# uses, with too few or too many fields, fields of wrong types, or numbers that cannot be an index or a term.
+UNREADABLE: tuple[bytes, ...] = (
+    b"\xc1",
+    b"\xdc",
+    b"\x91" * 3000,
+    messages.encode(messages.AppendEntries(1, 1, 1, 1, ((1, b"\x01"),)))[:-1],
+    *(
+        msgspec.msgpack.encode(words)
+        for words in (
+            None,
+            {"type": "apply_command", "command": b"\x00"},
+            {"type": "append_entries", "transmission": "start", "data": b""},
+            [],
+            [0, 1],
+            [99, 1, 1, 1],
+            ["apply_command", b"\x00"],
+            [b"apply_command_response", 1, None, 0],
+            [1, 1, 1, 1, 1, "entries"],
+            [1, 1, 1, 1, 1, [[1, 7]]],
+            [1, "2", 1, 1, 1, []],
+            [1, 1, 1, 1],
+            [2, 1, 1, True, "more"],
+            [2, 1, -1, True],
+            [2, 1, 1 << 63, True],
+            [2, 1 << 63, 1, True],
+            [3, 1.5, 1, 1, False],
+            [4, None],
+            [7, [1]],
+            [8, True],
+            [10, 1],
+        )
+    ),
+)
+
+
+def _is_in_a_header(content: bytes, offset: int) -> bool:
+    """Return whether a record of the log seems to begin shortly before this offset."""
+    return record_format._MAGIC in content[max(0, offset + 1 - record_format.RECORD_HEADER_BYTES) : offset]
+
+
+class _CutReceivers:
+    """Replaces the client's own receivers. Once a stream is cut, it delivers nothing that arrived after the cut."""
+
+    def __init__(self, receivers: Any, may_cut: Callable[[], bool]) -> None:
+        self._receivers = receivers
+        self._may_cut = may_cut
+        self._is_cut = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._receivers, name)
+
+    def deliver(self, frame: codec.ServerFrame) -> bool:
+        if self._is_cut:
+            return True
+        is_known: bool = self._receivers.deliver(frame)
+        self._is_cut = isinstance(frame, codec.WatchEvents) and frame.more and self._may_cut()
+        return is_known
+
+
+RULE = "one identity"
+# A birth takes a few round trips.
+BIRTH_S = 0.1
+_LOOK_S = 0.05
+
+
+class Nemesis:
+    """Causes faults until it is told to end. Then it heals everything except the disks that are lost for good."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.chance = chance = Random(world.chance.getrandbits(64))
+        without = {*world.options.without, *(NEED_TWO if world.options.nodes == 1 else ())}
+        kinds = [kind for kind in FAULTS if kind not in without]
+        self.kinds = sorted(chance.sample(kinds, chance.randint(min(KINDS_MIN, len(kinds)), len(kinds))))
+        self._mean_pause_s = world.aim.pause_s or chance.choice([0.5, 1.0, 2.0])
+        self._methods: dict[str, Callable[[], object]] = {
+            kind: getattr(self, "_" + kind.replace(" ", "_")) for kind in FAULTS
+        }
+        self._weights = [world.aim.weights.get(kind, FAULTS[kind]) for kind in self.kinds]
+        self._intruders = Intruders(world, chance)
+        self._ends_at_s = 0.0
+        self._task: asyncio.Task[None] | None = None
+        self._kept: dict[tuple[str, str], list[bytes]] = {}
+        self._stops: dict[str, str] = {}  # machine -> the kind of fault that will stop it in a file operation
+        self._due: set[tuple[Machine, str]] = set()  # faults that wait for an action of a machine
+        self._echoes_until_s = 0.0
+        self._requests: list[tuple[codec.Write, Any]] = []  # with the sender, as a connection has it
+        self._flips_due = 0
+        self._doomed: set[str] = set()  # machines that will lose power soon after they are up again
+        self._stops_due: dict[str, int] = {}  # machine -> the next start stops after this many file operations
+        self._ghosts = 0
+        self._revision_read = 0  # the newest revision that a read of a burst has returned
+        self._heard: dict[str, deque[tuple[str, bytes]]] = {}
+        self._cuts_due = 0  # how many streams are still to be cut in the middle of a revision
+
+    def begin(self) -> None:
+        self.world.story.tell("faults", "kinds of this run", kinds=", ".join(self.kinds))
+        self._task = self.world.spawn(self._run())
+
+    async def end(self) -> None:
+        """Heal everything that can be healed."""
+        assert self._task is not None
+        await asyncio.wait((self._task,))
+        self._task.result()
+        world = self.world
+        self._flips_due = self._cuts_due = 0
+        self._due.clear()
+        world.clear_ambushes()
+        world.network.heal()
+        for machine in world.machines.values():
+            if machine.on_empty_disk is not None:
+                machine.switch_off()
+            machine.files.sync_takes = None
+            machine.files.fail_sync(0)
+            machine.files.stop_after = None
+            machine.files.on_renamed = machine.files.on_removed = None
+            machine.files.capacity_bytes = None
+            machine.apply_takes_s = 0.0
+            machine.clock.jump_ms = 0
+            machine.clock.stalls(0, 0.0, 0.0)
+
+    async def _run(self) -> None:
+        world, chance = self.world, self.chance
+        while True:
+            # The run lasts longer than planned because its clients could do too little. So give them some peace.
+            is_late = world.time.now_s > world.options.duration_s
+            await asyncio.sleep(chance.expovariate(1.0 / self._mean_pause_s) * (PEACE if is_late else 1.0))
+            if world.is_over:
+                return
+            kind = chance.choices(self.kinds, self._weights)[0]
+            if self._methods[kind]() is not False and kind not in STRIKE_LATER:
+                self._struck(kind)
+
+    def _struck(self, kind: str) -> None:
+        """Count a fault that happened. A fault that waits for an event returns False, and
+        calls this when it strikes."""
+        self.world.counts.faults[kind] += 1
+
+    def met(self, machine: Machine, kind: str) -> None:
+        """A fault that waited for this machine has struck. Only the first time counts."""
+        if (machine, kind) not in self._due:
+            return
+        self._due.discard((machine, kind))
+        self._struck(kind)
+        if kind == "full disk":
+            self._tell("no space was found", name=machine.name)
+            self.world.later(self._some_time_s(), self._free_space, machine)
+        elif kind == "failing sync":
+            self._restart_failed(machine)
+
+    # --- choices ------------------------------------------------------------------------------------------------------
+
+    def _tell(self, event: str, **fields: Any) -> None:
+        self.world.story.tell("faults", event, **fields)
+
+    def _up(self) -> list[Machine]:
+        return [machine for machine in self.world.machines.values() if machine.is_up]
+
+    def _victim(self) -> Machine | None:
+        """Return a machine that is up, often the leader. None if all are down."""
+        leader = self.world.leader()
+        if leader is not None and self.chance.random() < 0.4:
+            return leader
+        up = self._up()
+        return self.chance.choice(up) if up else None
+
+    def _pair(self) -> tuple[str, str]:
+        one, other = self.chance.sample(list(self.world.machines), 2)
+        return one, other
+
+    def _some_time_s(self) -> float:
+        """Return a random time: a short moment, a second or two, or long enough to need a snapshot."""
+        return self.chance.choice([0.02, 0.2, 1.0, 2.0, 5.0]) * (0.5 + self.chance.random())
+
+    def _boot_later(self, machine: Machine, delay_s: float) -> None:
+        self.world.later(delay_s, self._boot, machine)
+
+    def _boot(self, machine: Machine) -> None:
+        present = self.world.machines.get(machine.name) is machine
+        if not present or machine.process is not None or machine.is_broken or machine.boot():
+            return
+        if machine.is_broken:
+            self.world.later(self._some_time_s(), self._replaced, machine)
+        else:
+            self._boot_later(machine, self._some_time_s())  # it died or its disk failed while it started
+
+    def _may_break(self, victim: Machine) -> bool:
+        """Return whether the cluster can go on if this disk is lost. A majority must still have their disks: by the
+        newest committed configuration, and by every other one that a node uses or will use after a restart. The cluster
+        must also know the ids of all members, which it records soon after its first leader. Otherwise nobody could tell
+        an emptied disk from a full one."""
+        world = self.world
+        committed = world.checks.ledger.configuration
+        if committed is None or world.operator.is_busy:
+            return False
+        in_force = [machine.node.raft.members for machine in world.machines.values() if machine.node is not None]
+        on_disks = [configuration.members for configuration in world.checks.uncommitted_configurations()]
+        return all(self._could_lose(victim, members) for members in (committed.members, *in_force, *on_disks))
+
+    def _could_lose(self, victim: Machine, members: Collection[Member]) -> bool:
+        world = self.world
+        voters = [member for member in members if member.voter]
+        left = [
+            member
+            for member in voters
+            if (machine := world.machines.get(member.name)) is not None
+            and not (machine is victim or machine.is_broken or machine.is_rotten or machine.is_removed)
+            and member.node_id == world.checks.newest_id(member.name) != ""
+        ]
+        return 2 * len(left) > len(voters)
+
+    # --- the network --------------------------------------------------------------------------------------------------
+
+    def _delay(self) -> None:
+        here, there = self._pair()
+        latency_s, jitter_s = self.chance.choice([(0.005, 0.02), (0.05, 0.1), (0.2, 0.4)])
+        self._link(here, there, latency_s=latency_s, jitter_s=jitter_s)
+
+    def _slow_link(self) -> None:
+        here, there = self._pair()
+        self._link(here, there, bytes_per_s=self.chance.choice([2_000, 20_000]))
+
+    def _link(self, here: str, there: str, **condition: float) -> None:
+        self._tell("link", here=here, there=there, **condition)
+        self.world.network.set_link(here, there, **condition)
+        self.world.later(self._some_time_s(), self.world.network.clear_link, here, there)
+
+    def _reset(self) -> None:
+        here, there = self._pair()
+        self._tell("reset", here=here, there=there)
+        self.world.network.break_streams(here, there)
+
+    def _isolate(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        self._cut([(victim.name, other) for other in self._hosts() if other != victim.name])
+        return True
+
+    def _partition(self) -> None:
+        hosts = self._hosts()
+        side = set(self.chance.sample(hosts, self.chance.randint(1, len(hosts) - 1)))
+        self._cut([(here, there) for here in hosts for there in hosts if here in side and there not in side])
+
+    def _one_way(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        others = [name for name in self.world.machines if name != victim.name]
+        chosen = self.chance.sample(others, self.chance.randint(1, len(others)))
+        pairs = [(victim.name, other) if self.chance.random() < 0.5 else (other, victim.name) for other in chosen]
+        self._cut(pairs, one_way=True)
+        return True
+
+    def _client_cut(self) -> None:
+        """Cut a client off from some nodes. Or cut only the answers, so that it cannot know the outcomes."""
+        client = self.chance.choice(self.world.workers).host
+        names = list(self.world.machines)
+        if self.chance.random() < 0.4:
+            self._cut([(name, client) for name in names], one_way=True, for_s=3.0 + 4.0 * self.chance.random())
+            return
+        chosen = self.chance.sample(names, self.chance.randint(1, len(names)))
+        self._cut([(client, name) for name in chosen], one_way=self.chance.random() < 0.3)
+
+    def _hosts(self) -> list[str]:
+        return [*self.world.machines, *(worker.host for worker in self.world.workers)]
+
+    def _cut(self, pairs: list[tuple[str, str]], one_way: bool = False, for_s: float | None = None) -> None:
+        network = self.world.network
+        nodes = [f"{here}{'>' if one_way else '-'}{there}" for here, there in pairs if here[0] == there[0] == "n"]
+        self._tell("cut", links=" ".join(nodes) or pairs[0][0])
+        for here, there in pairs:
+            network.cut(here, there, one_way=one_way)
+
+        def heal() -> None:
+            self._tell("healed", links=" ".join(nodes) or pairs[0][0])
+            for here, there in pairs:
+                network.uncut(here, there, one_way=one_way)
+
+        self.world.later(self._some_time_s() if for_s is None else for_s, heal)
+
+    # --- old messages arrive again ------------------------------------------------------------------------------------
+
+    def _duplicate(self) -> None:
+        here, there = self._pair()
+        self._tell("reset, and old messages again", here=here, there=there)
+        self.world.network.break_streams(here, there)
+        for sender, receiver in ((here, there), (there, here)):
+            for body in self._kept.get((sender, receiver), []):
+                if self.chance.random() < 0.5:
+                    self.world.later(2.0 * self.chance.random() ** 3, self._again, sender, receiver, body)
+
+    def _again(self, sender: str, receiver: str, body: bytes) -> None:
+        machine = self.world.machines.get(receiver)
+        if machine is not None and machine.process is not None and machine.node is not None:
+            machine.process.run(machine.node.raft.received, sender, body)
+
+    def booted(self, machine: Machine) -> None:
+        """Keep the last messages that arrive at this node, if this run may deliver them again."""
+        node = machine.node
+        if node is not None:
+            self.booted_rare(machine)
+            self._intruders.booted(machine)
+        if "duplicate" not in self.kinds or node is None:
+            return
+        raft, receiver = node.raft, machine.name
+        received = raft.received
+
+        def keep(sender: str, body: bytes) -> None:
+            kept = self._kept.setdefault((sender, receiver), [])
+            kept.append(body)
+            if len(kept) > KEPT_MESSAGES:
+                # Some messages are older than the others. They must do no harm either.
+                del kept[self.chance.randrange(KEPT_MESSAGES)]
+            received(sender, body)
+
+        raft.received = keep
+
+    # --- processes ----------------------------------------------------------------------------------------------------
+
+    def _kill(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        victim.kill()
+        self._boot_later(victim, self._some_time_s())
+        return True
+
+    def _power_loss(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        victim.lose_power()
+        self._boot_later(victim, self._some_time_s())
+        return True
+
+    def _power_loss_of_all(self) -> None:
+        ahead = self.chance.random() < 0.4
+        self._tell("power loss of all", clocks_ahead=ahead)
+        for machine in self._up():
+            machine.lose_power()
+            if ahead:  # clock batteries are old
+                machine.clock.jump_ms += int(1000 * 10 ** (4 * self.chance.random()))
+            self._boot_later(machine, self.chance.random())
+
+    def _stop_in_a_file_operation(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        self._stop_soon(victim, self.chance.choice([1, 3, 10, 40]), "stop in a file operation")
+        return False
+
+    def _stop_soon(self, victim: Machine, operations_max: int, kind: str) -> None:
+        operations = self.chance.randrange(operations_max)
+        self._stops[victim.name] = kind
+        victim.stops_by_power_loss = self.chance.random() < 0.6
+        self._tell("will stop in a file operation", name=victim.name, operations=operations)
+        victim.files.stop_after = victim.files.operation_count + operations
+
+    def stopped_inside(self, machine: Machine) -> None:
+        """A process died in a file operation, as planned. Start it again later."""
+        kind = self._stops.pop(machine.name, "")
+        if kind:
+            self._struck(kind)
+        if not self.world.is_over:
+            self._boot_later(machine, self._some_time_s())
+
+    def _ambush(self) -> bool:
+        """Wait for a certain event, and strike at that moment or just after it."""
+        moment = self.chance.choice(MOMENTS)
+        how = self.chance.choice(["lose power", "kill", "stop", "isolate", "pause"])
+        delay_s = self.chance.choice([0.0, 0.001, 0.005, 0.03, 0.1]) * self.chance.random()
+
+        def strike(machine: Machine) -> None:
+            self.world.later(delay_s, self._strike, machine, how)
+
+        self._tell("lies in ambush", moment=moment, how=how)
+        self.world.ambush(moment, strike)
+        return False
+
+    def _strike(self, machine: Machine, how: str) -> None:
+        if not machine.is_up or self.world.is_over:
+            return
+        self._tell("strikes", name=machine.name, how=how)
+        self._struck("ambush")
+        if how == "stop":
+            self._stop_soon(machine, 8, "")
+        elif how == "isolate":
+            self._cut([(machine.name, other) for other in self._hosts() if other != machine.name])
+        elif how == "pause":
+            machine.block(self._some_time_s())
+        else:
+            machine.lose_power() if how == "lose power" else machine.kill()
+            self._boot_later(machine, self._some_time_s())
+
+    def _restart(self) -> bool:
+        victim = self._victim()
+        if victim is None or victim.process is None:
+            return False
+        self._tell("restart", name=victim.name)
+        self.world.spawn(self._stop_and_boot(victim))
+        return True
+
+    async def _stop_and_boot(self, victim: Machine) -> None:
+        await victim.stop()
+        await asyncio.sleep(self._some_time_s())
+        self._boot(victim)
+
+    def _pause(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        seconds = self._some_time_s()
+        self._tell("pause", name=victim.name, seconds=f"{seconds:.3f}")
+        victim.block(seconds)
+        return True
+
+    def _client_crash(self) -> None:
+        self.chance.choice(self.world.workers).crash()
+
+    # --- disks --------------------------------------------------------------------------------------------------------
+
+    def _slow_disk(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        mean_s = self.chance.choice([0.002, 0.02, 0.2])
+        self._tell("slow disk", name=victim.name, mean_s=mean_s)
+        chance = self.chance
+
+        def takes_s() -> float:
+            self.met(victim, "slow disk")
+            return min(3.0 * mean_s, chance.expovariate(1.0 / mean_s))
+
+        def fast() -> None:
+            victim.files.sync_takes = None
+            self._due.discard((victim, "slow disk"))
+
+        self._due.add((victim, "slow disk"))
+        victim.files.sync_takes = takes_s
+        self.world.later(self._some_time_s(), fast)
+        return False
+
+    def _slow_apply(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        victim.apply_takes_s = self.chance.choice([0.005, 0.03, 0.1])
+        self._tell("slow apply", name=victim.name, seconds=victim.apply_takes_s)
+
+        def fast() -> None:
+            victim.apply_takes_s = 0.0
+            self._due.discard((victim, "slow apply"))
+
+        self._due.add((victim, "slow apply"))
+        self.world.later(self._some_time_s(), fast)
+        return False
+
+    def _failing_sync(self) -> bool:
+        victim = self._victim()
+        if victim is None:
+            return False
+        self._tell("the next sync fails", name=victim.name)
+        self._due.add((victim, "failing sync"))
+        victim.files.fail_sync()
+        return False
+
+    def _full_disk(self) -> bool:
+        """Fill the disk until a write of the log, a flush or a snapshot finds no space. Soon after, there is space
+        again, and the node comes back by itself, or an operator restarts it first."""
+        victim = self._victim()
+        if victim is None or victim.files.capacity_bytes is not None:
+            return False
+        free_bytes = self.chance.choice([0, 200, 5_000, 40_000])
+        self._tell("disk fills", name=victim.name, free_bytes=free_bytes)
+        self._due.add((victim, "full disk"))
+        self._fill(victim, free_bytes, self.world.time.now_s + FULL_MAX_S)
+        return False
+
+    def _fill(self, victim: Machine, free_bytes: int, until_s: float) -> None:
+        if (victim, "full disk") not in self._due:
+            return
+        if self.world.time.now_s > until_s or victim.is_broken:
+            self._due.discard((victim, "full disk"))
+            self._free_space(victim)
+            return
+        files = victim.files  # a wiped machine has new files
+        capacity_bytes = files.used_bytes + free_bytes
+        if files.capacity_bytes is None or files.capacity_bytes > capacity_bytes:
+            files.capacity_bytes = capacity_bytes
+        self.world.later(FILL_EVERY_S, self._fill, victim, free_bytes, until_s)
+
+    def _free_space(self, machine: Machine) -> None:
+        machine.files.capacity_bytes = None
+        if self.chance.random() < 0.3:
+            self._restart_failed(machine)
+
+    def _restart_failed(self, machine: Machine) -> None:
+        """An operator notices after a while that a node's disk failed, and restarts the node."""
+
+        def look() -> None:
+            node = machine.node
+            if node is not None and node.raft.failure is not None:
+                machine.switch_off()
+            self._boot(machine)
+
+        self.world.later(self._some_time_s(), look)
+
+    def _flipped_byte(self) -> bool:
+        """Flip a bit in a synced file while the node is down. The node must refuse to start, or not need the file."""
+        victim = self._victim()
+        if victim is None or not self._may_break(victim):
+            return False
+        victim.kill()
+        where = self._flip(victim)
+        self._tell("a bit flips", name=victim.name, where=where or "nowhere")
+        if where:
+            victim.is_rotten = True
+            victim.expected_failures |= {"wal_damaged", "state_damaged", "data_format_newer"}
+        self._boot_later(victim, self._some_time_s())
+        return bool(where)
+
+    # --- clocks, history ----------------------------------------------------------------------------------------------
+
+    def _flip(self, victim: Machine) -> str:
+        """Flip a bit, but not in the last batch of a log. Damage there looks like a batch torn by a power loss, so the
+        node cuts it off (docs/simulation.md)."""
+        for _ in range(FLIP_DRAWS):
+            place = victim.files.flip_somewhere(self.chance, self.chance.choice(["/data/wal", "/data"]))
+            if place is None:
+                break
+            path, offset, bit = place
+            is_aimed_at = not self.world.aim.flips_headers or _is_in_a_header(victim.files.read(path), offset)
+            if is_aimed_at and not self.world.checks.is_in_doubt(victim, path, offset):
+                return f"{path}:{offset}.{bit}"
+            victim.files.flip(path, offset, bit)
+        return ""
+
+    def _clock_jump(self) -> None:
+        machine = self.chance.choice(list(self.world.machines.values()))
+        machine.clock.jump_ms += self.chance.choice([-1, 1]) * int(1000 * 10 ** (4 * self.chance.random()))
+        self._tell("clock jumps", name=machine.name, ahead_ms=machine.clock.jump_ms)
+
+    def _compaction(self) -> bool:
+        """Compact the history up to the newest revision that any client has seen."""
+        operator = self.world.operator
+        if operator.client.revision == 0:
+            return False
+        revision = max(1, operator.client.revision - self.chance.randrange(20))
+        self._tell("compaction", revision=revision)
+        self.world.spawn(self._compact(revision))
+        return False
+
+    async def _compact(self, revision: int) -> None:
+        try:
+            await self.world.operator.client.compact(revision)
+        except KvError as error:  # already compacted, or no node answers
+            self.world.story.tell("operator", "refused", code=error.code)
+        else:
+            self._struck("compaction")
+
+    def stalled(self) -> None:
+        """A process stood still between two readings of its clock, for the first time in this fault."""
+        self._struck("stall")
+
+    # --- the cluster --------------------------------------------------------------------------------------------------
+
+    def _intruder(self) -> bool:
+        victim = self._victim()
+        if victim is None or victim.process is None:
+            return False
+        self._tell("intruders", name=victim.name)
+        victim.process.run(self._intruders.attack, victim)
+        return True
+
+    def _hand_over(self) -> bool:
+        up = self._up()
+        if self.world.operator.is_busy or not up:
+            return False
+        self.world.operator.begin("hand over", self.chance.choice(["", self.chance.choice(up).name]))
+        return True
+
+    def _join_and_leave(self) -> bool:
+        """Add a member, or remove one. There is at most one more than at the beginning."""
+        world = self.world
+        if world.operator.is_busy:
+            return False
+        present = [machine for machine in world.machines.values() if not machine.is_removed]
+        if len(present) > world.options.nodes:
+            world.operator.begin("leave", self.chance.choice(present).name)
+        else:
+            world.operator.begin("join", world.add_machine().name)
+        for machine in list(world.machines.values()):
+            if machine.is_removed and machine not in present:
+                world.retire(machine.name)
+        return True
+
+    def _replace(self) -> bool:
+        """Lose a disk with all its data. The node may start again, empty, under its old name, before
+        the operator replaces it."""
+        victim = self._victim()
+        if victim is None or not self._may_break(victim):
+            return False
+        self._tell("the disk is lost", name=victim.name)
+        victim.kill()
+        victim.wipe()
+        if self.chance.random() < 0.5:
+            victim.expected_failures.add("node_identity_changed")
+            victim.boot()
+        self.world.later(self._some_time_s(), self._replaced, victim)
+        return True
+
+    def _replaced(self, victim: Machine) -> None:
+        """Let the operator replace this machine, as soon as the operator has time."""
+        world = self.world
+        if world.is_over or world.machines.get(victim.name) is not victim:
+            return
+        if world.operator.is_busy:
+            world.later(1.0, self._replaced, victim)
+        else:
+            world.operator.begin("replace", victim.name)
+
+    # --- moments that chance alone seldom hits ------------------------------------------------------------------------
+    # Each of these faults exists because some rule of docs/raft.md matters only at that moment: in a start, in an
+    # install, between two readings of a clock. A run of a minute would hardly ever get there by itself.
+
+    def booted_rare(self, machine: Machine) -> None:
+        """A process has started. Listen to it if a fault of this run needs that."""
+        if machine.name in self._doomed:
+            self._doomed.discard(machine.name)
+            self.world.later(REPRIEVE_S * self.chance.random(), self._lose_power, machine)
+        if "echo" in self.kinds or "deposed and back" in self.kinds:
+            self._listen_for_messages(machine)
+        if {"late request", "deposed and back", "lonely leader"} & set(self.kinds):
+            self._listen_for_requests(machine)
+        if "flip in a snapshot" in self.kinds:
+            self._listen_for_snapshots(machine)
+
+    # --- old messages and requests arrive again -----------------------------------------------------------------------
+
+    def _echo(self) -> None:
+        """For a while, let messages between nodes take different times and arrive twice. Also cut the leader off, so
+        that the others elect a new one."""
+        world, until_s = self.world, self.world.time.now_s + ECHOES_S
+        self._echoes_until_s = until_s
+        self._tell("messages arrive twice", until_s=f"{until_s:.2f}")
+        names = list(world.machines)
+        for here in names:
+            for there in names:
+                if here != there:
+                    world.network.set_link(here, there, jitter_s=ECHO_JITTER_S)
+                    world.later(ECHOES_S, world.network.clear_link, here, there)
+        leader = world.leader()
+        if leader is not None:
+            self._maroon(leader, ECHOES_S, 0)
+
+    def _listen_for_messages(self, machine: Machine) -> None:
+        assert machine.node is not None
+        raft: Any = machine.node.raft
+        received, world, name = raft.received, self.world, machine.name
+        heard = self._heard[name] = deque(maxlen=KEPT_HEARD)
+
+        def hearing(sender: str, body: bytes) -> None:
+            received(sender, body)
+            heard.append((sender, body))
+            if world.time.now_s < self._echoes_until_s and self.chance.random() < 0.5:
+                world.later(0.003 * self.chance.random(), self._again, sender, name, body)
+
+        raft.received = hearing
+
+    def _late_request(self) -> bool:
+        """Send an old mutation to the leader again, one that was in the log or may have been. Nobody waits
+        for its answer. A request that was refused for good is never sent again, because its client knows
+        that it has no effect."""
+        leader = self.world.leader()
+        if leader is None or leader.process is None or leader.node is None or not self._requests:
+            return False
+        frame, sender = self.chance.choice(self._requests)
+        self._tell("an old request comes again", name=leader.name, session=frame.session, seq=frame.seq)
+        leader.process.run(leader.node.handle, frame, lambda _answer: None, sender)
+        return True
+
+    def _listen_for_requests(self, machine: Machine) -> None:
+        assert machine.node is not None
+        listener: Any = machine.node.listener
+        if listener is None:
+            return
+        handle, kept = listener.handle, self._requests
+
+        def handling(frame: codec.ClientFrame, reply: Callable[[codec.ServerFrame], None], *rest: Any) -> None:
+            def answered(answer: codec.ServerFrame) -> None:
+                reply(answer)
+                if isinstance(answer, codec.Answer) or getattr(answer, "code", "") == "outcome_unknown":
+                    kept.append((write, SimpleNamespace(actor=actor)))
+                    if len(kept) > KEPT_REQUESTS:
+                        del kept[self.chance.randrange(KEPT_REQUESTS)]
+
+            if type(frame) is codec.Write and frame.session:
+                write, actor = frame, rest[0].actor
+                handle(frame, answered, *rest)
+            else:
+                handle(frame, reply, *rest)
+
+        listener.handle = handling
+
+    # --- a deposed leader ---------------------------------------------------------------------------------------------
+
+    def _lonely_leader(self) -> bool:
+        """Cut the leader off from all other nodes, or all but one, but not from clients. Nobody else may ever see the
+        entries that it takes now."""
+        leader = self.world.leader()
+        if leader is None:
+            return False
+        self._maroon(leader, self._some_time_s(), self.chance.choice([0, 1, 1]))
+        return True
+
+    def _maroon(self, leader: Machine, for_s: float, with_it: int) -> list[str]:
+        """Cut the leader off together with `with_it` other nodes. Return their names."""
+        world = self.world
+        others = [name for name in world.machines if name != leader.name]
+        company = self.chance.sample(others, with_it if len(others) > 2 else 0)
+        here = [leader.name, *company]
+        pairs = [(one, other) for one in here for other in others if other not in company]
+        self._tell("the leader is cut off from nodes", name=leader.name, company=company)
+        for one, other in pairs:
+            world.network.cut(one, other)
+
+        marooned = [world.machines[name] for name in here]
+        slow = self.chance.random() < 0.5
+        restart = not slow and self.chance.random() < 0.7
+        if self.chance.random() < 0.5 and leader.process is not None and leader.node is not None:
+            # A change of the configuration that exists only in this leader's log.
+            self._ghosts += 1
+            ghost = Member(f"ghost{self._ghosts}", "127.0.1.9:7410", "127.0.1.9:7420", f"{self._ghosts}", voter=False)
+            leader.process.run(leader.node.raft.add_learner, ghost, lambda _error: None)
+        if self.chance.random() < 0.5:
+            self._propose_many(leader, 1)
+        for machine in marooned if slow else []:
+            machine.files.sync_takes = lambda: SLOW_SYNC_S * self.chance.random()
+
+        def heal() -> None:
+            self._tell("the leader is back", name=leader.name)
+            for one, other in pairs:
+                world.network.uncut(one, other)
+                world.network.break_streams(one, other)  # otherwise the nodes notice only after seconds, and dial again
+            for machine in marooned if restart else []:
+                # After a restart, the node does not know any more which entries are committed.
+                if machine.is_up and not world.is_over:
+                    machine.kill()
+                    world.later(0.05, self._boot, machine)
+
+        def fast() -> None:
+            for machine in marooned:
+                machine.files.sync_takes = None
+
+        if self.chance.random() < 0.5:
+            # Meanwhile the others change their leader. So the log of the last one differs from further back.
+            world.later((0.3 + 0.6 * self.chance.random()) * for_s, self._hand_over_among_others, leader)
+        world.later(for_s, heal)
+        if slow:
+            world.later(for_s + SLOW_AFTER_S, fast)
+        return company
+
+    def _hand_over_among_others(self, marooned: Machine) -> None:
+        leader = self.world.leader()
+        if leader is not None and leader is not marooned and leader.process is not None and leader.node is not None:
+            leader.process.run(leader.node.raft.transfer, "", lambda _error: None)
+
+    def _propose_many(self, leader: Machine, times: int) -> None:
+        """Propose copies of earlier requests as single entries: more than the batcher would have in flight."""
+        process, node = leader.process, leader.node
+        if process is None or node is None:
+            return
+        raft: Any = node.raft
+        for frame, sender in self._requests * times:
+            item = codec.RawActorItem(frame.session, frame.seq, frame.acked_below, frame.request, sender.actor)
+            entry = codec.encode_batch(0, [item], versions.VERSION)  # does not change log time
+            self.world.later(0.3 * self.chance.random(), process.run, raft.propose, entry, lambda _result, _error: None)
+
+    def _deposed_and_back(self) -> bool:
+        """A leader is cut off together with one other node, takes many requests, and is deposed. It comes
+        back and is made the leader again at once. Then old answers from its first time arrive again, while
+        the other node sleeps."""
+        world, leader = self.world, self.world.leader()
+        if leader is None or leader.process is None or leader.node is None or len(world.machines) < 4:
+            return False
+        company = self._maroon(leader, MAROONED_S, 1)
+        self._propose_many(leader, 4)
+        name, old = leader.name, []
+
+        def collect() -> None:
+            old.extend((sender, body) for sender, body in self._heard.get(name, ()))
+
+        def call_back(tries: int) -> None:
+            successor = world.leader()
+            if successor is leader or tries == 0 or world.is_over:
+                return
+            raft: Any = successor.node.raft if successor is not None and successor.node is not None else None
+            if successor is not None and successor.process is not None and raft is not None and name in raft.alive():
+                successor.process.run(raft.transfer, name, lambda _error: None)
+            world.later(CALL_BACK_S, call_back, tries - 1)
+
+        def again(machine: Machine) -> None:
+            if machine is leader:
+                for sleeper in company:
+                    if sleeper in world.machines:
+                        world.machines[sleeper].block(SLEEPS_S)
+                for sender, body in old:
+                    world.later(SLEEPS_S * self.chance.random(), self._again, sender, name, body)
+
+        world.later(MAROONED_S * 0.9, collect)
+        world.later(MAROONED_S + CALL_BACK_S, call_back, CALL_BACKS_MAX)
+        world.later(MAROONED_S, world.ambush, "leads", again)
+        self._tell("deposed, and called back", name=name)
+        return True
+
+    def _mute_successor(self) -> bool:
+        """Hand leadership to a node whose own messages are lost. It raises its term alone."""
+        world, leader = self.world, self.world.leader()
+        others = [machine for machine in world.machines.values() if machine.is_up and machine is not leader]
+        if leader is None or leader.process is None or leader.node is None or not others:
+            return False
+        name = self.chance.choice(others).name
+        names = [other for other in world.machines if other != name]
+        self._tell("leadership goes to one that is not heard", name=leader.name, to=name)
+        for other in names:
+            world.network.cut(name, other, one_way=True)
+        raft: Any = leader.node.raft
+        leader.process.run(raft.transfer, name, lambda _error: None)
+
+        def heal() -> None:
+            for other in names:
+                world.network.uncut(name, other, one_way=True)
+                world.network.break_streams(name, other)  # its messages are lost, not late
+
+        world.later(0.5 + self.chance.random(), heal)
+        return True
+
+    # --- messages that no real node sends -----------------------------------------------------------------------------
+
+    def _junk_message(self) -> bool:
+        """Send a node, often the leader, messages that no peer sends: unreadable ones, and appends that no leader
+        makes. They must change nothing. Forged acknowledgements, votes and terms are left out: a node believes a peer
+        that reports something possible under its own name."""
+        world = self.world
+        sender = self._victim()
+        others = [machine for machine in world.machines.values() if machine.is_up and machine is not sender]
+        if sender is None or not others:
+            return False
+        receiver = self.chance.choice(others)
+        self._tell("junk", sender=sender.name, to=receiver.name, messages=JUNK_MESSAGES)
+        for _ in range(JUNK_MESSAGES):
+            world.later(JUNK_S * self.chance.random(), self._send_junk, sender, receiver)
+        return True
+
+    def _send_junk(self, sender: Machine, receiver: Machine) -> None:
+        if sender.process is None or sender.node is None or receiver.node is None or self.world.is_over:
+            return
+        theirs, ours = cast("Any", sender.node.raft), cast("Any", receiver.node.raft)
+        if self.chance.random() < 0.5:
+            body = self.chance.choice(UNREADABLE)
+        else:
+            wal = ours._wal
+            body = messages.encode(self._forged(max(theirs._engine.term, 1), wal.last_index, wal.last_term))
+        # Do not use the node's own `transport.send`: the checks would judge the junk as the node's promise.
+        transport = theirs._transport
+        sender.process.run(type(transport).send, transport, receiver.name, body)
+
+    def _forged(self, term: int, last_index: int, last_term: int) -> messages.AppendEntries:
+        """Return an append in the sender's term, with an entry that no leader makes after the receiver's last one."""
+        chance = self.chance
+        good = (term, bytes([EntryKind.NOOP]))
+        entries = chance.choice(
+            [
+                [(term, b"")],
+                *([(term, bytes([kind]) + b"junk")] for kind in (0, 2, 3, 255)),
+                [good, (term, b"\x00command")],
+                [(term, bytes([EntryKind.MEMBERS]) + b"\xc1")],
+                [(term + 1, good[1])],  # of a later term than that of the leader
+                [good, (max(term - 1, 0), good[1])],  # of an earlier term than the entry before it
+            ]
+        )
+        return messages.AppendEntries(term, last_index + chance.randrange(3), last_index, last_term, tuple(entries))
+
+    # --- watches ------------------------------------------------------------------------------------------------------
+
+    def _cut_in_a_revision(self) -> bool:
+        """Cut the stream of the next clients that have received only a part of a watched revision."""
+        self._cuts_due += CUTS
+        return False
+
+    def opened(self, host: str, protocol: ClientProtocol) -> None:
+        """A client has connected. Listen to it if a fault of this run needs that."""
+        if "cut in a revision" not in self.kinds:
+            return
+        receivers: Any = protocol._receivers
+        protocol._receivers = cast("Any", _CutReceivers(receivers, lambda: self._may_cut(host, protocol)))
+
+    def _may_cut(self, host: str, protocol: ClientProtocol) -> bool:
+        if not self._cuts_due or self.world.is_over:
+            return False
+        self._cuts_due -= 1
+        self._tell("cut in a revision", client=host)
+        self._struck("cut in a revision")
+        protocol.close("cut in a revision")
+        return True
+
+    # --- many reads ---------------------------------------------------------------------------------------------------
+
+    def _burst_of_reads(self) -> None:
+        """Send many linearizable reads to every node for a moment. A read that begins after another has ended must not
+        see an older revision."""
+        self._tell("many reads")
+        for _ in range(BURST_READS):
+            self.world.later(BURST_S * self.chance.random(), self._read_somewhere)
+
+    def _read_somewhere(self) -> None:
+        world = self.world
+        up = [
+            machine for machine in world.machines.values() if machine.process is not None and machine.node is not None
+        ]
+        if not up:
+            return
+        machine, least = self.chance.choice(up), self._revision_read
+        assert machine.process is not None
+        assert machine.node is not None
+
+        def answered(answer: codec.ServerFrame) -> None:
+            result = codec.decode_result(answer.result) if isinstance(answer, codec.Answer) else None
+            if isinstance(result, RangeResult):
+                if result.revision < least:
+                    message = (
+                        f"a read at {machine.name} gave revision {result.revision}, but "
+                        "began after another read had given"
+                    )
+                    world.violation("linearizable reads", f"{message} {least}")
+                self._revision_read = max(self._revision_read, result.revision)
+
+        frame = codec.Read(0, codec.ReadLevel.LINEARIZABLE, 0, Raw(codec.encode_request(Range(b"probe"))))
+        machine.process.run(machine.node.handle, frame, answered)
+
+    # --- in the middle of an operation --------------------------------------------------------------------------------
+
+    def _stall(self) -> bool:
+        """For a while, let the process stand still now and then between two readings of its clock, within a turn."""
+        victim = self._victim()
+        if victim is None:
+            return False
+        victim.clock.stalls(STALL_READINGS, STALL_SHARE, STALL_S)
+        self._tell("stalls now and then", name=victim.name, readings=STALL_READINGS)
+        return True
+
+    def _stop_in_its_start(self) -> bool:
+        """Kill a node, and kill it again while it starts."""
+        victim = self._victim()
+        if victim is None:
+            return False
+        self._stops_due[victim.name] = self.chance.randrange(START_OPERATIONS)
+        if self.chance.random() < 0.5:
+            victim.lose_power()
+        else:
+            victim.kill()
+        self.world.later(self._some_time_s(), self._boot, victim)
+        return False
+
+    def booting(self, machine: Machine) -> None:
+        """A process is about to start. Stop it in the middle if that is due."""
+        operations = self._stops_due.pop(machine.name, None)
+        if operations is None and "stop in its start" in self.kinds and not machine.files.exists("/data/META"):
+            operations = self.chance.randrange(START_OPERATIONS)  # the first start of a new machine
+        if operations is None or self.world.is_over or self._task is None:
+            return
+        machine.stops_by_power_loss = self.chance.random() < 0.6
+        self._stops[machine.name] = "stop in its start"
+        self._tell("will stop in a file operation of its start", name=machine.name, operations=operations)
+        machine.files.stop_after = machine.files.operation_count + operations
+
+    def _stop_in_an_install(self) -> bool:
+        """Stop the next node that installs a snapshot, in the middle of that."""
+        self._tell("lies in ambush", moment="installing a snapshot", how="stop inside")
+        kind = "stop in an install"
+        self.world.ambush("installing a snapshot", lambda machine: self._stop_soon(machine, INSTALL_OPERATIONS, kind))
+        return False
+
+    def _stop_behind_a_rename(self) -> bool:
+        """A process dies between a rename and the sync of its directory. It starts again at once, and finds the new
+        name. Soon after, the machine loses power, and may lose the name."""
+
+        def lie_in_wait(machine: Machine) -> None:
+            def renamed(path: str) -> None:
+                machine.files.on_renamed = None
+                if self.world.is_over:
+                    return
+                self._tell("stops behind a rename", name=machine.name, path=path)
+                self._struck("stop behind a rename")
+                machine.stops_by_power_loss = False
+                machine.files.stop_after = machine.files.operation_count
+                self._doomed.add(machine.name)
+
+            machine.files.on_renamed = renamed
+
+        if self.chance.random() < 0.3:
+            victim = self._victim()
+            if victim is None:
+                return False
+            lie_in_wait(victim)
+        else:
+            self.world.ambush("installing a snapshot", lie_in_wait)
+        return False
+
+    def _loss_behind_a_removal(self) -> bool:
+        """Cut the power of a machine that has just removed a segment of its log."""
+        victim = self._victim()
+        if victim is None:
+            return False
+
+        def removed(path: str) -> None:
+            if path.endswith(".wal") and not self.world.is_over:
+                victim.files.on_removed = None
+                self._struck("loss behind a removal")
+                self.world.later(MOMENT_S * self.chance.random(), self._lose_power, victim)
+
+        victim.files.on_removed = removed
+        return False
+
+    def _lose_power(self, machine: Machine) -> None:
+        if machine.is_up and not self.world.is_over:
+            machine.lose_power()
+            self.world.later(self._some_time_s(), self._boot, machine)
+
+    def _flip_in_a_snapshot(self) -> bool:
+        """Flip a bit in the next snapshot that a node receives, before the node reads it back."""
+        self._flips_due += 1
+        return False
+
+    def _listen_for_snapshots(self, machine: Machine) -> None:
+        assert machine.node is not None
+        receiver: Any = machine.node.raft._snapshots._receiver  # type: ignore[attr-defined]
+        verify = receiver._verify
+
+        def verifying(partial: Any) -> list[int]:
+            if self._flips_due:
+                self._flips_due -= 1
+                self._flip_received(machine, partial)
+                self._struck("flip in a snapshot")
+            bad: list[int] = verify(partial)
+            return bad
+
+        receiver._verify = verifying
+
+    def _flip_received(self, machine: Machine, partial: Any) -> None:
+        sizes = [info.size_bytes for info in partial.offer.files]
+        number = self.chance.choices(range(len(sizes)), sizes)[0]
+        path, offset = f"{partial.path}/{partial.offer.files[number].name}", self.chance.randrange(sizes[number])
+        self._tell("a bit of a received snapshot flips", name=machine.name, path=path, offset=offset)
+        file = machine.files.open(path)
+        (byte,) = file.read_at(offset, 1)
+        file.write_at(offset, [bytes([byte ^ 1 << self.chance.randrange(8)])])
+        file.close()
+
+    # --- mistakes of operators ----------------------------------------------------------------------------------------
+
+    def _hasty_removal(self) -> bool:
+        """A disk is lost. Before it is replaced, somebody removes a living member by mistake."""
+        world = self.world
+        victim = self._victim()
+        if victim is None or not self._may_break(victim):
+            return False
+        self._tell("the disk is lost", name=victim.name)
+        victim.kill()
+        victim.wipe()
+        victim.expected_failures.add("node_identity_changed")
+        if self.chance.random() < 0.5:
+            victim.boot()
+        # The leader notices the loss within an election timeout. An earlier removal would be the
+        # operator's own mistake.
+        world.later(1.5, self._remove_a_living_member)
+        world.later(3.5 + self._some_time_s(), self._replaced, victim)
+        return True
+
+    def _remove_a_living_member(self) -> None:
+        """This fault counts when the operator has removed a member."""
+        world, operator, machines = self.world, self.world.operator, list(self.world.machines.values())
+        living = [machine for machine in machines if machine.is_up and not machine.is_removed]
+        if not living or operator.is_busy or world.is_over:
+            return
+        removed = [machine for machine in machines if machine.is_removed]
+        operator.begin("leave", self.chance.choice(living).name)
+
+        def look() -> None:
+            if operator.is_busy:
+                world.later(0.1, look)
+            elif any(machine.is_removed and machine not in removed for machine in machines):
+                self._struck("hasty removal")
+
+        look()
+
+    def _rivals(self) -> bool:
+        """Two people change the configuration at the same time. Each adds a learner without a
+        machine, and removes it."""
+        if self.world.operator.client.revision == 0:
+            return False
+        self._ghosts += 2
+        names = [f"ghost{self._ghosts - 1}", f"ghost{self._ghosts}"]
+        self._tell("two change the configuration at once", names=names)
+        self.world.spawn(self._haunt(names))
+        return True
+
+    async def _haunt(self, names: list[str]) -> None:
+        client, world = self.world.operator.client, self.world
+        await asyncio.gather(
+            *(
+                client.member_add(name, f"127.0.1.{number}:7410", f"127.0.1.{number}:7420", name, world.cluster_id)
+                for number, name in enumerate(names, 1)
+            ),
+            return_exceptions=True,
+        )
+        for name in names:
+            try:
+                await client.member_remove(name)
+            except KvError as error:
+                world.story.tell("operator", "ghost not removed", name=name, code=error.code)
+
+    def _needless_snapshot(self) -> bool:
+        """Let a leader send a snapshot to a follower that does not need one."""
+        leader = self.world.leader()
+        if leader is None or leader.process is None or leader.node is None:
+            return False
+        raft: Any = leader.node.raft
+        others = [member.name for member in raft.members if member.name != leader.name]
+        if not others:
+            return False
+        peer = self.chance.choice(others)
+        self._tell("takes a peer for one that needs a snapshot", name=leader.name, peer=peer)
+
+        def want() -> None:
+            if raft.is_leader:
+                raft._replicas.needs_snapshot(peer)
+                raft._wake()
+
+        leader.process.run(want)
+        return True
+
+    # --- the identity of a cluster: a birth that is disturbed, and disks that come back empty -------------------------
+    # A machine with an empty disk starts its node with its usual line. Nobody can bring back data that a majority has
+    # lost, and the run could not go on without it. So each real disk returns after a while, like a volume that was not
+    # mounted. The disks return one by one. Therefore nodes with the real data meet nodes that are empty, or have begun
+    # a new cluster.
+
+    def disturb_birth(self) -> None:
+        """Let a founder die during the birth of the cluster, in half of the runs."""
+        machine = self.chance.choice(list(self.world.machines.values()))
+        if self.chance.random() < 0.25:
+            self.world.later(BIRTH_S * self.chance.random() ** 2, self._kill_founder, machine)
+        elif self.chance.random() < 0.33 and not machine.is_up:
+            machine.stops_by_power_loss = self.chance.random() < 0.6
+            machine.files.stop_after = machine.files.operation_count + self.chance.randrange(3)  # while it writes META
+
+    def _kill_founder(self, machine: Machine) -> None:
+        machine.lose_power()
+        self._boot_later(machine, 0.3 * self.chance.random())
+
+    def _empty_disks(self) -> bool:
+        world = self.world
+        machines = [machine for machine in world.machines.values() if not machine.is_broken]
+        if world.operator.is_busy or not machines or any(machine.on_empty_disk for machine in machines):
+            return False
+        victims = self.chance.sample(machines, self.chance.randint(1, len(machines)))
+        self._tell("disks come back empty", names=" ".join(machine.name for machine in victims))
+        for machine in victims:
+            machine.kill()
+        for machine in victims:
+            if machine.is_founder:  # the usual line of a node that has joined does not start with an empty disk
+                machine.boot_with_empty_disk()
+            world.later(0.3 + self._some_time_s(), self.return_disk, machine)
+        founders = {member.name for machine in victims if machine.is_founder for member in machine.members}
+        self._look_at_empty(victims, founders <= {machine.name for machine in victims if machine.is_founder})
+        return True
+
+    def return_disk(self, machine: Machine) -> None:
+        if machine.on_empty_disk is not None:
+            self._tell("the real disk returns", name=machine.name)
+            machine.switch_off()
+        self._boot_later(machine, 0.0)
+
+    def _look_at_empty(self, victims: list[Machine], are_all_empty: bool) -> None:
+        world = self.world
+        nodes = {machine.name: machine.on_empty_disk for machine in victims if machine.on_empty_disk is not None}
+        for name, node in nodes.items():
+            if node.options.cluster_id == world.cluster_id:
+                world.violation(RULE, f"{name} has an empty disk, and the id of the cluster that has the data")
+            if node.options.cluster_id and not are_all_empty:
+                world.violation(RULE, f"{name} has begun a new cluster, although not all founders were empty")
+            for other in world.machines.values():
+                raft: Any = other.node and other.node.raft
+                if raft is not None and raft.transport.connected(name) and node.options.cluster_id:
+                    peer = raft.transport._links[name].connection.peer_identity
+                    if peer.cluster_id != world.cluster_id:
+                        world.violation(RULE, f"{other.name} talks with {name}, which belongs to another cluster")
+        if nodes:
+            world.later(_LOOK_S, self._look_at_empty, victims, are_all_empty)

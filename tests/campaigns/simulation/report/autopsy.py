@@ -1,0 +1,207 @@
+"""The text of a violation: as short as possible, with everything that leads to the cause.
+
+Its parts, in this order: the violation and how to replay it; the state of each node; the log entries around the first
+difference, or the last common ones; the faults under way; the last events of everybody, in order of time. The rest of
+the story is left out, because a replay prints all of it.
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import zlib
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from tests.campaigns.simulation.faults.aims import AIMS
+from tests.campaigns.simulation.report.outcome import Options, Violation
+from tests.campaigns.simulation.report.story import Event, Story, in_order
+
+if TYPE_CHECKING:
+    from tests.campaigns.simulation.cluster.machine import Machine
+    from tests.campaigns.simulation.cluster.world import World
+
+# This many events of a node, the nemesis or the operator are kept, and of each client. Older ones are left out.
+EVENTS_PER_NODE = 10
+EVENTS_PER_CLIENT = 3
+EVENTS_MAX = 70
+# This many entries around the first difference of two logs, or at their common end.
+ENTRIES_BEFORE, ENTRIES_AFTER = 2, 5
+
+
+class NodeState(Struct, frozen=True, kw_only=True):
+    """The state of one node. `log` has (index, term, checksum of the payload) of each entry in memory."""
+
+    name: str
+    role: str = "down"
+    term: int = 0
+    leader: str = ""
+    commit: int = 0
+    applied: int = 0
+    durable: int = 0
+    members: str = ""
+    failure: str = ""
+    log: tuple[tuple[int, int, int], ...] = ()
+
+    def line(self) -> str:
+        if self.role == "down":
+            return f"{self.name:<4} down  {self.failure}".rstrip()
+        span = f"{self.log[0][0]}..{self.log[-1][0]}" if self.log else "empty"
+        text = (
+            f"{self.name:<4} {self.role:<9} term {self.term:<4} log {span:<10} durable {self.durable:<5} "
+            f"commit {self.commit:<5} applied {self.applied:<5} leader {self.leader or '-':<3} members {self.members}"
+        )
+        return f"{text}  FAILED: {self.failure}" if self.failure else text
+
+
+def state_of(machine: Machine) -> NodeState:
+    """Return the present state of a machine. Its process may be down."""
+    node = machine.node
+    if node is None:
+        return NodeState(name=machine.name, failure=machine.is_broken)
+    raft = node.raft
+    status = raft.status()
+    wal = raft._wal  # type: ignore[attr-defined]  # the port knows no log; the real node has one
+    try:
+        entries = wal.loaded(wal.entries)
+    except OSError:  # its disk fails, so show the entries that are in memory
+        entries = [entry for entry in wal.entries if isinstance(entry[0], bytes)]
+    return NodeState(
+        name=machine.name,
+        role=status.role,
+        term=status.term,
+        leader=raft.leader,
+        commit=status.commit_index,
+        applied=status.applied_index,
+        durable=status.durable_index,
+        members=" ".join(member.name + ("" if member.voter else "?") for member in raft.members),
+        failure=status.storage_error,
+        log=tuple((index, term, zlib.crc32(payload)) for payload, index, term in entries),
+    )
+
+
+def autopsy(
+    options: Options,
+    rule: str,
+    message: str,
+    at_s: float,
+    story: Story,
+    states: Sequence[NodeState],
+    active_faults: Sequence[str],
+) -> str:
+    """Return the whole text. `active_faults`: the present faults, in words."""
+    return "\n".join(
+        (
+            f"VIOLATION of “{rule}” at {at_s:.4f} virtual seconds, seed {options.seed}, {options.nodes} nodes",
+            *_indented(message.splitlines() or [""]),
+            f"replay it: {replay_command(options)}",
+            "",
+            "the nodes  (members with ? have no vote)",
+            *_indented(state.line() for state in states),
+            "",
+            *_entries(states, message),
+            "",
+            f"faults under way: {'; '.join(active_faults) or 'none'}",
+            "",
+            f"the last of {story.count:,} events",
+            *_indented(event.line() for event in _last_events(story, [state.name for state in states])),
+        )
+    )
+
+
+def autopsy_of(world: World, found: Violation) -> str:
+    """Return the text about the present state of a world."""
+    states = [state_of(machine) for machine in world.machines.values()]
+    now_s = world.time.now_s
+    return autopsy(world.options, found.rule, found.message, now_s, world.story, states, active_faults(world))
+
+
+def active_faults(world: World) -> list[str]:
+    """Return descriptions of the present faults. They are found by looking at the network and the machines."""
+    told = []
+    hosts = [*world.machines, *(worker.host for worker in world.workers)]
+    for place, here in enumerate(hosts):
+        for there in hosts[place + 1 :]:
+            away, back = world.network.is_cut(here, there), world.network.is_cut(there, here)
+            if away or back:
+                told.append(f"{here}{'-' if away and back else '>' if away else '<'}{there} cut")
+    for machine in world.machines.values():
+        name, files = machine.name, machine.files
+        if machine.ready_at_s > world.time.now_s:
+            told.append(f"{name} stands still until {machine.ready_at_s:.4f}")
+        if files.sync_takes is not None:
+            told.append(f"{name} syncs slowly")
+        if files.capacity_bytes is not None:
+            told.append(f"{name} has {files.capacity_bytes - files.used_bytes} bytes of disk left")
+        if machine.apply_takes_s:
+            told.append(f"{name} applies slowly")
+        if machine.clock.jump_ms:
+            told.append(f"{name} has its wall clock {machine.clock.jump_ms / 1000:+.1f} s")
+        if machine.is_broken:
+            told.append(f"{name} is broken ({machine.is_broken})")
+    return told
+
+
+def replay_command(options: Options) -> str:
+    """Return the command that replays this run. The settings of its aim are left out, because the command knows
+    them. The size is always named, for the reader."""
+    standard = Options(seed=options.seed, nodes=options.nodes)
+    if options == standard:
+        return f"make sim SEED={options.seed} NODES={options.nodes}"
+    words = [f"python -m tests.campaigns.simulation --seed {options.seed} --nodes {options.nodes}"]
+    aim = AIMS[options.aim]
+    if options.duration_s != aim.duration_s:
+        words.append(f"--duration {options.duration_s:g}")
+    if options.mutant:
+        words.append(f"--mutant {options.mutant}")
+    if options.aim != _aim_of(options.mutant):
+        words.append(f"--aim {shlex.quote(options.aim)}")
+    if options.without != aim.without:
+        words.append(f"--without {shlex.quote(','.join(options.without))}")
+    return " ".join(words)
+
+
+def _aim_of(mutant: str) -> str:
+    """Return the aim that the command takes by itself."""
+    from tests.campaigns.simulation.faults.mutants import MUTANTS  # imported late, because they load the whole product
+
+    return MUTANTS[mutant].aim if mutant in MUTANTS else ""
+
+
+def _entries(states: Sequence[NodeState], message: str) -> list[str]:
+    """Return the most useful part of the logs as a table: one row per index, and an entry as term.checksum."""
+    logs = {state.name: {index: (term, crc) for index, term, crc in state.log} for state in states if state.log}
+    if not logs:
+        return ["no node that is up has a log"]
+    indexes = sorted({index for log in logs.values() for index in log})
+    differing = [index for index in indexes if len({log[index] for log in logs.values() if index in log}) > 1]
+    if differing:
+        title = f"where the logs differ first, at entry {differing[0]}  (term.checksum of each entry)"
+        at = indexes.index(differing[0])
+    elif (named := re.search(r"\bentry (\d+)", message)) and int(named[1]) in indexes:
+        title = f"the logs agree wherever two have an entry; around entry {named[1]}  (term.checksum of each entry)"
+        at = indexes.index(int(named[1]))
+    else:
+        title = "the logs agree wherever two have an entry; their ends  (term.checksum of each entry)"
+        at = len(indexes) - ENTRIES_AFTER
+    shown = indexes[max(0, at - ENTRIES_BEFORE) : max(0, at) + ENTRIES_AFTER]
+    rows = [f"{'':>8}" + "".join(f"  {name:<13}" for name in logs)]
+    for index in shown:
+        cells = [f"{log[index][0]}.{log[index][1]:08x}" if index in log else "-" for log in logs.values()]
+        mark = "  <- differ" if index in differing else ""
+        rows.append(f"{index:>8}" + "".join(f"  {cell:<13}" for cell in cells) + mark)
+    return [title, *(row.rstrip() for row in _indented(rows))]
+
+
+def _last_events(story: Story, nodes: Sequence[str]) -> list[Event]:
+    told: list[list[Event]] = []
+    for who in story.tellers:
+        is_client = who not in nodes and who[:1] == "c" and who[1:2].isdigit()
+        told.append(story.last(who, EVENTS_PER_CLIENT if is_client else EVENTS_PER_NODE))
+    return in_order(told)[-EVENTS_MAX:]
+
+
+def _indented(lines: Iterable[str]) -> list[str]:
+    return [f"  {line}" for line in lines]

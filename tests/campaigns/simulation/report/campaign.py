@@ -1,0 +1,209 @@
+"""Runs many seeds, adds up what happened, and checks that it was enough.
+
+A simulation proves only as much as happened in it. So a campaign counts events. A full campaign has a thousand
+seeds or more, both sizes of cluster, the full duration, and the unchanged product. It also fails if too little
+happened: see `floors`.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import Any
+
+import msgspec
+from msgspec import Struct, field
+
+from tests.campaigns.simulation.report.outcome import Counts, Options, Outcome
+from tests.campaigns.simulation.report.pool import Run, outcomes
+
+NODES = (3, 5)
+FULL_SEEDS = 1000
+FULL_DURATION_S = 60.0
+# The least that each seed of a full campaign must show.
+EACH_VIRTUAL_S = 60.0
+EACH_OPERATIONS = 500
+EACH_KINDS = 4
+# The least that a thousand seeds must show together.
+PER_THOUSAND = {"elections": 5000, "crashes": 2500, "snapshot_installs": 250, "membership_changes": 250}
+# Virtual seconds of a cluster of three nodes per real second and core.
+PACE_MIN = 10.0
+# A cluster that is always down does nothing wrong. Faults take the leader away a few times a minute, and now and then
+# more nodes are down than a quorum can spare.
+LED_PERCENT_MIN = 60.0
+ACKNOWLEDGED_PERCENT_MIN = 90.0
+
+
+def nodes_of(seed: int) -> int:
+    """Return the size of the cluster for this seed of a campaign: 3 for odd seeds, 5 for even ones."""
+    return 3 if seed % 2 else 5
+
+
+class Least(Struct):
+    """The smallest value among the completed runs, and the seed of that run."""
+
+    value: float = float("inf")
+    seed: int = 0
+
+    def note(self, value: float, seed: int) -> None:
+        if value < self.value:
+            self.value, self.seed = value, seed
+
+
+class Floor(Struct, frozen=True):
+    """A value that must not be below `least`. `seed` is the run with the smallest value."""
+
+    what: str
+    value: float
+    least: float
+    seed: int = 0
+
+    @property
+    def is_met(self) -> bool:
+        return self.value >= self.least
+
+
+class Summary(Struct, kw_only=True):
+    """The results of a campaign so far."""
+
+    seeds: int
+    duration_s: float = FULL_DURATION_S
+    jobs: int = 1
+    is_product: bool = True  # no mutant, no fault left out, both sizes
+    counts: dict[int, Counts] = field(default_factory=dict)  # nodes -> sum of the counts
+    real_s: dict[int, float] = field(default_factory=dict)  # nodes -> real seconds, summed over the processes
+    cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> processor seconds of them
+    runs_with: Counter[str] = field(default_factory=Counter)  # kind of fault -> runs in which it happened
+    virtual_s: Least = field(default_factory=Least)
+    operations: Least = field(default_factory=Least)
+    kinds: Least = field(default_factory=Least)
+    violations: list[Outcome] = field(default_factory=list)
+    elapsed_s: float = 0.0
+    is_interrupted: bool = False
+
+    def note(self, outcome: Outcome) -> None:
+        counts, nodes, seed = outcome.counts, outcome.options.nodes, outcome.options.seed
+        self.counts.setdefault(nodes, Counts()).add(counts)
+        self.real_s[nodes] = self.real_s.get(nodes, 0.0) + outcome.real_s
+        self.cpu_s[nodes] = self.cpu_s.get(nodes, 0.0) + outcome.cpu_s
+        kinds = [kind for kind, times in counts.faults.items() if times]
+        self.runs_with.update(kinds)
+        if outcome.rule:
+            self.violations.append(outcome)
+            return  # a run that ended early says nothing about the least
+        self.virtual_s.note(counts.virtual_s, seed)
+        self.operations.note(counts.client_operations, seed)
+        self.kinds.note(len(kinds), seed)
+
+    @property
+    def total(self) -> Counts:
+        total = Counts()
+        for counts in self.counts.values():
+            total.add(counts)
+        return total
+
+    @property
+    def runs(self) -> int:
+        return sum(counts.runs for counts in self.counts.values())
+
+    def pace(self, nodes: int | None = None, *, of_processor: bool = False) -> float:
+        """Return the virtual seconds per real second and core, for clusters of `nodes` or for all. `of_processor`: per
+        second of processor time instead."""
+        sizes = [nodes] if nodes is not None else list(self.counts)
+        virtual_s = sum(self.counts[size].virtual_s for size in sizes if size in self.counts)
+        taken_s = self.cpu_s if of_processor else self.real_s
+        seconds = sum(taken_s.get(size, 0.0) for size in sizes)
+        return virtual_s / seconds if seconds else 0.0
+
+    @property
+    def is_full(self) -> bool:
+        """Return whether this campaign must reach the floors of a full one."""
+        return self.is_product and self.seeds >= FULL_SEEDS and self.duration_s >= FULL_DURATION_S
+
+    def floors(self) -> list[Floor]:
+        """Return all floors with the values reached. Values of a smaller campaign are scaled to a thousand seeds."""
+        total, runs = self.total, max(1, self.runs)
+        floors = [
+            Floor("virtual seconds in each seed", self.virtual_s.value, EACH_VIRTUAL_S, self.virtual_s.seed),
+            Floor("client operations in each seed", self.operations.value, EACH_OPERATIONS, self.operations.seed),
+            Floor("kinds of fault in each seed", self.kinds.value, EACH_KINDS, self.kinds.seed),
+        ]
+        for name, least in PER_THOUSAND.items():
+            per_thousand = getattr(total, name) * 1000 / runs
+            floors.append(Floor(f"{name.replace('_', ' ')} per 1,000 seeds", per_thousand, least))
+        led = 100.0 * total.led_s / max(1.0, total.faulty_s)
+        acknowledged = 100.0 * total.acknowledged / max(1, total.client_operations)
+        floors.append(Floor("percent of the time with faults in which there is a leader", led, LED_PERCENT_MIN))
+        floors.append(Floor("percent of operations acknowledged", acknowledged, ACKNOWLEDGED_PERCENT_MIN))
+        if 3 in self.counts:
+            floors.append(Floor("cluster-seconds per real second and core, 3 nodes", self.pace(3), PACE_MIN))
+        return floors
+
+    @property
+    def exit_code(self) -> int:
+        """Return 0 if nothing was wrong, 1 after a violation or if a full campaign lacks
+        something, 130 if interrupted."""
+        if self.violations or (not self.is_interrupted and self.is_full and not all(f.is_met for f in self.floors())):
+            return 1
+        return 130 if self.is_interrupted else 0
+
+    def to_json(self) -> bytes:
+        """Return all results as JSON."""
+        written: dict[str, Any] = {
+            "seeds": self.seeds,
+            "duration_s": self.duration_s,
+            "jobs": self.jobs,
+            "elapsed_s": self.elapsed_s,
+            "interrupted": self.is_interrupted,
+            "total": self.total,
+            "by_nodes": {str(nodes): counts for nodes, counts in sorted(self.counts.items())},
+            "cluster_s_per_core_s": {str(nodes): self.pace(nodes) for nodes in sorted(self.counts)},
+            "cluster_s_per_cpu_s": {str(nodes): self.pace(nodes, of_processor=True) for nodes in sorted(self.counts)},
+            "runs_with_fault": dict(self.runs_with),
+            # JSON has no infinity. Before the first run has ended there is no smallest value.
+            "floors": [floor for floor in self.floors() if floor.value != float("inf")],
+            "violations": self.violations,
+            "exit_code": self.exit_code,
+        }
+        return msgspec.json.format(msgspec.json.encode(written), indent=2)
+
+
+def campaign(
+    run: Run,
+    todo: Sequence[Options],
+    jobs: int,
+    *,
+    noted: Callable[[Summary, Outcome], None] = lambda _summary, _outcome: None,
+    tick: Callable[[Summary], None] = lambda _summary: None,
+    fail_fast: bool = False,
+) -> Summary:
+    """Run everything in `todo`. `noted` is called with each outcome, `tick` a few times a
+    second. Ctrl-C ends it early."""
+    first = todo[0]
+    summary = Summary(
+        seeds=len(todo),
+        duration_s=first.duration_s,
+        jobs=jobs,
+        is_product=not (first.mutant or first.without or first.aim) and {one.nodes for one in todo} >= set(NODES),
+    )
+    began_s = time.monotonic()
+
+    def on_tick() -> None:
+        summary.elapsed_s = time.monotonic() - began_s
+        tick(summary)
+
+    try:
+        with closing(outcomes(run, todo, jobs, tick=on_tick)) as ending:
+            for outcome in ending:
+                summary.note(outcome)
+                summary.elapsed_s = time.monotonic() - began_s
+                noted(summary, outcome)
+                if fail_fast and outcome.rule:
+                    summary.is_interrupted = summary.runs < len(todo)
+                    break
+    except KeyboardInterrupt:
+        summary.is_interrupted = True
+    summary.elapsed_s = time.monotonic() - began_s
+    return summary

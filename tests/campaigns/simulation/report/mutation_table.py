@@ -1,0 +1,258 @@
+"""Replays the recorded seed of each mutant, and keeps the table of docs/mutants.md true: `make verify NAME=mutants`.
+
+    python -m tests.campaigns.simulation.report.mutation_table                   all mutants; writes the table
+    python -m tests.campaigns.simulation.report.mutation_table --only NAME …     only these; the other rows stay
+    python -m tests.campaigns.simulation.report.mutation_table --check           no search and no writing: a stale seed fails
+
+A run catches a mutant if it ends in a violation, and the same run of the unchanged product does not. A run that hangs,
+dies or fails inside the simulation catches nothing. If the recorded seed is stale (it does not catch the mutant any
+more), seeds are tried from 1 on. If a mutant survives `SEEDS` seeds, the exit code is 1. Each row is written as soon as
+it is known, so a stop loses no search.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from msgspec import Struct, field, structs
+
+from tests.campaigns.simulation.faults.aims import AIMS, aimed
+from tests.campaigns.simulation.faults.mutants import MUTANTS, Mutant
+from tests.campaigns.simulation.faults.mutants.rules import PAGE as RULES_PAGE
+from tests.campaigns.simulation.faults.mutants.rules import read_rules
+from tests.campaigns.simulation.report.autopsy import replay_command
+from tests.campaigns.simulation.report.outcome import Options, Outcome
+from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, Run, outcomes
+
+SEEDS = 200
+PAGE = Path(__file__).parents[4] / "docs" / "mutants.md"
+BEGIN, END = "<!-- mutation table: begin -->", "<!-- mutation table: end -->"
+_HEAD = "| rule | mutant | what it does | seed | nodes | by the check | at virtual s |\n|---|---|---|---|---|---|---|\n"
+_ROW = re.compile(r"^\| \S+ \| `(\w+)` \|")
+_NO_CATCH = frozenset({DIED, HANGS, RAISED})
+
+
+class Trial(Struct):
+    """The progress of one mutant."""
+
+    mutant: Mutant
+    recorded: int = 0  # its seed in the table; 0 if it has none
+    tried: list[int] = field(default_factory=list)  # seeds, in the order in which their runs began
+    under_way: set[int] = field(default_factory=set)  # seeds that are running
+    caught: Outcome | None = None  # the run with the lowest seed that caught it so far
+    odd: list[Outcome] = field(default_factory=list)  # runs that failed, and so say nothing about this mutant
+
+    @property
+    def is_stale(self) -> bool:
+        """True if the recorded seed has not caught the mutant."""
+        return self.caught is None or self.caught.options.seed != self.recorded
+
+    def _next_seed(self, seeds: int) -> int:
+        """Return the recorded seed first, then 1 to `seeds`, then 0."""
+        return next((seed for seed in (self.recorded, *range(1, seeds + 1)) if seed and seed not in self.tried), 0)
+
+    def wants_run(self, seeds: int) -> bool:
+        return self.caught is None and self.recorded not in self.under_way and self._next_seed(seeds) > 0
+
+    def next_options(self, seeds: int) -> Options:
+        seed = self._next_seed(seeds)
+        self.tried.append(seed)
+        self.under_way.add(seed)
+        return aimed(self.mutant.aim, seed, self.mutant.name)
+
+    def note(self, outcome: Outcome, is_sound: bool) -> None:
+        """Record a run. `is_sound`: the unchanged product survives the same run."""
+        seed = outcome.options.seed
+        self.under_way.discard(seed)
+        if outcome.rule and (outcome.rule in _NO_CATCH or not is_sound):
+            self.odd.append(outcome)
+        elif outcome.rule and (self.caught is None or seed < self.caught.options.seed):
+            self.caught = outcome
+
+    def is_over(self, seeds: int) -> bool:
+        return not self.under_way and not self.wants_run(seeds)
+
+
+class Controls:
+    """Runs of the unchanged product, for comparison: one for each run that found a violation with a mutant."""
+
+    def __init__(self) -> None:
+        self.wanted: list[Options] = []
+        self.failed: list[Outcome] = []
+        self._is_sound: dict[Options, bool | None] = {}  # None: not known yet
+        self._waiting: list[Outcome] = []
+
+    def judge(self, outcome: Outcome) -> list[tuple[Outcome, bool]]:
+        """A run has ended. Return the runs with mutants that can be judged now, each with whether
+        the product survives it."""
+        if outcome.options.mutant:
+            self._waiting.append(outcome)
+            control = _without_mutant(outcome.options)
+            if outcome.rule and control not in self._is_sound:
+                self._is_sound[control] = None
+                self.wanted.append(control)
+        else:
+            self._is_sound[outcome.options] = not outcome.rule
+            if outcome.rule:
+                self.failed.append(outcome)
+        known = [(waits, self._verdict(waits)) for waits in self._waiting]
+        self._waiting = [waits for waits, verdict in known if verdict is None]
+        return [(waits, verdict) for waits, verdict in known if verdict is not None]
+
+    def _verdict(self, outcome: Outcome) -> bool | None:
+        return self._is_sound[_without_mutant(outcome.options)] if outcome.rule else True
+
+
+def _without_mutant(options: Options) -> Options:
+    return structs.replace(options, mutant="")
+
+
+def try_all(
+    run: Run, all_trials: Sequence[Trial], seeds: int, jobs: int, over: Callable[[Trial], None]
+) -> list[Outcome]:
+    """Try each mutant on its recorded seed, then on 1 to `seeds`, until a run catches it. `over` is called for each
+    completed trial. Returns the failed runs of the unchanged product."""
+    trials = {trial.mutant.name: trial for trial in all_trials}
+    controls = Controls()
+
+    def todo() -> Iterator[Options]:
+        # The pool asks for the next run when a worker is free, so the latest results decide. If the last run of a
+        # mutant may have caught it, other mutants go first.
+        while True:
+            if controls.wanted:
+                yield controls.wanted.pop()
+                continue
+            waiting = [trial for trial in trials.values() if trial.wants_run(seeds)]
+            idle = next((trial for trial in waiting if not trial.under_way), None)
+            if idle is None and not waiting:
+                return
+            yield (idle or waiting[0]).next_options(seeds)
+
+    def rounds() -> Iterator[Outcome]:
+        # If a control run was requested after the pool had asked for its last run, another round is needed.
+        while controls.wanted or any(trial.wants_run(seeds) for trial in trials.values()):
+            with closing(outcomes(run, todo(), jobs)) as ending:
+                yield from ending
+
+    for outcome in rounds():
+        for judged, is_sound in controls.judge(outcome):
+            trial = trials[judged.options.mutant]
+            trial.note(judged, is_sound)
+            if trial.is_over(seeds):
+                over(trial)
+    return controls.failed
+
+
+def row_of(trial: Trial, seeds: int) -> str:
+    mutant, caught = trial.mutant, trial.caught
+    begin = f"| {mutant.rule} | `{mutant.name}` | {mutant.description} |"
+    if caught is None:
+        return f"{begin} **not within {seeds}** | | | |\n"
+    return f"{begin} {caught.options.seed} | {caught.options.nodes} | {caught.rule} | {caught.at_s:.1f} |\n"
+
+
+def _parts(page: str) -> tuple[str, dict[str, str], str]:
+    """Return the text before the table, its rows by the name of their mutant, and the text after it."""
+    before, begin, rest = page.partition(BEGIN)
+    table, end, after = rest.partition(END)
+    if not begin or not end:
+        raise ValueError(f"the page has no marks for the table: {BEGIN} … {END}")
+    return before, {row[1]: line for line in table.splitlines(keepends=True) if (row := _ROW.match(line))}, after
+
+
+def recorded_seeds(page: str) -> dict[str, int]:
+    """Return the seed of each mutant that has one in the table."""
+    cells = {name: row.split(" | ")[3] for name, row in _parts(page)[1].items()}
+    return {name: int(cell) for name, cell in cells.items() if cell.isdigit()}
+
+
+def write_table(page: str, trials: Sequence[Trial], seeds: int) -> str:
+    """Return the page with new rows for these trials. The rows of the other mutants stay."""
+    before, rows, after = _parts(page)
+    rows |= {trial.mutant.name: row_of(trial, seeds) for trial in trials}
+    order = [rule.mutant for rule in read_rules(RULES_PAGE.read_text(encoding="utf-8")).values() if rule.mutant in rows]
+    table = "".join(rows[name] for name in order)
+    return f"{before}{BEGIN}\n\n{_note([MUTANTS[name] for name in order])}{_HEAD}{table}\n{END}{after}"
+
+
+def _note(mutants: Sequence[Mutant]) -> str:
+    """Return the note about mutants that run with other settings than a campaign."""
+    rules = {aim: ", ".join(mutant.rule for mutant in mutants if mutant.aim == aim) for aim in AIMS if aim}
+    lines = "".join(f"- `{aim}`: {ids}\n" for aim, ids in rules.items() if ids)
+    usual = "Odd seeds have 3 nodes, and even ones 5, with all faults. The mutants of these rules run with an aim:"
+    return f"{usual}\n\n{lines}\n" if lines else ""
+
+
+def _summary(trials: Sequence[Trial]) -> str:
+    caught = [trial.caught for trial in trials if trial.caught is not None]
+    by = ", ".join(f"{rule} {count}" for rule, count in Counter(outcome.rule for outcome in caught).most_common())
+    stale, runs = sum(trial.is_stale for trial in trials), sum(len(trial.tried) for trial in trials)
+    return f"by check: {by}\n{len(caught)} of {len(trials)} caught in {runs} runs; {stale} seeds were stale or missing"
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.campaigns.simulation.report.mutation_table", description=__doc__
+    )
+    parser.add_argument("--only", nargs="+", metavar="NAME", choices=sorted(MUTANTS), help="these mutants")
+    parser.add_argument("--seeds", type=int, default=SEEDS, help="give up after this many seeds (default: %(default)s)")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, help="number of processes (default: one per core)"
+    )
+    parser.add_argument("--check", action="store_true", help="only replay the recorded seeds, and write nothing")
+    options = parser.parse_args(arguments)
+    if os.environ.get("PYTHONHASHSEED") != "0":
+        # With a fixed hash seed, sets of strings have the same order in all runs. It must be set
+        # when the process starts.
+        os.environ["PYTHONHASHSEED"] = "0"
+        os.execv(
+            sys.executable, [sys.executable, "-m", "tests.campaigns.simulation.report.mutation_table", *sys.argv[1:]]
+        )
+    from tests.campaigns.simulation.cluster.world import run
+
+    mutants = [MUTANTS[name] for name in options.only] if options.only else list(MUTANTS.values())
+    recorded = recorded_seeds(PAGE.read_text(encoding="utf-8"))
+    trials = [Trial(mutant, recorded.get(mutant.name, 0)) for mutant in mutants]
+    seeds = 0 if options.check else options.seeds
+    began_s = time.monotonic()
+    done = 0
+
+    def over(trial: Trial) -> None:
+        nonlocal done
+        done += 1
+        caught = trial.caught
+        how = "NOT CAUGHT"
+        if caught is not None:
+            how = f"seed {caught.options.seed} ({caught.options.nodes} nodes) at {caught.at_s:.1f} s: {caught.rule}"
+        if trial.is_stale:
+            how += f" (seed {trial.recorded} is stale)" if trial.recorded else " (no seed was recorded)"
+        if not options.check:
+            PAGE.write_text(write_table(PAGE.read_text(encoding="utf-8"), [trial], seeds), encoding="utf-8")
+        elapsed_s = time.monotonic() - began_s
+        print(
+            f"{elapsed_s:6.0f} s {done:3}/{len(mutants)}  {trial.mutant.rule:5} {trial.mutant.name}: {how}", flush=True
+        )
+        for outcome in trial.odd:
+            first = outcome.violation.splitlines()[0]
+            print(f"        seed {outcome.options.seed} says nothing: {outcome.rule}: {first}", flush=True)
+
+    failed = try_all(run, trials, seeds, options.jobs, over)
+    for trial in trials:
+        if not trial.tried:
+            over(trial)
+    print(_summary(trials))
+    for outcome in failed:
+        print(f"the product itself fails: {outcome.rule}: {outcome.violation}\n    {replay_command(outcome.options)}")
+    return 0 if not failed and all(trial.caught is not None for trial in trials) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

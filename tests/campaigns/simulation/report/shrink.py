@@ -1,0 +1,87 @@
+"""Looks for the smallest run with the same violation: fewer nodes, fewer kinds of fault, less time.
+
+Everything in a run follows from one stream of random numbers. So without one kind of fault it is a completely different
+run. Therefore this is a search: it tries each smaller setting with the seed itself and with some others, on all cores.
+A setting counts as smaller if any of these runs breaks the same rule. The result is a run with few kinds of fault, in
+which the violation happens early. Often that is enough to see the cause.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import closing
+
+import msgspec
+from rich.console import Console
+
+from tests.campaigns.simulation.faults.nemesis import FAULTS
+from tests.campaigns.simulation.report.autopsy import replay_command
+from tests.campaigns.simulation.report.outcome import Options, Outcome
+from tests.campaigns.simulation.report.pool import Run, outcomes
+from tests.campaigns.simulation.report.terminal import print_violation
+
+# Number of other seeds to try with each smaller setting.
+OTHER_SEEDS = range(1, 20)
+DURATION_MIN_S = 1.0
+
+
+def shrink(run: Run, options: Options, jobs: int, console: Console) -> int:
+    """Print the smallest violation that was found. Return 1, or 0 if the run has no violation."""
+    best = _first([options], run, jobs, rule="")
+    if best is None:
+        console.print(f"{replay_command(options)}: no violation, so there is nothing to shrink")
+        return 0
+    rule = best.rule
+    _tell(console, f"to shrink: “{rule}”", best)
+    if options.nodes > 3:
+        best = _smaller(best, {"nodes": 3}, run, jobs, console) or best
+    is_smaller = True
+    while is_smaller:
+        is_smaller = False
+        for kind in _kinds(best):
+            without = tuple(k for k in FAULTS if k not in _kinds(best) or k == kind)
+            found = _smaller(best, {"without": without}, run, jobs, console)
+            if found is not None:
+                best, is_smaller = found, True
+                break
+    while best.options.duration_s > DURATION_MIN_S:
+        # In a shorter run, violations of the last checks happen earlier.
+        shorter_s = round(min(best.at_s, best.options.duration_s) / 2, 1)
+        found = _smaller(best, {"duration_s": shorter_s}, run, jobs, console)
+        if found is None:
+            break
+        best = found
+    console.print()
+    print_violation(console, best, with_story=True)
+    return 1
+
+
+def _kinds(outcome: Outcome) -> list[str]:
+    """Return the kinds of fault that happened in this run, in a fixed order."""
+    return [kind for kind in FAULTS if outcome.counts.faults.get(kind)]
+
+
+def _smaller(best: Outcome, change: dict[str, object], run: Run, jobs: int, console: Console) -> Outcome | None:
+    """Return a run with this change that breaks the same rule, if one of the tried seeds has one."""
+    options = msgspec.structs.replace(best.options, **change)
+    seeds = [options.seed, *(seed for seed in OTHER_SEEDS if seed != options.seed)]
+    found = _first([msgspec.structs.replace(options, seed=seed) for seed in seeds], run, jobs, best.rule)
+    if found is not None:
+        _tell(console, "smaller", found)
+    return found
+
+
+def _tell(console: Console, what: str, outcome: Outcome) -> None:
+    options = outcome.options
+    size = f"seed {options.seed}, {options.nodes} nodes, {options.duration_s:g} s"
+    kinds = ", ".join(_kinds(outcome)) or "no fault"
+    console.print(f"{what}: {size}: at {outcome.at_s:.2f} s with {kinds}", highlight=False, soft_wrap=True)
+
+
+def _first(todo: Iterable[Options], run: Run, jobs: int, rule: str) -> Outcome | None:
+    """Return the first outcome that breaks this rule, or any rule if none is named."""
+    with closing(outcomes(run, todo, jobs)) as ending:
+        for outcome in ending:
+            if outcome.rule and (not rule or outcome.rule == rule):
+                return outcome
+    return None

@@ -1,0 +1,81 @@
+"""Prints details that only a reader of a replay needs: every call of a client with its answer, and every message.
+
+It wraps the classes through which they pass, for one replay. So it costs a campaign nothing, and the run and its digest
+are the same with and without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from kvstore.raft.node import RaftNode
+from kvstore.raft.wire import messages
+from kvstore.server.node import ServerNode
+from tests.campaigns.simulation.cluster.machine import MachineClock
+from tests.campaigns.simulation.report.story import Event
+from tests.support.checkers.history import Entry
+
+PrintLine = Callable[[str], None]
+
+
+@contextmanager
+def tapped(print_line: PrintLine, *, every_message: bool = False) -> Iterator[None]:
+    """Print the calls of clients and their answers. With `every_message`, also print each message
+    that arrives at a node."""
+    taps: list[tuple[Any, str, Callable[..., Callable[..., None]]]]
+    taps = [(Entry, "ok", _answered), (Entry, "failed", _answered), (Entry, "unknown", _answered)]
+    if every_message:
+        taps += [(RaftNode, "received", _received), (ServerNode, "handle", _handled)]
+    patches = [patch.object(owner, name, make(getattr(owner, name), print_line)) for owner, name, make in taps]
+    for each in patches:
+        each.start()
+    try:
+        yield
+    finally:
+        for each in patches:
+            each.stop()
+
+
+def _answered(end: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
+    def ended(entry: Entry, *args: Any, **kwargs: Any) -> None:
+        end(entry, *args, **kwargs)
+        now_s = entry.history.now_s()
+        worker = f"c{entry.worker // 1000}" if entry.worker >= 1000 else f"c{entry.worker}"
+        # Leave out the entry's own times. The line begins with the time, and the reader wants to know the duration.
+        what = str(entry).partition(": ")[2]
+        _print(print_line, now_s, worker, what, took_s=round(now_s - entry.called_at_s, 4))
+
+    return ended
+
+
+def _received(receive: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
+    def received(node: RaftNode, name: str, body: bytes) -> None:
+        try:
+            message: object = messages.decode(body)
+        except messages.MalformedMessage as error:
+            message = f"malformed: {error}"
+        _print(print_line, _now_s(node._env.clock), node.config.name, "<-", sender=name, message=message)
+        receive(node, name, body)
+
+    return received
+
+
+def _handled(handle: Callable[..., None], print_line: PrintLine) -> Callable[..., None]:
+    def handled(node: ServerNode, frame: Any, *args: Any, **kwargs: Any) -> None:
+        _print(print_line, _now_s(node._env.clock), node.options.name, "asked", frame=frame)
+        handle(node, frame, *args, **kwargs)
+
+    return handled
+
+
+def _now_s(clock: Any) -> float:
+    """Return the time of the world's clock. The machine's own clock drifts."""
+    assert isinstance(clock, MachineClock)
+    return clock._time.now_s
+
+
+def _print(print_line: PrintLine, now_s: float, who: str, what: str, **fields: Any) -> None:
+    print_line(Event(0, now_s, who, what, fields).line())

@@ -1,0 +1,56 @@
+"""Checks requests, answers and events by Stripe's OpenAPI file."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+from typing import Any
+
+from jsonschema import Draft4Validator
+from jsonschema.exceptions import best_match
+
+from tests.support.shop.fake_stripe import Exchange, Json
+
+
+def _with_null(schema: Json) -> Json:
+    """JSON Schema does not know OpenAPI's `nullable`."""
+    return {"anyOf": [{"type": "null"}, schema]} if schema.get("nullable") is True else schema
+
+
+class OpenApi:
+    """Each method raises `jsonschema.ValidationError`."""
+
+    def __init__(self, path: Path) -> None:
+        self._file = json.loads(path.read_bytes(), object_hook=_with_null)
+        # The other Stripe sends null here, and that is its only deviation. The adapter does not read this field.
+        charge = self._file["components"]["schemas"]["charge"]["properties"]
+        charge["radar_options"] = _with_null(charge["radar_options"] | {"nullable": True})
+        self.version: str = self._file["info"]["version"]
+
+    def check_exchange(self, exchange: Exchange) -> None:
+        paths = self._file["paths"]
+        fitting = (path for path in paths if re.fullmatch(re.sub(r"{\w+}", "[^/]+", path), exchange.path))
+        path = next(fitting)
+        operation = paths[path][exchange.method.lower()]
+        if exchange.method == "GET":
+            known = {one["name"]: one["schema"] for one in operation["parameters"] if one["in"] == "query"}
+            self._check(exchange.parameters, {"properties": known, "additionalProperties": False})
+        else:
+            self.check_post(path, exchange.parameters)
+        answer = operation["responses"]["200" if exchange.status == 200 else "default"]
+        self._check(exchange.answer, answer["content"]["application/json"]["schema"])
+
+    def check_event(self, event: Json) -> None:
+        schemas = self._file["components"]["schemas"]
+        self._check(event, schemas["event"])
+        self._check(event["data"]["object"], schemas[event["data"]["object"]["object"]])
+
+    def check_post(self, path: str, parameters: Json) -> None:
+        body = self._file["paths"][path]["post"]["requestBody"]
+        self._check(parameters, body["content"]["application/x-www-form-urlencoded"]["schema"])
+
+    def _check(self, value: Any, schema: Json) -> None:
+        validator = Draft4Validator({**schema, "components": self._file["components"]})
+        if (error := best_match(validator.iter_errors(value))) is not None:
+            raise error

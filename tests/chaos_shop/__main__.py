@@ -1,8 +1,0 @@
-"""`python -m tests.chaos_shop`, which `make verify NAME=chaos-shop` runs."""
-
-import sys
-
-from tests.chaos_shop.campaign import Options, ShopChaos
-
-if __name__ == "__main__":
-    sys.exit(ShopChaos.parse(Options).main())

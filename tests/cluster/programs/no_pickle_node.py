@@ -1,0 +1,68 @@
+"""The `kvstore` command in a process in which unpickling writes a mark and fails. It has the same arguments.
+
+    KVSTORE_TEST_PICKLE_MARKER=FILE python -m tests.cluster.programs.no_pickle_node serve …
+
+Every function of Python and pysyncobj that unpickles is replaced. This happens after the import of pysyncobj, which
+looks into the unpickler's table, and before anything else runs. The process also has small limits, so that
+snapshots are soon needed.
+"""
+
+from __future__ import annotations
+
+import _pickle
+import os
+import pickle
+import sys
+from typing import Any, NoReturn
+
+import pysyncobj.journal
+import pysyncobj.pickle
+
+from tests.cluster.programs.small_limits import use_small_limits
+
+MARKER = "KVSTORE_TEST_PICKLE_MARKER"
+
+
+class Unpickled(Exception):
+    """Raised when something would have been unpickled."""
+
+
+def _refuse(what: str) -> NoReturn:
+    with open(os.environ[MARKER], "a") as marker:
+        marker.write(f"{what}\n")
+    raise Unpickled(what)
+
+
+def _refusing(what: str) -> Any:
+    def refuse(*_arguments: object, **_named: object) -> NoReturn:
+        _refuse(what)
+
+    return refuse
+
+
+class _RefusingUnpickler:
+    def __init__(self, *_arguments: object, **_named: object) -> None:
+        _refuse("Unpickler")
+
+
+def poison() -> None:
+    modules: list[Any] = [pickle, _pickle, pysyncobj.pickle, pysyncobj.journal]
+    for module in modules:
+        for name in ("load", "loads", "_load", "_loads"):
+            if hasattr(module, name):
+                setattr(module, name, _refusing(f"{module.__name__}.{name}"))
+        for name in ("Unpickler", "_Unpickler"):
+            if hasattr(module, name):
+                setattr(module, name, _RefusingUnpickler)
+
+
+def main() -> NoReturn:
+    poison()
+    use_small_limits()
+    from kvstore.cli.main import run
+
+    sys.exit(run())
+
+
+if __name__ == "__main__":
+    main()

@@ -1,4 +1,0 @@
-"""Fuzzes both services with requests made from their own OpenAPI documents.
-
-`python -m tests.fuzz` runs it for minutes, and `make test` for a short time.
-"""

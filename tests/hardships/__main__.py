@@ -1,8 +1,0 @@
-"""`python -m tests.hardships`, which `make verify NAME=hardships` runs."""
-
-import sys
-
-from tests.hardships.hardships import Hardships, Options
-
-if __name__ == "__main__":
-    sys.exit(Hardships.parse(Options).main())

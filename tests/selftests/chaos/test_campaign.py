@@ -1,0 +1,101 @@
+"""Tests that a chaos campaign can fail, once for each kind of violation. The last tests use real processes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.campaigns.chaos.campaign import KINDS, Chaos, Options, promises
+from tests.campaigns.chaos.faults import Fault, KillLeader, ResetClients
+from tests.campaigns.chaos.meter import Span
+from tests.campaigns.chaos.schedule import ROUND, plan, schedule
+
+
+def kills(*unavailable_s: float) -> list[Span]:
+    return [
+        Span(number, KillLeader.kind, "n1", 10.0 * number, 10.0 * number + 2, 10.0 * number + 4, gap_s, gap_s)
+        for number, gap_s in enumerate(unavailable_s)
+    ]
+
+
+def test_fast_recoveries_keep_the_promises() -> None:
+    found = promises(kills(*[0.2] * 29, 1.4), Options(minutes=20))
+    assert [promise.kept for promise in found] == [True, True, True]
+
+
+@pytest.mark.parametrize(
+    ("unavailable_s", "broken"),
+    [
+        ([0.2] * 29, "at least 30"),
+        ([0.2] * 27 + [1.6] * 3, "p95"),
+        ([0.2] * 29 + [3.1], "over 3 s"),
+    ],
+)
+def test_slow_or_few_recoveries_break_the_promises(unavailable_s: list[float], broken: str) -> None:
+    found = promises(kills(*unavailable_s), Options(minutes=20))
+    (text,) = [promise.text for promise in found if not promise.kept]
+    assert broken in text
+
+
+def test_ten_minutes_fail_if_a_kind_has_never_happened_or_too_much_is_lost(tmp_path: Path) -> None:
+    campaign = Chaos(Options(minutes=10), tmp_path)
+    campaign.spans, campaign.digest, campaign.losses_s = kills(*[0.2] * 15), "equal", [0.3]
+    campaign.happened.update(KINDS)
+    assert campaign.is_good
+    campaign.happened["compact"], campaign.losses_s = 0, [0.3, 2.1]
+    assert [promise.measured for promise in campaign.promises() if not promise.kept] == ["missing: compact", "2.10 s"]
+    assert "| compact | 0 |" in campaign.markdown()
+
+
+def test_the_seed_decides_the_schedule_and_a_round_has_every_kind() -> None:
+    length = sum(entry.times for entry in ROUND)
+    one, same, other = ([next(faults) for _ in range(length)] for faults in map(schedule, (1, 1, 2)))
+    assert one == same
+    assert [str(planned) for planned in one] != [str(planned) for planned in other]
+    assert {planned.fault for planned in one} == {entry.fault for entry in ROUND}
+
+
+def test_a_schedule_of_one_kind_only() -> None:
+    faults = schedule(1, "is full,compact")
+    assert {next(faults).fault.kind for _ in range(10)} == {"the leader's disk is full", "a follower's disk is full"}
+    with pytest.raises(ValueError, match="no kind of fault"):
+        Options(only="compact,earthquake")
+
+
+def test_every_fault_has_a_place_in_the_round_and_a_name_of_its_own() -> None:
+    def leaves(kind: type[Fault]) -> set[type[Fault]]:
+        below = [each for each in kind.__subclasses__() if each.__module__ == Fault.__module__]
+        return {leaf for each in below for leaf in leaves(each)} if below else {kind}
+
+    assert {entry.fault for entry in ROUND} == leaves(Fault)  # type: ignore[type-abstract]
+    assert len({entry.fault.kind for entry in ROUND}) == len(ROUND)
+
+
+async def test_executing_a_repeated_request_again_is_a_violation(tmp_path: Path) -> None:
+    options = Options(main="tests.campaigns.chaos.forgetful_main")
+    campaign = Chaos(options, tmp_path, plan=plan((ResetClients, 3.0)))
+    await campaign.run()
+    (violation,) = campaign.violations
+    assert violation.rule.startswith(("history: ", "the last histories", "a client met")), violation
+
+
+class _Murder(KillLeader):
+    """Kills a node without telling the campaign, like a bug that ends a process."""
+
+    kind = "murder"
+
+    async def begin(self) -> None:
+        self.strike(self.leader)
+        process = self.cluster.nodes[self.leader].process
+        assert process is not None
+        process.kill()
+
+    async def end(self) -> None: ...
+
+
+async def test_a_process_that_ends_by_itself_is_a_violation(tmp_path: Path) -> None:
+    campaign = Chaos(Options(), tmp_path, plan=plan((_Murder, 5.0)))
+    await campaign.run()
+    (violation,) = campaign.violations
+    assert violation.rule == "no node ends by itself"

@@ -1,0 +1,66 @@
+"""The checks of the features of `make chaos` can fail. `--without` shows that for restores."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import kvstore
+from tests.campaigns.chaos.features.jobs import check_effects, check_runs, runs_of
+from tests.campaigns.chaos.features.rights import Change, Known, check_grants
+from tests.campaigns.chaos.features.worker import NAME, Payment, pay_with_asyncio
+from tests.campaigns.chaos.without import PROTECTIONS
+from tests.campaigns.runner import Violation
+from tests.campaigns.simulation.faults.mutants import Patches
+from tests.support.stores import embedded_store
+
+
+async def test_an_effect_that_is_missing_or_double_and_a_job_that_is_left(tmp_path: Path) -> None:
+    async def do(number: int) -> None:
+        await kv.run_transaction(lambda txn: pay_with_asyncio(txn, kvstore.TypedJob("id", Payment(number), 1)))
+
+    async with embedded_store(tmp_path / "store") as kv:
+        await do(0)
+        with pytest.raises(Violation, match=r"its effect once.*\(1, 0\)"):
+            await check_effects(kv, 2)
+        await do(1)
+        await check_effects(kv, 2)
+        await kv.queue(NAME, Payment).put(Payment(0))
+        with pytest.raises(Violation, match="no job and no dead letter is left"):
+            await check_effects(kv, 2)
+        await kv.add(Payment(0).account, 1)
+        with pytest.raises(Violation, match="each account has the sum"):
+            await check_effects(kv, 2)
+        await do(1)
+        with pytest.raises(Violation, match=r"its effect once.*\(1, 2\)"):
+            await check_effects(kv, 2)
+
+
+def test_only_a_worker_that_has_lost_its_lease_may_share_or_drop_a_job() -> None:
+    lost = "note renewed 1 0\nnote begun 7 1\nnote renewed 2 6\n"
+    healthy = lost.replace("renewed 2", "renewed 1")
+    other = runs_of("other", "note begun 7 5\n", 9, is_killed=True)
+    check_runs(runs_of("first", lost, 7, is_killed=False) + other)
+    with pytest.raises(Violation, match="twice at once"):
+        check_runs(runs_of("first", healthy, 7, is_killed=True) + other)
+    with pytest.raises(Violation, match="ends what it has begun"):
+        check_runs(runs_of("first", healthy, 7, is_killed=False))
+
+
+@pytest.mark.parametrize(("found", "rule"), [("ab", "taken away later"), ("ac", "given later"), ("", "never taken")])
+def test_a_restore_with_too_many_or_too_few_keys(found: str, rule: str) -> None:
+    def keys(names: str) -> frozenset[tuple[str, str, bytes]]:
+        return frozenset((name, "key", b"") for name in names)
+
+    changes = [Change("b", 0, 1, 1, 2, keys("ab"), keys("")), Change("c", 0, 9, 5, 6, keys("ac"), keys("b"))]
+    check_grants(keys("a"), changes, 0, 4, Known(3, 4, 7))
+    with pytest.raises(Violation, match=rule):
+        check_grants(keys(found), changes, 0, 4, Known(3, 4, 7))
+
+
+@pytest.mark.parametrize("name", PROTECTIONS)
+def test_each_protection_can_still_be_taken_out(name: str) -> None:
+    patches = Patches()
+    PROTECTIONS[name](patches)  # raises Outdated
+    patches.undo()

@@ -1,0 +1,148 @@
+"""Tests that a campaign of the shop can fail: each of its own checks finds what it looks for."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+
+import kvstore
+from services.orders.providers.provider import Authorise, Capture, Operation, Succeeded, request_key
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from services.tools.sandbox_psp.failures import Failure
+from services.tools.shoppers.command import ShoppersReport
+from tests.campaigns.chaos_shop.books import paid_twice
+from tests.campaigns.chaos_shop.campaign import Options, ShopChaos, Statistics, under_way
+from tests.campaigns.chaos_shop.outages import OUTAGES, Survived
+from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
+from tests.support.shop.psp import Psp
+from tests.support.stores import embedded_store
+
+
+def shoppers(**changes: Any) -> ShoppersReport:
+    fields: dict[str, Any] = {
+        "passed": True, "seed": 1, "lasted_s": 600.0, "visits": 3000, "orders_placed": 2000, "orders_read_back": 2000,
+        "requests": 50_000, "outcomes": {"delivered": 1}, "problems": {}, "endpoints": [], "errors": 0, "stories": [],
+    }  # fmt: skip
+    return ShoppersReport(**{**fields, **changes})
+
+
+def survived(erasures: int) -> list[Survived]:
+    """Return all outages. In the last one, there were this many erasures after the restart."""
+    enough = {"sign-ins": 50, "erasures": 5}
+    *others, last = OUTAGES
+    outages = [Survived(outage.name, 30.0, enough, enough) for outage in others]
+    return [*outages, Survived(last.name, 30.0, enough, enough | {"erasures": erasures})]
+
+
+def finished(**changes: Any) -> ShopChaos:
+    """Return a good campaign, with these changes of its figures."""
+    campaign = ShopChaos(Options(), Path())
+    fields: dict[str, Any] = {
+        "kills": {"a worker": 50}, "failures": dict.fromkeys(map(str, Failure), 20), "confirmed_after": 50,
+        "outages": survived(5), "ends_arrived": {"erasures": 100, "ended sessions": 100},
+        "shoppers": shoppers(), "audit": {"is_clean": True, "checks": 30, "checked": {"orders": 2000}},
+        "kinds": {"an invoice": 1}, "sums": {"stripe": (100, 100)},
+    }  # fmt: skip
+    campaign.figures = Statistics(**{**fields, **changes})
+    return campaign
+
+
+def test_a_good_campaign() -> None:
+    campaign = finished()
+    assert campaign.is_good
+    assert all(promise.kept for promise in campaign.promises())
+    assert "All is well" in campaign.markdown()
+
+
+@pytest.mark.parametrize(
+    ("changes", "missed"),
+    [
+        ({"kills": {"a worker": 49}}, "at least 50 kills"),
+        ({"shoppers": shoppers(orders_placed=1999)}, "at least 2000 orders"),
+        ({"failures": {**dict.fromkeys(map(str, Failure), 20), "acts_late": 19}}, "each failure"),
+        ({"failures": {}}, "each failure"),
+        ({"outages": survived(4)}, "sign-ins go on while the cluster of orders is down"),
+        ({"outages": survived(5)[1:]}, "sales go on while the service users is down"),
+        ({"ends_missing": 1}, "each erasure and each ended session arrives"),
+        ({"ends_arrived": {"ended sessions": 100}}, "each erasure and each ended session arrives"),
+        ({"kinds": {"an invoice": 1, "a credit note": 0}}, "each kind happens"),
+        ({"sums": {"sandbox": (5, 5), "stripe": (100, 99)}}, "the sums of the export"),
+        ({"confirmed_after": 49}, "50 orders confirmed"),
+    ],
+)
+def test_a_missed_target_is_in_the_summary(changes: dict[str, Any], missed: str) -> None:
+    campaign = finished(**changes)
+    assert not campaign.is_good
+    (text,) = [target.text for target in campaign.promises() if not target.kept]
+    assert missed in text
+    assert "**no**" in campaign.markdown()
+
+
+@pytest.mark.parametrize("rule", ["parked for a reason that is not listed", "jobs are still due", "paid twice"])
+def test_a_violation_is_in_the_summary(rule: str) -> None:
+    campaign = finished()
+    campaign.found(rule, "so it is")
+    assert not campaign.is_good
+    assert [promise.kept for promise in campaign.promises()].count(False) == 1
+
+
+def test_a_check_that_was_not_made_does_not_count_as_kept() -> None:
+    campaign = finished(shoppers=None, audit=None)
+    assert not campaign.is_good
+    assert {"not read back", "not asked"} <= {promise.measured for promise in campaign.promises()}
+
+
+def test_every_failure_of_the_provider_has_a_chance() -> None:
+    assert {str(kind) for kind in Failure} == {kind for kind, rate in RATES.items() if rate > 0}
+
+
+async def test_due_and_failed_jobs_count_as_under_way(tmp_path: Path) -> None:
+    async with embedded_store(tmp_path / "store") as store:
+        await _is_under_way(store)
+
+
+async def _is_under_way(store: kvstore.Client) -> None:
+    stores = dict.fromkeys(Service, store)
+    later_ms = now_ms() + 3_600_000
+    await store.txn(success=[jobs.put(Service.ORDERS, "expire", "1", due_ms=later_ms)])
+    assert await under_way(stores) == []  # that job is not due yet
+    await store.txn(success=[jobs.put(Service.USERS, "mail", "1-1")])
+    assert await under_way(stores) == ["mail 1-1, attempt 0 []"]
+    (record,) = (await store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records
+    failed = kvstore.Job("mail", "1-1", later_ms, 1, attempt=1, code="mailer_away")
+    await store.txn(success=[kvstore.Delete(record.key), jobs.queue_of(Service.USERS).write(failed)])
+    assert await under_way(stores) == ["mail 1-1, attempt 1 [mailer_away]"]
+
+
+async def test_orders_that_were_paid_twice_are_found_in_the_providers_books(tmp_path: Path) -> None:
+    async with Psp(tmp_path) as psp, aiohttp.ClientSession() as session:
+        control = ProviderControl(session, psp.url)
+        for order, attempt, captured in ((1, 1, True), (2, 1, True), (2, 2, False), (3, 1, True), (3, 2, True)):
+            done = await psp.provider.authorise(an_authorisation(order, attempt))
+            assert isinstance(done, Succeeded)
+            if captured:
+                key = request_key(order, attempt, Operation.CAPTURE)
+                await psp.provider.capture(Capture(key=key, amount=1000, currency="EUR", charge=done.charge.id))
+        assert await paid_twice([control.books]) == ["3"]
+
+
+async def test_failures_are_counted_over_restarts_of_the_provider(tmp_path: Path) -> None:
+    async with aiohttp.ClientSession() as session:
+        control = ProviderControl(session, "")
+        for order in (1, 2):
+            async with Psp(tmp_path, slow_ms=0) as psp:
+                control.url = psp.url
+                await psp.provider.authorise(an_authorisation(order, 1, "tok_slow"))
+                await control.ends()
+        assert await control.look() is None  # the provider is down
+    assert (control.counts["slow"], control.counts["decline"]) == (2, 0)
+
+
+def an_authorisation(order: int, attempt: int, token: str = "tok_ok") -> Authorise:
+    key = request_key(order, attempt, Operation.AUTHORISE)
+    return Authorise(key=key, amount=1000, currency="EUR", token=token, reference="Order")

@@ -1,0 +1,66 @@
+"""Tests the checker of access keys: a wrong history for each rule."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.checkers.access import Change, Seen, Told, Use, check_access
+from tests.support.checkers.history import Entry
+from tests.support.checkers.scenario import failed, ok, unknown
+from tests.support.checkers.verdict import Inconsistent
+
+FIRST, SECOND = ok(0, 10, Change(1)), ok(20, 30, Change(2))
+
+
+def use(called: int, returned: int, number: int, *, allowed: bool) -> Entry:
+    return ok(called, returned, Use(number, "put"), allowed)
+
+
+@pytest.mark.parametrize(
+    "entry",
+    [
+        use(11, 12, 1, allowed=True),
+        use(25, 40, 1, allowed=True),  # it began before the removal was acknowledged
+        use(5, 6, 1, allowed=False),
+        use(15, 21, 1, allowed=False),
+        use(31, 32, 1, allowed=False),
+        failed(31, 32, Use(1, "put")),
+        unknown(31, Use(1, "put")),
+    ],
+)
+def test_a_right_may_count_or_not_while_it_changes(entry: Entry) -> None:
+    check_access([FIRST, SECOND, entry])
+
+
+def test_a_request_after_the_removal_of_its_right() -> None:
+    with pytest.raises(Inconsistent, match="access_after_removal"):
+        check_access([FIRST, SECOND, use(31, 32, 1, allowed=True)])
+    check_access([unknown(0, Change(1)), SECOND, use(31, 32, 1, allowed=True)])
+    check_access([FIRST, unknown(20, Change(2)), use(31, 32, 1, allowed=True)])
+
+
+def test_a_request_before_its_right() -> None:
+    check_access([FIRST, use(15, 19, 2, allowed=False), SECOND])
+    for entries in ([FIRST, use(15, 19, 2, allowed=True), SECOND], [FIRST, use(15, 19, 2, allowed=True)]):
+        with pytest.raises(Inconsistent, match="access_without_right"):
+            check_access(entries)
+
+
+def test_a_refusal_although_the_right_is_there() -> None:
+    with pytest.raises(Inconsistent, match="access_refused"):
+        check_access([FIRST, use(11, 12, 1, allowed=False)])
+    with pytest.raises(Inconsistent, match="access_refused"):
+        check_access([FIRST, SECOND, use(31, 32, 2, allowed=False)])
+    check_access([unknown(0, Change(0)), FIRST, use(11, 12, 1, allowed=False)])
+
+
+def test_a_watch_that_shows_a_change_after_the_removal_of_its_right() -> None:
+    seen = ok(50, 50, Seen(1, b"x"))
+    check_access([FIRST, SECOND, ok(25, 31, Told(1, b"x")), seen])
+    with pytest.raises(Inconsistent, match="access_after_removal"):
+        check_access([FIRST, SECOND, ok(31, 32, Told(1, b"x")), seen])
+
+
+def test_a_watch_that_shows_a_change_without_the_right() -> None:
+    with pytest.raises(Inconsistent, match="access_without_right"):
+        check_access([FIRST, ok(11, 12, Told(2, b"x")), ok(13, 13, Seen(2, b"x"))])

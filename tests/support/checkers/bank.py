@@ -1,0 +1,108 @@
+"""Checks transfers between accounts: no money appears or disappears.
+
+A transfer takes from one account, adds to another and writes a ledger entry, in one transaction. Rules:
+
+- `total`: every read of all accounts at one moment shows the same total.
+- `overdrawn`: no account is below 0.
+- `balances_and_ledger`: if a read also has the ledger, the balances must follow from it. This finds a transfer that was
+  applied twice or in part, but not one that was lost completely. So there are two more rules:
+- `lost_transfer`: the ledger holds every transfer that was acknowledged before the read began, as it was written;
+- `failed_transfer`: the ledger holds no transfer that surely failed, that was not yet called, or that nobody made.
+
+A read from a replica may be old, so `lost_transfer` does not apply to it. All other rules do.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from msgspec import Struct
+
+from tests.support.checkers.history import Entry, told
+from tests.support.checkers.verdict import Inconsistent
+
+
+class Transfer(Struct, frozen=True, gc=False):
+    id: str
+    source: str
+    target: str
+    amount: int
+
+    def __str__(self) -> str:
+        return f"transfer {self.id}: {self.amount} from {self.source} to {self.target}"
+
+    def text(self) -> bytes:
+        """Return the ledger entry."""
+        return f"{self.source} {self.target} {self.amount}".encode()
+
+
+class ReadAccounts(Struct, frozen=True, gc=False):
+    """Read all accounts at one moment, and perhaps the ledger. The result is a `Statement`."""
+
+    with_ledger: bool = False
+    is_local: bool = False
+    way: str = ""  # how the client read them; only for display
+
+    def __str__(self) -> str:
+        return (
+            f"read all accounts{' and the ledger' if self.with_ledger else ''}"
+            f"{' at a replica' if self.is_local else ''}{f' by {self.way}' if self.way else ''}"
+        )
+
+
+class Statement(Struct, frozen=True):
+    balances: Mapping[str, int]
+    ledger: Mapping[str, bytes] | None = None
+
+    def __str__(self) -> str:
+        held = " ".join(f"{account}={amount}" for account, amount in sorted(self.balances.items()))
+        return held if self.ledger is None else f"{held}, {len(self.ledger)} ledger entries"
+
+
+def check_bank(entries: Sequence[Entry], initial: Mapping[str, int]) -> None:
+    """Check a history of `Transfer` and `ReadAccounts`. `initial` has every account. Raises `Inconsistent`."""
+    transfers = {entry.operation.id: entry for entry in entries if isinstance(entry.operation, Transfer)}
+    for entry in entries:
+        if isinstance(entry.operation, ReadAccounts) and entry.is_ok:
+            _check_balances(entry, initial)
+            if entry.result.ledger is not None:
+                _check_ledger(entry, initial, transfers)
+
+
+def _check_balances(entry: Entry, initial: Mapping[str, int]) -> None:
+    balances: Mapping[str, int] = entry.result.balances
+    if sorted(balances) != sorted(initial):
+        raise Inconsistent("total", f"the accounts are {', '.join(sorted(initial))}:\n{told([entry])}")
+    total, expected = sum(balances.values()), sum(initial.values())
+    if total != expected:
+        raise Inconsistent("total", f"the total is {total} instead of {expected}:\n{told([entry])}")
+    for account, balance in sorted(balances.items()):
+        if balance < 0:
+            raise Inconsistent("overdrawn", f"{account} holds {balance}:\n{told([entry])}")
+
+
+def _check_ledger(reading: Entry, initial: Mapping[str, int], transfers: Mapping[str, Entry]) -> None:
+    statement: Statement = reading.result
+    assert statement.ledger is not None
+    made = dict(initial)
+    for id, text in sorted(statement.ledger.items()):
+        transfer = transfers.get(id)
+        if transfer is None or transfer.is_failed or transfer.called > reading.returned:
+            who = [reading] if transfer is None else [transfer, reading]
+            raise Inconsistent("failed_transfer", f"ledger entry {id} cannot be there:\n{told(who)}")
+        if text != transfer.operation.text():
+            raise Inconsistent("lost_transfer", f"ledger entry {id} holds {text!r}:\n{told([transfer, reading])}")
+        made[transfer.operation.source] -= transfer.operation.amount
+        made[transfer.operation.target] += transfer.operation.amount
+    if not reading.operation.is_local:
+        for id, transfer in transfers.items():
+            if transfer.called > reading.called:
+                break  # the entries are in the order of their calls
+            if transfer.is_ok and transfer.returned < reading.called and id not in statement.ledger:
+                raise Inconsistent(
+                    "lost_transfer",
+                    f"transfer {id} was acknowledged, but is missing in the ledger:\n{told([transfer, reading])}",
+                )
+    if made != dict(statement.balances):
+        held = " ".join(f"{account}={amount}" for account, amount in sorted(made.items()))
+        raise Inconsistent("balances_and_ledger", f"its ledger makes {held}:\n{told([reading])}")

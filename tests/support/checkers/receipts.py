@@ -1,0 +1,119 @@
+"""Checks a number with receipts. Each transaction adds to the number and writes one receipt, and must
+take effect once or never.
+
+Used for counters (a receipt for each addition of 1) and for the flash sale (an order for each unit of stock). The
+number starts at `initial` and changes by `delta` with each receipt. Rules:
+
+- `number_and_receipts`: whenever both are read at one moment, the number is initial + delta × receipts. This finds an
+  addition that was applied twice, and half a transaction.
+- `lost_receipt`: every later read shows an acknowledged receipt, with its original text.
+- `failed_receipt`: no read shows a receipt that surely failed, that nobody wrote, or that was written only later.
+- `number_given_twice`: no two acknowledged additions got the same sum. If one was called after another had returned,
+  its sum is further from `initial`.
+- `number_out_of_bounds`: no sum lies beyond the number of additions tried by then.
+
+A `Reading` shows one moment. A read from a replica (`is_local`) may be old, so only its own truth is checked.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec import Struct
+
+from tests.support.checkers.history import Entry, told
+from tests.support.checkers.verdict import Inconsistent
+
+
+class Issue(Struct, frozen=True, gc=False):
+    """Add to the number and write the receipt. The result is the sum."""
+
+    number: str
+    receipt: str
+
+    def __str__(self) -> str:
+        return f"{self.number}: issue {self.receipt}"
+
+
+class Look(Struct, frozen=True, gc=False):
+    """Read the number and all its receipts at one moment. The result is a `Reading`."""
+
+    number: str
+    is_local: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.number}: read all{' at a replica' if self.is_local else ''}"
+
+
+class Reading(Struct, frozen=True):
+    """The number and its receipts. `broken` names receipts whose text has changed."""
+
+    value: int
+    receipts: frozenset[str]
+    broken: tuple[str, ...] = ()
+
+    def __str__(self) -> str:
+        some = ", ".join(sorted(self.receipts)[:10])
+        more = f", … {len(self.receipts)} in all" if len(self.receipts) > 10 else ""
+        return f"{self.value} and receipts {{{some}{more}}}" + (f", broken: {self.broken}" if self.broken else "")
+
+
+def check_receipts(entries: Sequence[Entry], initial: int, delta: int) -> None:
+    """Check the operations on one number. Raises `Inconsistent` with one of the rules above."""
+    issues = [entry for entry in entries if isinstance(entry.operation, Issue)]
+    by_receipt = {entry.operation.receipt: entry for entry in issues}
+    assert len(by_receipt) == len(issues), "the workload uses every receipt once"
+    _check_sums(issues, initial, delta)
+    for entry in entries:
+        if isinstance(entry.operation, Look) and entry.is_ok:
+            _check_reading(entry, by_receipt, initial, delta)
+
+
+def _check_sums(issues: Sequence[Entry], initial: int, delta: int) -> None:
+    acknowledged = [entry for entry in issues if entry.is_ok]
+    tried = sum(1 for entry in issues if not entry.is_failed)
+    told_to: dict[int, Entry] = {}
+    for entry in acknowledged:
+        other = told_to.setdefault(entry.result, entry)
+        if other is not entry:
+            raise Inconsistent("number_given_twice", f"two additions got the same sum:\n{told([other, entry])}")
+        if not 1 <= (entry.result - initial) * delta <= tried * delta * delta:
+            raise Inconsistent("number_out_of_bounds", f"only {tried} additions had been tried:\n{told([entry])}")
+    events = sorted(
+        [(entry.called, entry) for entry in acknowledged] + [(entry.returned, entry) for entry in acknowledged],
+        key=lambda event: event[0],
+    )
+    furthest: Entry | None = None
+    for event, entry in events:
+        if event == entry.called:
+            if furthest is not None and (entry.result - furthest.result) * delta < 0:
+                raise Inconsistent(
+                    "number_given_twice", f"the later addition got the earlier sum:\n{told([furthest, entry])}"
+                )
+        elif furthest is None or (entry.result - furthest.result) * delta > 0:
+            furthest = entry
+
+
+def _check_reading(look: Entry, by_receipt: dict[str, Entry], initial: int, delta: int) -> None:
+    reading: Reading = look.result
+    expected = initial + delta * len(reading.receipts)
+    if reading.value != expected:
+        raise Inconsistent(
+            "number_and_receipts",
+            f"with {len(reading.receipts)} receipts the number must be {expected}:\n{told([look])}",
+        )
+    if reading.broken:
+        raise Inconsistent("lost_receipt", f"some receipts have another text:\n{told([look])}")
+    # Sorted, so that a run always gives the same message.
+    for receipt in sorted(reading.receipts):
+        issue = by_receipt.get(receipt)
+        if issue is None or issue.is_failed or issue.called > look.returned:
+            who = [look] if issue is None else [issue, look]
+            raise Inconsistent("failed_receipt", f"receipt {receipt} cannot be there:\n{told(who)}")
+    if look.operation.is_local:
+        return
+    for receipt, issue in by_receipt.items():
+        if issue.is_ok and issue.returned < look.called and receipt not in reading.receipts:
+            raise Inconsistent(
+                "lost_receipt", f"{receipt} was acknowledged, but is missing afterwards:\n{told([issue, look])}"
+            )

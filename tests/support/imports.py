@@ -1,0 +1,86 @@
+"""Reads from the sources which module imports which. Imports inside functions count as well."""
+
+from __future__ import annotations
+
+import ast
+import functools
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+ROOT: Final = Path(__file__).parents[2]
+
+
+def sources(*folders: str) -> list[Path]:
+    return [path for folder in folders for path in sorted((ROOT / folder).rglob("*.py"))]
+
+
+def name_of(path: Path) -> str:
+    return path.relative_to(ROOT).as_posix()
+
+
+@functools.cache
+def imports(path: Path, with_types: bool = False, root: Path | None = None) -> tuple[str, ...]:
+    """Return every module that a file imports when it runs, dotted. `from a import b` gives `a.b` as well as `a`.
+    `with_types` adds the imports under `if TYPE_CHECKING`."""
+    return tuple(_imports(path, with_types, root or ROOT))
+
+
+def _imports(path: Path, with_types: bool, root: Path) -> Iterator[str]:
+    package = path.relative_to(root).parent.parts
+    source = path.read_text(encoding="utf-8")
+    tree = ast.parse(source, str(path))
+    for node in _statements(tree, with_types):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                yield alias.name
+        elif isinstance(node, ast.ImportFrom):
+            base = package[: len(package) - node.level + 1] if node.level else ()
+            module = ".".join((*base, *([node.module] if node.module else [])))
+            yield module
+            for alias in node.names:
+                yield f"{module}.{alias.name}"
+    if "__import__" in source or "import_module" in source:
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Call) and ast.unparse(node.func) in {"__import__", "importlib.import_module"}:
+                argument = node.args[0]
+                yield (
+                    str(argument.value)
+                    if isinstance(argument, ast.Constant)
+                    else "an import that only running it tells"
+                )
+
+
+def _statements(node: ast.AST, with_types: bool) -> Iterator[ast.AST]:
+    """Yield all statements below a node."""
+    for child in ast.iter_child_nodes(node):
+        if not with_types and isinstance(child, ast.If) and ast.unparse(child.test) == "TYPE_CHECKING":
+            child.body = []
+        if isinstance(child, ast.stmt | ast.excepthandler | ast.match_case):
+            yield child
+            yield from _statements(child, with_types)
+
+
+def top(module: str) -> str:
+    return module.split(".")[0]
+
+
+def modules(*packages: str) -> dict[str, Path]:
+    """Return the files of packages by their dotted names."""
+    return {
+        ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
+        for path in sources(*packages)
+    }
+
+
+def imported(path: Path, known: dict[str, Path], *, with_types: bool = False) -> set[str]:
+    """Return the modules of `known` that a file imports. Of `from a import b` it is `a.b` if that is a module,
+    otherwise `a`."""
+    named = set(imports(path, with_types))
+    found = {module for module in named if module in known and known[module] != path}
+    return {
+        module
+        for module in found
+        if known[module].name != "__init__.py"
+        or not any(one.startswith(f"{module}.") and one in known for one in named)
+    }

@@ -1,0 +1,386 @@
+"""A cluster of real processes on loopback, for tests of failures.
+
+    async with ClusterProcesses(tmp_path, nodes=3) as cluster:
+        leader = await cluster.leader()
+        cluster.kill(leader)
+        ...
+
+Each node is `python -m kvstore.cli.main serve …` with its own directory, log file and free ports. Nothing here
+sleeps for a fixed time: the harness waits for conditions, with a time limit. When a test fails, the last log lines
+of all nodes are printed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import resource
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from types import TracebackType
+
+import kvstore
+from kvstore import Client, NodeStatus
+from kvstore.protocol import codec
+from kvstore.server.identity import meta_of
+from kvstore.system.env import SystemFiles
+from kvstore.system.tls.certificates import CertificateFiles, client_context
+from tests.support.environment import work_folder
+from tests.support.patience import PATIENCE_S
+
+ROOT = Path(__file__).parents[3]
+TOKEN = "a token for tests"
+# Generous, because two cores may be shared with much other work. A test that measures a time has its own limit.
+_POLL_S = 0.02
+# The first bytes that a client sends.
+GREETING = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
+_LOG_LINES_SHOWN = 40
+# With this limit, only empty files can still be written.
+_FULL_BYTES = 1
+
+Main = str
+"""The module that runs in a node's process: the command, or a variant of it with the same arguments."""
+COMMAND: Main = "kvstore.cli.main"
+
+
+def free_ports(count: int) -> list[int]:
+    """Return ports on which nothing listens now. All are held until all are found, so they differ.
+
+    They are below the ports that the system gives to outgoing connections. Otherwise a client that keeps dialling a
+    dead node's port could get that port itself, connect to itself, and prevent the node from coming back.
+    """
+    ephemeral = int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+    candidates = random.SystemRandom().sample(range(10_000, max(ephemeral, 20_000)), 1000)
+    sockets: list[socket.socket] = []
+    try:
+        for port in candidates:
+            if len(sockets) == count:
+                break
+            sockets.append(socket.socket())
+            try:
+                sockets[-1].bind(("127.0.0.1", port))
+            except OSError:
+                sockets.pop().close()
+        assert len(sockets) == count, f"only {len(sockets)} of 1000 ports are free"
+        return [int(each.getsockname()[1]) for each in sockets]
+    finally:
+        for each in sockets:
+            each.close()
+
+
+def free_base_port(other_than: int = 0) -> int:
+    """Return a base port at which `kvstore dev` finds the ports of three nodes free. They lie as low as those of
+    `free_ports`, so no outgoing connection takes one meanwhile."""
+    for base in random.SystemRandom().sample(range(20_000, 30_000, 40), 50):
+        with ExitStack() as held, suppress(OSError):
+            for offset in (0, 1, 2, 10, 11, 12, 30, 31, 32):  # for peers, clients and metrics
+                held.enter_context(socket.socket()).bind(("127.0.0.1", base + offset))
+            if base != other_than:
+                return base
+    raise AssertionError("no free ports in fifty draws")
+
+
+def limited(command: list[str], descriptors_max: int) -> list[str]:
+    """Return `command` as it would run after `ulimit -n`. 0: no limit of its own."""
+    return ["sh", "-c", 'ulimit -n "$0"; exec "$@"', str(descriptors_max), *command] if descriptors_max else command
+
+
+async def until(
+    condition: Callable[[], Awaitable[object]], within_s: float, what: str, poll_s: float = _POLL_S
+) -> None:
+    """Wait until the condition holds. Raises AssertionError past the limit."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + within_s
+    while not await condition():
+        assert loop.time() < deadline, f"not within {within_s:g} s: {what}"
+        await asyncio.sleep(poll_s)
+
+
+class NodeProcess:
+    """One node: its directory and ports, and its process if it has one."""
+
+    def __init__(self, name: str, path: Path, peer_port: int, client_port: int) -> None:
+        self.name = name
+        self.data_dir = path / name
+        self.log_path = path / f"{name}.log"
+        self.peer_address = f"127.0.0.1:{peer_port}"
+        self.client_address = f"127.0.0.1:{client_port}"
+        self.process: subprocess.Popen[bytes] | None = None
+        self.descriptors_max = 0  # how many files its process may open; 0: as many as this process
+
+    @property
+    def running(self) -> bool:
+        return self.process is not None and self.process.poll() is None
+
+    def run(self, main: Main, arguments: list[str], environment: Mapping[str, str], root: Path = ROOT) -> None:
+        assert not self.running, f"{self.name} runs already"
+        self.reap()
+        with self.log_path.open("ab") as log:
+            self.process = subprocess.Popen(
+                limited([sys.executable, "-m", main, *arguments], self.descriptors_max),
+                cwd=root,
+                env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **environment},
+                # The child ends when its pipe to the parent closes. So no node outlives the test, however that ends.
+                stdin=subprocess.PIPE if "--with-parent" in arguments else subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def signal(self, number: signal.Signals) -> None:
+        assert self.process is not None, f"{self.name} was not started"
+        self.process.send_signal(number)
+
+    def reap(self, within_s: float = PATIENCE_S) -> int | None:
+        """Wait for the process to end. Return the exit code (negative: the signal)."""
+        if self.process is None:
+            return None
+        code = self.process.wait(within_s)
+        if self.process.stdin is not None:
+            self.process.stdin.close()
+        self.process = None
+        return code
+
+    def log(self) -> str:
+        return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
+
+
+class ClusterProcesses:
+    """See the module's docstring. The nodes are called n1, n2, …"""
+
+    def __init__(
+        self,
+        path: Path,
+        nodes: int = 3,
+        *,
+        main: Main = COMMAND,
+        arguments: tuple[str, ...] = (),
+        environment: Mapping[str, str] | None = None,
+        certificates: CertificateFiles | None = None,
+    ) -> None:
+        """`certificates` are those of a client. Give them if `arguments` let the nodes use TLS."""
+        self.path = path
+        self._main = main
+        self._arguments = arguments
+        self._certificates = certificates
+        self._tls = client_context(certificates) if certificates is not None else None
+        self._environment = dict(environment or {})
+        ports = free_ports(2 * nodes)
+        self.nodes = {
+            f"n{number + 1}": NodeProcess(f"n{number + 1}", path, ports[2 * number], ports[2 * number + 1])
+            for number in range(nodes)
+        }
+        self._initial = tuple(self.nodes)
+        self.knowing: set[str] = set()  # nodes whose directory already has the cluster's id
+
+    # --- life ---------------------------------------------------------------------------------------------------------
+
+    async def __aenter__(self) -> ClusterProcesses:
+        try:
+            for name in self.nodes:
+                self.start(name)
+            await self.leader()
+        except BaseException:
+            self.show_logs()
+            self.kill_all()
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if error is not None:
+            self.show_logs()
+        self.kill_all()
+
+    def kill_all(self) -> None:
+        for node in self.nodes.values():
+            if node.running:
+                node.signal(signal.SIGKILL)
+            node.reap()
+
+    def show_logs(self) -> None:
+        for node in self.nodes.values():
+            print(f"--- {node.name}: {'running' if node.running else 'not running'}", file=sys.stderr)
+            print("\n".join(node.log().splitlines()[-_LOG_LINES_SHOWN:]), file=sys.stderr)
+
+    # --- nodes --------------------------------------------------------------------------------------------------------
+
+    @property
+    def endpoints(self) -> str:
+        addresses = ",".join(node.client_address for node in self.nodes.values())
+        files = self._certificates
+        return f"kvstore://{addresses}?ca={files.ca}&certificate={files.certificate}" if files else addresses
+
+    @property
+    def cluster_id(self) -> str:
+        """The id in the first directory that has one."""
+        metas = (meta_of(SystemFiles(), str(node.data_dir)) for node in self.nodes.values())
+        return next(meta.cluster_id for meta in metas if meta is not None)
+
+    @property
+    def peers(self) -> str:
+        """The initial members, in the form of --peers."""
+        initial = (self.nodes[name] for name in self._initial)
+        return ",".join(f"{node.name}={node.peer_address}/{node.client_address}" for node in initial)
+
+    def serve_arguments(self, name: str) -> list[str]:
+        node = self.nodes[name]
+        where = ["--name", name, "--data-dir", str(node.data_dir)]
+        if name in self._initial and name not in self.knowing:
+            where += ["--peers", self.peers]
+        else:
+            where += ["--listen", node.peer_address, "--client-listen", node.client_address]
+        return ["serve", *where, *self._arguments]
+
+    def start(self, name: str) -> None:
+        """Start a node, for the first time or again."""
+        self.nodes[name].run(self._main, self.serve_arguments(name), self._environment)
+
+    def join(self, name: str, *options: str) -> NodeProcess:
+        """Start a new node with `kvstore join`."""
+        peer_port, client_port = free_ports(2)
+        through = self.endpoints
+        node = self.nodes[name] = NodeProcess(name, self.path, peer_port, client_port)
+        arguments = [
+            "join", "--name", name, "--data-dir", str(node.data_dir), "--listen", node.peer_address,
+            "--client-listen", node.client_address, "--endpoints", through, *options,
+        ]  # fmt: skip
+        node.run(self._main, arguments, self._environment)
+        return node
+
+    def kill(self, name: str) -> None:
+        """Send SIGKILL, and wait until the process is gone."""
+        self.nodes[name].signal(signal.SIGKILL)
+        self.nodes[name].reap()
+
+    def pause(self, name: str) -> None:
+        self.nodes[name].signal(signal.SIGSTOP)
+
+    def resume(self, name: str) -> None:
+        self.nodes[name].signal(signal.SIGCONT)
+
+    def stop(self, name: str) -> int | None:
+        """Send SIGTERM and wait. Return the exit code."""
+        self.nodes[name].signal(signal.SIGTERM)
+        return self.nodes[name].reap()
+
+    def fill_disk(self, name: str) -> None:
+        """Let no file of this node grow from now on."""
+        self._limit_files(name, _FULL_BYTES)
+
+    def free_disk(self, name: str) -> None:
+        self._limit_files(name, resource.RLIM_INFINITY)
+
+    def _limit_files(self, name: str, size_bytes: int) -> None:
+        process = self.nodes[name].process
+        assert process is not None, f"{name} was not started"
+        _, hard = resource.prlimit(process.pid, resource.RLIMIT_FSIZE)
+        soft = hard if size_bytes == resource.RLIM_INFINITY else size_bytes
+        resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (soft, hard))
+
+    # --- the state of the cluster -------------------------------------------------------------------------------------
+
+    def client(self, timeout_s: float = PATIENCE_S) -> Client:
+        return kvstore.connect(self.endpoints, timeout_s=timeout_s)
+
+    async def ask(self, name: str, frame: codec.ClientFrame, timeout_s: float) -> codec.ServerFrame | None:
+        """Return the answer of one node, without a client that would try the others. None if it
+        does not answer in time."""
+        return await self.exchange(name, GREETING + codec.encode_frame(frame), frame.id, timeout_s)
+
+    async def exchange(self, name: str, data: bytes, answer_id: int, timeout_s: float) -> codec.ServerFrame | None:
+        """Send any bytes to one node. Return the answer with this id, or the failure that closes the connection. None
+        if neither comes in time."""
+        host, port = self.nodes[name].client_address.split(":")
+        with suppress(OSError, EOFError):  # TimeoutError is an OSError, IncompleteReadError an EOFError
+            async with asyncio.timeout(timeout_s):
+                reader, writer = await asyncio.open_connection(host, int(port), ssl=self._tls)
+                try:
+                    writer.write(data)
+                    while True:
+                        size = int.from_bytes(await reader.readexactly(4), "big")
+                        answer = codec.decode_server_frame(await reader.readexactly(size))
+                        if answer.id in (answer_id, 0):
+                            return answer
+                finally:
+                    writer.close()
+                    with suppress(OSError):
+                        await writer.wait_closed()
+        return None
+
+    async def status(self, name: str, *, digest: bool = False, timeout_s: float = 1.0) -> NodeStatus | None:
+        """Return the status of one node, or None if it does not answer."""
+        answer = await self.ask(name, codec.StatusRequest(2, digest), timeout_s)
+        return answer.status if isinstance(answer, codec.StatusAnswer) else None
+
+    async def leader(self, within_s: float = PATIENCE_S, *, other_than: str = "") -> str:
+        """Return the name of the leader on which a majority of the running nodes agrees."""
+        found = ""
+
+        async def agreed() -> bool:
+            nonlocal found
+            running = [name for name, node in self.nodes.items() if node.running]
+            answers = await asyncio.gather(*(self.status(name) for name in running))
+            for answer in answers:
+                if answer is None or answer.role != "leader" or answer.name == other_than:
+                    continue
+                term = answer.term
+                following = [a for a in answers if a is not None and (a.leader, a.term) == (answer.name, term)]
+                if 2 * len(following) > len(answer.members):
+                    found = answer.name
+                    return True
+            return False
+
+        await until(agreed, within_s, "a leader that a majority follows")
+        return found
+
+    async def converged(self, within_s: float = PATIENCE_S) -> str:
+        """Wait until all running nodes have applied the same entries and have the same state. Return its digest."""
+        found = ""
+
+        async def same() -> bool:
+            nonlocal found
+            running = [name for name, node in self.nodes.items() if node.running]
+            looks = await asyncio.gather(*(self.status(name, digest=True, timeout_s=5.0) for name in running))
+            states = {(look.applied_index, look.digest) for look in looks if look is not None}
+            if None in looks or len({index for index, _ in states}) != 1:
+                return False
+            assert len(states) == 1, f"nodes applied the same entries but have different states: {states}"
+            found = states.pop()[1]
+            return True
+
+        await until(same, within_s, "all nodes having applied the same")
+        return found
+
+
+async def run_command(
+    *arguments: str,
+    environment: Mapping[str, str] | None = None,
+    stdin: bytes = b"",
+    main: Main = COMMAND,
+    inside: Sequence[str] = (),
+) -> tuple[int, str, str]:
+    """Run a `kvstore` command to its end. Return (exit code, stdout, stderr).
+
+    `inside` is a command that runs another one elsewhere, such as `ip netns exec NAME`."""
+    process = await asyncio.create_subprocess_exec(
+        *inside, sys.executable, "-m", main, *arguments,
+        cwd=work_folder(), env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
+        stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            out, err = await process.communicate(stdin)
+    except TimeoutError:
+        process.kill()
+        await process.wait()
+        raise
+    assert process.returncode is not None
+    return process.returncode, out.decode(errors="surrogateescape"), err.decode(errors="surrogateescape")

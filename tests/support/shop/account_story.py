@@ -1,0 +1,133 @@
+"""One account in the user service, without HTTP and with a clock that the test owns. After each action, the transcript
+(`transcript.py`) gets the changes in the account's export, in the audit log, and in the mailbox."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable
+from typing import Any
+
+import msgspec
+from argon2 import PasswordHasher
+
+import kvstore
+from services.shared.problems import Problem
+from services.shared.store.audit_log import (
+    AuditLog,
+    EntryOrigin,
+    Origin,
+    decode_entry,
+    entries_of,
+    origins_of,
+)
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.work import jobs
+from services.users.authentication.passwords import Passwords
+from services.users.authentication.sessions import Granted
+from services.users.email_jobs import Mailing
+from services.users.erasure.erasure import FORGET_KIND
+from services.users.service import Settings, UserService
+from services.users.throttle import Throttle
+from tests.support.shop.job_runs import run_of
+from tests.support.shop.shop import PASSWORD, Outbox
+from tests.support.shop.transcript import Transcript, changed_fields
+
+ADA = "ada@example.com"
+HOME, CAFE = Origin("192.0.2.1", "laptop", "request-1"), Origin("192.0.2.2", "phone", "request-2")
+_NEW_YEAR_MS = 1_893_456_000_000  # 2030
+
+
+class _NoAuditLog(AuditLog):
+    async def append(self, *arguments: Any, **options: Any) -> None:
+        """Write nothing."""
+
+
+class AccountStory(Transcript):
+    def __init__(self, store: kvstore.Client) -> None:
+        super().__init__()
+        self.now_ms, self.ada = _NEW_YEAR_MS, 0
+        self.outbox, self.passwords = Outbox(), Passwords()
+        self.passwords._hasher = PasswordHasher(time_cost=1, memory_cost=8, parallelism=1)
+        self.names: dict[str, str] = {}  # for random ids
+        settings = Settings(demands_second_factor=False, clock_ms=lambda: self.now_ms)
+        self.users, onlooker = (UserService(store, self.passwords, settings) for _ in "12")
+        onlooker.erasure._audit = _NoAuditLog(store, Service.USERS)
+        self._export = onlooker.erasure.export
+        self._mailing = Mailing(
+            store, self.outbox, settings.templates, Throttle(store, settings.clock_ms), settings.clock_ms
+        )
+        self._store = store
+        self._seen: dict[str, Any] = {}
+        self._revision = 0
+
+    async def begin(self) -> None:
+        await self.passwords.start()
+        self.ada = (await self.users.accounts.register(ADA, PASSWORD, "Ada", 36, HOME)).id
+        self.names[str(self.ada)] = "ada"
+        self.action("Ada registers")
+        await self._tell()
+
+    async def sign_in(self, title: str, origin: Origin, password: str = PASSWORD, email: str = ADA) -> Any:
+        return await self.do(title, self.users.accounts.sign_in(email, password, origin, lambda *_: None))
+
+    async def do(self, title: str, action: Awaitable[Any], after_ms: int = 1000) -> Any:
+        """Let time pass, and carry out the action and its jobs. Return its result, or None if it is refused."""
+        self.now_ms += after_ms
+        self.action(title)
+        result = None
+        try:
+            result = await action
+        except Problem as problem:
+            self.refusal(problem)
+        if isinstance(result, Granted):
+            self.names.setdefault(result.session_id, f"session-{len(self.names)}")
+            assert re.fullmatch(rf"{result.user_id}\.[\w-]{{22}}\.[\w-]{{43}}", result.refresh_token)
+            self.effect("granted:", result.role, result.session_id, f"for {result.expires_ms - self.now_ms} ms")
+        await self._work()
+        await self._tell()
+        return result
+
+    def effect(self, *words: object) -> None:
+        super().effect(*map(self._named, words))
+
+    def _named(self, value: object) -> str:
+        return re.sub(r"\w+", lambda word: self.names.get(word[0], word[0]), str(value)).replace("2030-01-01T", "")
+
+    async def _work(self) -> None:
+        sent = len(self.outbox.mails)
+        for record in (await self._store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records:
+            run = run_of(self._store, Service.USERS, record)
+            await (self.users.erasure.forget_activity if run.job.kind == FORGET_KIND else self._mailing.handle)(run)
+        for mail in self.outbox.mails[sent:]:
+            self.effect("mail:", mail.kind, "to", mail.to)
+
+    async def _tell(self) -> None:
+        found = await self._store.range(b"", b"", reverse=True)
+        written = [record for record in found.records if record.mod_revision > self._revision]
+        self._revision = found.revision
+        for record in written:
+            if record.key.startswith(entries_of(Service.USERS)):
+                origin = await self._store.get(record.key.replace(entries_of(Service.USERS), origins_of(Service.USERS)))
+                entry = msgspec.structs.asdict(decode_entry(record.value)) | {"id": "", "at_ms": 0, "origin_hash": ""}
+                if origin is not None:
+                    personal = personal_data(self._store, Service.USERS)
+                    entry |= msgspec.structs.asdict(await personal.decode(EntryOrigin, origin.value))
+                self.effect("audit log:", changed_fields({}, entry))
+        leases = {(record.key.split(b"/")[1].decode(), record.lease) for record in written if record.lease}
+        kept = {f"{kind} {(await self._store.lease_status(lease)).ttl_ms // 1000} s" for kind, lease in leases}
+        if kept:
+            self.effect("kept:", ", ".join(sorted(kept)))
+        try:
+            export = msgspec.to_builtins(await self._export(self.ada, HOME))
+        except Problem as problem:
+            self.effect("export:", problem.code)
+            return
+        del export["exported_at"], export["activity"]
+        export |= export.pop("account")
+        for name in ("sessions", "mailed", "attempts"):
+            export[name] = sorted(self._named(" ".join(map(str, one.values()))) for one in export[name])
+        for name, value in export.items():
+            if changed := changed_fields(self._seen, {name: value}):
+                self.effect("export:", changed)
+        self._seen = export

@@ -1,0 +1,248 @@
+"""A store and a provider's books in which every possible history of an order has happened once.
+Used to test the auditor."""
+
+from __future__ import annotations
+
+import asyncio
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+
+import kvstore
+from demo.sandbox.adapter import CARD
+from services.orders.invoices.issuing import issue_all
+from services.orders.providers.provider import Capture, ChargeEntry, RefundEntry
+from services.tools.seed.prices import INVOICING
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.paid_shop import PaidShop
+from tests.support.shop.programs import with_programs
+from tests.support.shop.shop import NO_BUDGET
+from tests.support.stores import embedded_store
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """Name -> order id; the names say what happened to the order. Records have lost their leases."""
+
+    records: dict[bytes, bytes]
+    charges: list[ChargeEntry]
+    refunds: list[RefundEntry]
+    orders: dict[str, int]
+
+    async def restore(self, store: kvstore.Client) -> None:
+        items = list(self.records.items())
+        for at in range(0, len(items), 500):
+            await store.txn(success=[kvstore.Put(key, value) for key, value in items[at : at + 500]])
+
+
+class FixedBooks:
+    """The provider's books as they were at that time."""
+
+    method = CARD
+
+    def __init__(self, charges: list[ChargeEntry], refunds: list[RefundEntry], page: int = 3) -> None:
+        self._charges, self._refunds, self._page = list(charges), list(refunds), page
+
+    async def charges(self, after: str = "") -> list[ChargeEntry]:
+        ids = [entry.charge.id for entry in self._charges]
+        at = ids.index(after) + 1 if after else 0
+        return self._charges[at : at + self._page]
+
+    async def refunds(self, after: str = "") -> list[RefundEntry]:
+        ids = [entry.id for entry in self._refunds]
+        at = ids.index(after) + 1 if after else 0
+        return self._refunds[at : at + self._page]
+
+
+def take_snapshot() -> Snapshot:
+    """Takes some seconds."""
+
+    async def run() -> Snapshot:
+        with tempfile.TemporaryDirectory() as path:
+            async with (
+                embedded_store(f"{path}/store") as store,
+                with_programs(store),
+                PaidShop(store, Path(path)) as paid,
+            ):
+                await store.txn(success=[NO_BUDGET])
+                orders = await be_busy(paid)
+                await paid.stop_workers()
+                await issue_all(store)
+                await _asleep(paid, orders)
+                charges = await paid.books.charges()
+                refunds = await paid.books.refunds()
+                records = {record.key: record.value async for record in store.scan(b"\0", b"")}
+        return Snapshot(
+            {key: value for key, value in records.items() if b"/worker/" not in key}, charges, refunds, orders
+        )
+
+    return asyncio.run(run())
+
+
+async def be_busy(paid: PaidShop) -> dict[str, int]:
+    """Return the ids of the orders by name. The names say what happened to them."""
+    staff, buyer = paid.staff, paid.buyer
+    await paid.shop.stock(staff, "cup", 100, price=1250)
+    await paid.shop.stock(staff, "pot", 50, price=4000)
+    await paid.shop.stock(staff, "leaflet", 50, price=0)
+    await paid.did(staff, "/v1/products/cup/stock", {"delta": -3, "reason": "broken"})
+    assert (await paid.shop.orders.put("/v1/invoicing", json=INVOICING, headers=(await paid.shop.admin()).headers)).ok
+    orders: dict[str, int] = {}
+
+    def path(name: str) -> str:
+        return f"/v1/orders/{orders[name]}"
+
+    async def begin(name: str, lines: dict[str, int], token: str = "", **more: str) -> dict[str, int]:
+        order = await paid.placed(lines)
+        orders[name] = order["id"]
+        if token:
+            await paid.paid(order, token, **more)
+        return order
+
+    def some(sku: str, quantity: int) -> list[dict[str, object]]:
+        return [{"sku": sku, "quantity": quantity}]
+
+    # Ordered from a cart, shipped, delivered, and half of it returned.
+    cart = await paid.did(buyer, "/v1/carts")
+    line = await paid.shop.orders.put(f"/v1/carts/{cart['id']}/lines/cup", json={"quantity": 4}, headers=buyer.headers)
+    assert line.status == 200, await line.text()
+    order = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": _ADDRESS})
+    orders["returned"] = order["id"]
+    await paid.paid(order, "tok_ok")
+    await paid.becomes(order, payment_status="paid")
+    for quantity in (3, 1):
+        parcel = {"lines": some("cup", quantity), "carrier": "Post", "tracking": "P"}
+        await paid.did(staff, f"{path('returned')}/shipments", parcel)
+    for number in (1, 2):
+        await paid.did(staff, f"{path('returned')}/shipments/{number}/deliver")
+    for number, quantity in ((1, 2), (2, 1), (3, 1)):
+        back = {"lines": some("cup", quantity), "reason": "too blue"}
+        await paid.did(buyer, f"{path('returned')}/returns", back)
+        if number == 2:
+            await paid.did(staff, f"{path('returned')}/returns/2/reject", {"note": "no"})
+        elif number == 1:
+            await paid.did(staff, f"{path('returned')}/returns/1/approve", {"note": "send it"})
+            await paid.did(
+                staff, f"{path('returned')}/returns/1/receive", {"note": "one is broken", "restocked": some("cup", 1)}
+            )
+    await paid.did(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
+    await paid.becomes(order, state="completed", payment_status="partially_refunded")
+
+    # One of two pieces came back. Another return was closed, because nothing came.
+    order = await begin("short return", {"cup": 3}, "tok_ok")
+    await paid.becomes(order, payment_status="paid")
+    parcel = {"lines": some("cup", 3), "carrier": "Post", "tracking": "P"}
+    await paid.did(staff, f"{path('short return')}/shipments", parcel)
+    await paid.did(staff, f"{path('short return')}/shipments/1/deliver")
+    for number, quantity, ending in ((1, 2, "receive"), (2, 1, "close")):
+        back = {"lines": some("cup", quantity), "reason": "too blue"}
+        await paid.did(buyer, f"{path('short return')}/returns", back)
+        await paid.did(staff, f"{path('short return')}/returns/{number}/approve", {"note": "send it"})
+        came = {"received": some("cup", 1)} if ending == "receive" else {}
+        await paid.did(staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **came})
+    await paid.becomes(order, state="completed", refunded=1250)
+
+    # One parcel is lost, and one came back with a broken piece. One of the two lost pieces has been shipped again.
+    order = await begin("lost parcel", {"cup": 4}, "tok_ok")
+    await paid.becomes(order, payment_status="paid")
+    for quantity in (2, 2):
+        parcel = {"lines": some("cup", quantity), "carrier": "Post", "tracking": "P"}
+        await paid.did(staff, f"{path('lost parcel')}/shipments", parcel)
+    await paid.did(staff, f"{path('lost parcel')}/shipments/1/lose", {"reason": "nobody has seen it"})
+    came_back = {"reason": "moved", "restocked": some("cup", 1)}
+    await paid.did(staff, f"{path('lost parcel')}/shipments/2/take-back", came_back)
+    parcel = {"lines": some("cup", 2), "carrier": "Post", "tracking": "P"}
+    await paid.did(staff, f"{path('lost parcel')}/shipments", parcel)
+
+    order = await begin("lines cancelled", {"cup": 2, "pot": 2}, "tok_ok")
+    await paid.becomes(order, payment_status="paid")
+    parcel = {"lines": some("cup", 1), "carrier": "Post", "tracking": "P"}
+    await paid.did(staff, f"{path('lines cancelled')}/shipments", parcel)
+    lines = {"lines": some("pot", 1), "reason": "dropped"}
+    await paid.did(staff, f"{path('lines cancelled')}/cancel-lines", lines)
+    await paid.becomes(order, refunded=4000)
+
+    order = await begin("in parts", {"pot": 2}, "tok_ok", capture="manual")
+    await paid.becomes(order, state="confirmed")
+    (charge,) = (one.charge.id for one in await paid.books.charges() if one.key == f"{order['id']}:1:authorise")
+    await paid.books.capture(Capture(key=f"{order['id']}:1:capture", amount=1000, currency="EUR", charge=charge))
+    await paid.did(staff, f"{path('in parts')}/payments/1/complete")
+    await paid.becomes(order, captured=1000)
+
+    order = await begin("cancelled", {"cup": 1}, "tok_ok")
+    await paid.becomes(order, payment_status="paid")
+    await paid.did(buyer, f"{path('cancelled')}/cancel", {"reason": "no"})
+    await paid.becomes(order, state="cancelled")
+
+    order = await begin("voided", {"cup": 1}, "tok_ok", capture="manual")
+    await paid.becomes(order, state="confirmed")
+    await paid.did(buyer, f"{path('voided')}/cancel", {"reason": "no"})
+    await paid.becomes(order, state="cancelled")
+
+    order = await begin("second attempt", {"pot": 1}, "tok_insufficient_funds")
+    await paid.payment_becomes(order, "failed")
+    await paid.paid(order, "tok_timeout_after")
+    await paid.becomes(order, payment_status="paid")
+
+    order = await begin("refund failed", {"cup": 2}, "tok_refund_fails")
+    await paid.becomes(order, payment_status="paid")
+    await paid.did(staff, f"{path('refund failed')}/refunds", {"amount": 100, "reason": "late"})
+
+    async def needs_attention() -> bool:
+        details = await paid.get(f"{path('refund failed')}/details", staff)
+        return bool(details["needs_attention"])
+
+    await until(needs_attention, PATIENCE_S, "a refund that failed", poll_s=0.02)
+
+    order = await begin("at the bank", {"cup": 1}, "tok_requires_action")
+    await paid.payment_becomes(order, "requires_action")
+    await begin("free", {"leaflet": 1})
+    return orders
+
+
+async def _asleep(paid: PaidShop, orders: dict[str, int]) -> None:
+    """Add orders that stay as they are, because no worker runs any more."""
+    order = await paid.placed({"cup": 1})
+    orders["placed"] = order["id"]
+    order = await paid.placed({"cup": 3})
+    orders["just paid"] = order["id"]
+    await paid.paid(order)
+    await paid.paid({"id": orders["at the bank"]}, "tok_ok")  # another card, which waits for the end of the first
+    pending = {"amount": 300, "reason": "late"}
+    await paid.did(paid.staff, f"/v1/orders/{orders['second attempt']}/refunds", pending)
+    order = await paid.placed({"cup": 1})
+    orders["expired"] = order["id"]
+    await _expire(paid, order["id"])
+    await paid.did(paid.buyer, "/v1/carts")
+    await _with_tax_and_coupon(paid, orders)
+
+
+async def _with_tax_and_coupon(paid: PaidShop, orders: dict[str, int]) -> None:
+    tables = {
+        "home": "DE",
+        "tax_rates": [{"countries": ["DE"], "rate": 19000}],
+        "shipping_rates": [{"countries": ["DE"], "currency": "EUR", "price": 495}],
+    }
+    for path, body in (("price-tables", tables), ("coupons/TEN", {"percent": 10, "limit": 2, "customer_limit": 2})):
+        assert (await paid.shop.orders.put(f"/v1/{path}", json=body, headers=paid.staff.headers)).ok
+    order = {"lines": [{"sku": "cup", "quantity": 1}, {"sku": "pot", "quantity": 1}], "coupon": "TEN"}
+    buyer = await paid.shop.customer()
+    for name in ("coupon", "coupon again"):
+        orders[name] = (await paid.did(buyer, "/v1/orders", order))["id"]
+
+
+async def _expire(paid: PaidShop, order_id: int) -> None:
+    """Let an order expire, as its job would do later."""
+    from services.orders.order.order_store import OrderStore
+    from services.orders.rules import cancellation_rules
+    from services.orders.rules.draft import Draft
+
+    def expire(draft: Draft) -> None:
+        draft.now_ms = draft.order.expires_ms
+        cancellation_rules.expire(draft)
+
+    assert await OrderStore(paid.shop.store).apply(order_id, expire)
+
+
+_ADDRESS = {"name": "Ada", "line1": "1 Road", "postal_code": "12345", "city": "Town", "country": "DE"}

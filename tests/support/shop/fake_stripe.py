@@ -1,0 +1,325 @@
+"""A small Stripe of our own: Checkout Sessions, their customer, and signed webhooks.
+
+With `upstream`, all other requests go to the Stripe at this address. Without it, `_Ledger` answers them, so that
+`make test` needs no foreign program. `make verify` checks `exchanges` and `events` by Stripe's OpenAPI file.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import json
+import re
+import time
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
+from itertools import count
+from typing import Any, NamedTuple
+from urllib.parse import parse_qsl
+
+import aiohttp
+from aiohttp import web
+from aiohttp.test_utils import TestServer
+
+from services.orders.providers.contract import Rig
+from services.orders.providers.provider import Authorise, Lookup, Operation, RequiresAction, request_key
+from services.orders.providers.stripe import API_VERSION, KEY_FIELD, StripeProvider
+from tests.support.patience import PATIENCE_S
+
+API_KEY, WEBHOOK_SECRET = "sk_test_fake", "whsec_fake"
+RETURN_URL = "https://shop.example/back"
+GOOD_CARD = "4242424242424242"
+Json = dict[str, Any]
+_numbers = count(1)
+
+
+class Exchange(NamedTuple):
+    method: str
+    path: str
+    parameters: Json
+    status: int
+    answer: Json
+
+
+class _Refused(Exception):
+    """Its arguments are the status and the message."""
+
+
+def signed(event: Json, secret: str = WEBHOOK_SECRET, at_s: float | None = None) -> tuple[dict[str, str], bytes]:
+    """Return the headers and the body of a webhook. It follows Stripe's manual, and does not use Stripe's package."""
+    body, at = json.dumps(event).encode(), int(at_s or time.time())
+    signature = hmac.new(secret.encode(), b"%d.%b" % (at, body), hashlib.sha256).hexdigest()
+    return {"Stripe-Signature": f"t={at},v1={signature}"}, body
+
+
+def error(message: str, kind: str = "invalid_request_error") -> Json:
+    return {"error": {"type": kind, "message": message}}
+
+
+def _nested(form: str) -> Json:
+    """Return `a[0][b]=1` as `{"a": [{"b": 1}]}`."""
+
+    def with_lists(value: Any) -> Any:
+        if not isinstance(value, dict):
+            return int(value) if value.isdigit() else {"true": True, "false": False}.get(value, value)
+        found = {name: with_lists(one) for name, one in value.items()}
+        return list(found.values()) if "0" in found else found
+
+    root: Json = {}
+    for name, value in parse_qsl(form, keep_blank_values=True):
+        *outer, last = re.findall(r"[^\[\]]+", name)
+        place = root
+        for part in outer:
+            place = place.setdefault(part, {})
+        place[last] = value
+    return with_lists(root)
+
+
+def _new(kind: str, prefix: str, **fields: Any) -> Json:
+    return {"id": f"{prefix}_{next(_numbers)}", "object": kind, "created": int(time.time()), **fields}
+
+
+def _list(path: str, objects: Iterable[Json], asked: Json, size: int) -> Json:
+    found = list(objects)[::-1]
+    if "starting_after" in asked:
+        found = found[[one["id"] for one in found].index(asked["starting_after"]) + 1 :]
+    found = [
+        one
+        for one in found
+        if one["created"] >= asked.get("created", {}).get("gte", 0)
+        and one.get("payment_intent") == asked.get("payment_intent", one.get("payment_intent"))
+        and one.get("type") in asked.get("types", [one.get("type")])
+    ]
+    return {"object": "list", "url": path, "data": found[:size], "has_more": len(found) > size}
+
+
+class _Ledger:
+    """Intents, refunds and disputes. An intent always shows its charge."""
+
+    def __init__(self, tell: Callable[[str, Json], None]) -> None:
+        self._tell = tell
+        self.objects: dict[str, dict[str, Json]] = {"payment_intents": {}, "refunds": {}, "disputes": {}}
+
+    def _add(self, kind: str, one: Json) -> Json:
+        self.objects[kind][one["id"]] = one
+        return one
+
+    def pay(self, amount: int, currency: str, data: Json) -> Json:
+        taken = 0 if data["capture_method"] == "manual" else amount
+        both = {"amount": amount, "currency": currency, "livemode": False, "metadata": data["metadata"]}
+        charge = _new("charge", "ch", **both, status="succeeded", amount_captured=taken, amount_refunded=0)
+        charge |= {"billing_details": {}, "captured": bool(taken), "disputed": False, "paid": True, "refunded": False}
+        status = "succeeded" if taken else "requires_capture"
+        intent = _new("payment_intent", "pi", **both, status=status, amount_received=taken, latest_charge=charge)
+        return self._add("payment_intents", intent)
+
+    def end_hold(self, intent_id: str, taken: int) -> Json:
+        intent = self.objects["payment_intents"][intent_id]
+        if intent["status"] != "requires_capture" or taken > intent["amount"]:
+            raise _Refused(400, "This PaymentIntent does not hold that amount.")
+        intent |= {"status": "succeeded" if taken else "canceled", "amount_received": taken}
+        intent["latest_charge"] |= {"amount_captured": taken, "captured": bool(taken)}
+        return intent
+
+    def _against(self, kind: str, prefix: str, intent_id: str, **fields: Any) -> Json:
+        charge = self.objects["payment_intents"][intent_id]["latest_charge"]
+        one = _new(kind, prefix, payment_intent=intent_id, charge=charge["id"], currency=charge["currency"], **fields)
+        return self._add(f"{kind}s", one)
+
+    def refund(self, asked: Json) -> Json:
+        charge = self.objects["payment_intents"][asked["payment_intent"]]["latest_charge"]
+        if charge["amount_refunded"] + asked["amount"] > charge["amount_captured"]:
+            raise _Refused(400, "The refund is greater than the unrefunded amount.")
+        charge["amount_refunded"] += asked["amount"]
+        fields = {"amount": asked["amount"], "status": "succeeded", "metadata": asked.get("metadata", {})}
+        return self._against("refund", "re", asked["payment_intent"], **fields)
+
+    def fail_refund(self, refund_id: str) -> None:
+        refund = self.objects["refunds"][refund_id]
+        refund["status"] = "failed"
+        self._tell("refund.failed", refund)
+
+    def dispute(self, intent_id: str, amount: int, status: str = "needs_response") -> Json:
+        self.objects["payment_intents"][intent_id]["latest_charge"]["disputed"] = True
+        dispute = self._against("dispute", "du", intent_id, amount=amount, status=status, balance_transactions=[])
+        self._tell("charge.dispute.created", dispute)
+        return dispute
+
+    def warn(self, event_type: str, intent_id: str) -> None:
+        """Tell of a review or an early fraud warning. They move no money."""
+        self._tell(event_type, _new(event_type.rpartition(".")[0], "prv", payment_intent=intent_id))
+
+
+class FakeStripe:
+    """`fake_stripe()` starts it. `failures` are the answers to the next requests, which then have no effect."""
+
+    def __init__(self, session: aiohttp.ClientSession, upstream: str) -> None:
+        self.session, self.upstream = session, upstream
+        self.url = ""
+        self.ledger = _Ledger(self._tell)
+        self.sessions: dict[str, Json] = {}
+        self.events: list[Json] = []
+        self.exchanges: list[Exchange] = []
+        self.headers: list[Mapping[str, str]] = []
+        self.failures: list[web.Response] = []
+        self.keys: dict[str, tuple[Json, Json]] = {}
+        self.page_size = 3  # so that every list needs several pages
+        self._asked: dict[str, Json] = {}
+
+    def provider(self, session: aiohttp.ClientSession | None = None) -> StripeProvider:
+        secrets = ["whsec_old", WEBHOOK_SECRET]
+        return StripeProvider(session or self.session, API_KEY, secrets, url=self.url, timeout_s=PATIENCE_S)
+
+    async def pay(self, page: str, card: str = GOOD_CARD) -> str:
+        """Pay on the page with this address. Return the id of the intent."""
+        session = self.sessions[page.rpartition("/")[2]]
+        assert session["status"] == "open"
+        amount, currency = session["amount_total"], session["currency"]
+        data = self._asked[session["id"]]["payment_intent_data"]
+        if self.upstream:
+            typed = {"type": "card", "card[number]": card, "card[exp_month]": 12, "card[exp_year]": 2050}
+            method = await self.at_upstream("/v1/payment_methods", typed)
+            form = {"amount": amount, "currency": currency, "confirm": "true", "payment_method": method["id"]}
+            form |= {"payment_method_types[0]": "card", "capture_method": data["capture_method"]}
+            form |= {f"metadata[{name}]": value for name, value in data["metadata"].items()}
+            intent = await self.at_upstream("/v1/payment_intents", form)
+        else:
+            intent = self.ledger.pay(amount, currency, data)
+        paid = "paid" if intent["amount_received"] else "unpaid"
+        session |= {"status": "complete", "payment_status": paid, "payment_intent": intent["id"], "url": None}
+        self._tell("checkout.session.completed", session)
+        return str(intent["id"])
+
+    async def at_upstream(self, path: str, form: Json) -> Json:
+        """Change something at the other Stripe, as a customer or a person in the dashboard does."""
+        headers = {"Authorization": f"Bearer {API_KEY}"}
+        async with self.session.post(self.upstream + path, data=form, headers=headers) as answer:
+            assert answer.status == 200, await answer.text()
+            return dict(await answer.json())
+
+    def _tell(self, kind: str, subject: Json) -> None:
+        fields = {"api_version": API_VERSION, "livemode": False, "pending_webhooks": 1}
+        self.events.append(_new("event", "evt", type=kind, data={"object": dict(subject)}, **fields))
+
+    async def handle(self, request: web.Request) -> web.Response:
+        self.headers.append(request.headers)
+        if self.failures:
+            return self.failures.pop(0)
+        body = await request.text()
+        asked = _nested(body or request.rel_url.raw_query_string)
+        if self.upstream and not request.path.startswith("/v1/checkout/"):
+            headers = {name: value for name, value in request.headers.items() if name != "Host"}
+            url = self.upstream + request.raw_path
+            async with self.session.request(request.method, url, data=body or None, headers=headers) as passed:
+                status, answer = passed.status, await passed.json()
+        else:
+            try:
+                status, answer = 200, self._once(request, asked)
+            except _Refused as refused:
+                status, answer = refused.args[0], error(refused.args[1])
+        text = json.dumps(answer)
+        self.exchanges.append(Exchange(request.method, request.path, asked, status, json.loads(text)))
+        return web.json_response(text=text, status=status)
+
+    def _once(self, request: web.Request, asked: Json) -> Json:
+        if request.headers["Authorization"] != f"Bearer {API_KEY}":
+            raise _Refused(401, "Invalid API Key provided.")
+        if request.method == "GET":
+            return self._read(request.path, asked)
+        key = request.headers["Idempotency-Key"]
+        if key not in self.keys:
+            self.keys[key] = asked, dict(self._change(request.path, asked))
+        assert self.keys[key][0] == asked, "a key came again with other parameters"
+        return self.keys[key][1]
+
+    def _read(self, path: str, asked: Json) -> Json:
+        kinds = {"sessions": self.sessions, "events": {one["id"]: one for one in self.events}, **self.ledger.objects}
+        *_, kind, last = path.split("/")
+        if last in kinds:
+            return _list(path, kinds[last].values(), asked, self.page_size)
+        if last not in kinds[kind]:
+            raise _Refused(404, f"No such object: {last}")
+        return kinds[kind][last]
+
+    def _change(self, path: str, asked: Json) -> Json:
+        match path.split("/")[2:]:
+            case ["checkout", "sessions"]:
+                return self._open(asked)
+            case ["checkout", "sessions", session_id, "expire"]:
+                session = self.sessions[session_id]
+                if session["status"] != "open":
+                    raise _Refused(400, "Only an open Checkout Session can be expired.")
+                session |= {"status": "expired", "url": None}
+                self._tell("checkout.session.expired", session)
+                return session
+            case ["payment_intents", intent_id, "capture" | "cancel"]:
+                return self.ledger.end_hold(intent_id, asked.get("amount_to_capture", 0))
+            case ["refunds"]:
+                return self.ledger.refund(asked)
+        raise _Refused(404, f"Unrecognized request URL: {path}")
+
+    def _open(self, asked: Json) -> Json:
+        if asked.get("managed_payments", {}).get("enabled", True):  # as in a new account
+            raise _Refused(400, "Unsupported parameter: payment_method_types. Managed Payments handles it.")
+        if not asked.get("success_url"):
+            raise _Refused(400, "Missing required param: success_url.")
+        (item,) = asked["line_items"]
+        session = _new("checkout.session", "cs_test", status="open", payment_status="unpaid", payment_intent=None)
+        session |= {name: asked[name] for name in ("mode", "metadata", "payment_method_types")}
+        session |= {
+            "amount_total": item["quantity"] * item["price_data"]["unit_amount"],
+            "currency": item["price_data"]["currency"],
+            "url": f"https://checkout.stripe.example/{session['id']}",
+            "expires_at": session["created"] + 24 * 3600,
+            "livemode": False,
+            "automatic_tax": {"enabled": False},
+            "custom_fields": [],
+            "custom_text": {},
+            "shipping_options": [],
+        }
+        self.sessions[session["id"]], self._asked[session["id"]] = session, asked
+        return session
+
+
+@asynccontextmanager
+async def fake_stripe(upstream: str = "") -> AsyncIterator[FakeStripe]:
+    async with aiohttp.ClientSession() as session:
+        fake, app = FakeStripe(session, upstream), web.Application()
+        app.router.add_route("*", "/{path:.*}", fake.handle)
+        async with TestServer(app) as server:
+            fake.url = str(server.make_url("")).rstrip("/")
+            yield fake
+
+
+class StripeRig(Rig):
+    def __init__(self, fake: FakeStripe) -> None:
+        super().__init__(fake.provider(), reopen=fake.provider)
+        self._fake = fake
+
+    async def pay(self, action: RequiresAction) -> None:
+        await self._fake.pay(action.url)
+
+    async def forget_keys(self) -> bool:
+        self._fake.keys.clear()
+        return True
+
+    async def fail_refund(self, refund_id: str) -> bool:
+        if not self._fake.upstream:
+            self._fake.ledger.fail_refund(refund_id)
+        return not self._fake.upstream
+
+    async def webhook(self, key: str) -> tuple[Mapping[str, str], bytes]:
+        return signed(next(one for one in self._fake.events if one["data"]["object"]["metadata"][KEY_FIELD] == key))
+
+
+def a_payment(*, capture: bool = True) -> Authorise:
+    key = request_key(next(_numbers), 1, Operation.AUTHORISE)
+    return Authorise(key=key, amount=1000, currency="EUR", reference="Order", return_url=RETURN_URL, capture=capture)
+
+
+async def paid_at(fake: FakeStripe, card: str = GOOD_CARD) -> Lookup:
+    """Pay 10.00 EUR. Return the key of the payment, and the id of its intent."""
+    request = a_payment()
+    action = await fake.provider().authorise(request)
+    assert isinstance(action, RequiresAction)
+    return Lookup(request.key, charge=await fake.pay(action.url, card))

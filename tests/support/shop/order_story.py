@@ -1,0 +1,202 @@
+"""One order in a store that is a dict, with the real commands and job handlers. The test gives the answers of the
+provider and owns the clock. All effects go into a transcript (`transcript.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+import msgspec
+from msgspec.structs import asdict, replace
+
+import kvstore
+from demo.sandbox.adapter import CARD
+from services.contracts.orders import CaptureMode
+from services.contracts.states import OrderState
+from services.orders.job_handlers import OrderJobs
+from services.orders.order.order_store import OrderStore
+from services.orders.providers.provider import Ability, Charge, Succeeded
+from services.orders.records.orders import DECODERS, EVENTS, Order, OrderLine, Payment, decode_event, order_key
+from services.orders.records.restores import RESTORE_KEY
+from services.orders.rules import payment_rules
+from services.orders.rules.draft import Draft, FullOrder, creation, parts_of
+from services.shared.auth.tokens import Caller, Role
+from services.shared.problems import Problem
+from services.shared.store.idempotency import Answer, Prepare
+from services.shared.store.owners import Service
+from services.shared.work import jobs
+from tests.services.orders.rules.order_shelf import Shelf
+from tests.support.shop.job_runs import decode_job, run_of
+from tests.support.shop.transcript import Transcript, changed_fields
+
+ORDER_ID, PAY_BY_MS = 7, 60_000
+TRACE = "the trace of the request"
+_STAFF = Caller(2, Role.STAFF)
+_LINES = (OrderLine("cup", "A cup", 4, 10, 40), OrderLine("pin", "A pin", 2, 1, 2), OrderLine("tea", "Sample", 1, 0, 0))
+TOTAL = 42
+
+
+def charged(captured: int = 0, authorised: int = TOTAL, *, is_voided: bool = False, refund: str = "") -> Succeeded:
+    return Succeeded(Charge("ch", "EUR", authorised, captured, 0, is_voided), refund)
+
+
+class _Store(Shelf):
+    """`rivals` is the number of transactions before which somebody else writes the order."""
+
+    rivals = 0
+
+    async def txn(
+        self, compare: Sequence[kvstore.Compare] = (), success: Sequence[Any] = (), failure: Sequence[Any] = ()
+    ) -> kvstore.TxnResult:
+        key = order_key(ORDER_ID)
+        if self.rivals and any(one.key == key for one in compare):
+            self.rivals -= 1
+            self.write([kvstore.Put(key, self.records[key].value)])
+        holds = all(getattr(self.records.get(one.key), "mod_revision", 0) == one.operand for one in compare)
+        branch = success if holds else failure
+        self.write([one for one in branch if not isinstance(one, kvstore.Range)])
+        found = tuple(self.range(one) for one in branch if isinstance(one, kvstore.Range))
+        return kvstore.TxnResult(self.revision, holds, found)
+
+
+def pay(draft: Draft, *arguments: Any) -> Payment:
+    return payment_rules.pay(draft, CARD, *arguments)
+
+
+class OrderStory(Transcript):
+    """It also plays the provider, and the `IdempotentRequest` of a member of staff."""
+
+    staff = _STAFF
+    method = replace(CARD, abilities=frozenset({Ability.CAPTURE_LATER}))
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.now_ms = 0
+        self.store = _Store()
+        self.store.records[RESTORE_KEY] = kvstore.Record(RESTORE_KEY, b"{}", 0, 0, 1)  # it was never restored
+        self._answers: list[Any] = []
+
+    async def begin(self, title: str, state: str = "placed") -> None:
+        """Begin with a new order that is `placed`, `paying`, `authorised` or `captured`."""
+        self.title(f"{title} (the order is {state})")
+        told = len(self._lines)
+        self.now_ms, self.store = 100, _Store()
+        order = Order(ORDER_ID, "7", 1, OrderState.PENDING_PAYMENT, "EUR", _LINES, TOTAL, 100, PAY_BY_MS, events=1)
+        self.store.write(creation(order, b"London"))
+        for number in ("reserved", "on_hand"):
+            self.store.write([kvstore.Add(f"orders/stock/{one.sku}/{number}".encode(), one.quantity) for one in _LINES])
+        if state != "placed":
+            await self.do(pay, "visa", CaptureMode.MANUAL)
+        if state in ("authorised", "captured"):
+            await self.work(charged())
+        if state == "captured":
+            await self.do(payment_rules.capture, 1)
+            await self.work(charged(TOTAL))
+        del self._lines[told:]
+
+    async def do(self, rule: Callable[..., Any], *arguments: Any, **options: Any) -> None:
+        """Carry out a rule as a command."""
+        self.now_ms += 1
+        shown = msgspec.to_builtins(arguments, builtin_types=[bytes])
+        self.action(rule.__name__, *map(repr, shown), options or "", f"(at {self.now_ms})")
+        before = self._order(), dict(self.store.records)
+        orders = OrderStore(cast(Any, self.store))
+        try:
+            await orders.change(cast(Any, self), _STAFF, ORDER_ID, rule, *arguments, **options)
+        except Problem as problem:
+            self.refusal(problem)
+        self._tell(*before, _STAFF.user_id)
+
+    check_match = None  # the story stands for a command without `If-Match`
+
+    async def shop_key(self) -> None:
+        """Without a key, the texts stay readable in the transcript."""
+
+    async def run(self, store: _Store, prepare: Prepare) -> Answer:
+        attempt = await prepare(())
+        for position, one in enumerate(attempt.success):
+            if isinstance(one, kvstore.Add) and one.min is not None and store.number(one.key) + one.delta < one.min:
+                raise cast(Any, attempt).refused(kvstore.Refused("", code="out_of_range", operation=(position,)))
+        assert (await store.txn(attempt.compare, attempt.success)).succeeded
+        answer, change = attempt.answer, attempt.change
+        assert change.customers == (1,)
+        self.effect("answer:", answer.status, msgspec.json.decode(answer.body)["state"], answer.location)
+        if change.after:
+            self.effect("audit log:", msgspec.to_builtins(change.before), "->", msgspec.to_builtins(change.after))
+        return answer
+
+    async def work(self, *answers: Any, job: str = "payment 7-1", **options: Any) -> None:
+        """Run a job, which need not be due. The provider returns or raises `answers`. A rule among them is carried out
+        while the provider thinks. `options` are those of `jobs.put`."""
+        self.now_ms += 1
+        self.action("worker:", job, options or "", f"(at {self.now_ms})")
+        kind, subject = job.split()
+        put, store = jobs.put(Service.ORDERS, kind, subject, **{"due_ms": 1, **options}), cast(Any, self.store)
+        older = [key for key in store.records if key.endswith(f"/{kind}/{subject}".encode())]
+        store.write([kvstore.Delete(key) for key in older])
+        before = self._order(), dict(store.records)
+        store.write([put])
+        run = run_of(store, Service.ORDERS, store.records[put.key])
+        self._answers = list(answers)
+        handlers = OrderJobs(store, cast(Any, self))
+        try:
+            await handlers.handlers[kind](run)
+        except kvstore.Again as again:
+            self.effect("again:", again.code, "later" if again.after_s is None else f"in {again.after_s} s")
+            await run.finish()
+        except kvstore.Park as park:
+            self.effect("parked:", park)
+            await run.finish(*await handlers.also_parked(run.job, park.code))
+        assert run.is_ended
+        assert not self._answers
+        self._tell(*before, 0)
+
+    async def find(self, request: object, *, traceparent: str | None = None) -> Any:
+        assert traceparent == TRACE
+        while callable(answer := self._answers.pop(0)):
+            self.effect("meanwhile:", answer.__name__)
+            draft = Draft(self._order(), self.now_ms)
+            answer(draft)
+            self.store.write(draft.operations())
+        self.effect("provider:", request, "->", repr(answer))
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    authorise = capture = void = refund = find
+
+    def _order(self) -> FullOrder:
+        return self.store.full_order(ORDER_ID)
+
+    def _tell(self, before: FullOrder, old: dict[bytes, kvstore.Record], actor: int) -> None:
+        after, new = self._order(), self.store.records
+        self._tell_fields("order", before.order, after.order, "lines", "events")
+        for was, line in zip(before.order.lines, after.order.lines, strict=True):
+            self._tell_fields(f"line {line.sku}", was, line)
+        for kind in DECODERS:
+            for number, part in parts_of(after, kind).items():
+                self._tell_fields(f"{kind.machine.noun} {number}", parts_of(before, kind).get(number), part)
+        events, others = [], []
+        for key in sorted(key for key in old.keys() | new.keys() if old.get(key) != new.get(key)):
+            if key.startswith(EVENTS):
+                event = decode_event(new[key].value)
+                assert (event.order_id, event.at_ms, event.actor) == (ORDER_ID, self.now_ms, actor)
+                events.append(f"{event.seq} {event.type} {event.data or ''}".strip())
+            elif key.startswith(jobs.queue_of(Service.ORDERS).jobs_prefix):
+                job = decode_job((new.get(key) or old[key]).value)
+                when = "dropped" if key not in new else "once" if job.once else f"at {job.due_ms}"
+                others.append(f"job {job.kind} {job.subject} {when}")
+            elif key.startswith((b"orders/stock/", b"orders/order-address/", b"orders/order-attention/")):
+                others.append(
+                    f"{key.decode().removeprefix('orders/')}={new[key].value.decode() if key in new else None}"
+                )
+        for name, found in (("events:", events), ("store:", others)):
+            if found:
+                self.effect(name, ", ".join(found))
+
+    def _tell_fields(self, name: str, before: Any, after: Any, *hidden: str) -> None:
+        fields = {field: value for field, value in asdict(after).items() if field not in hidden}
+        updated_ms = fields.pop("updated_ms", self.now_ms)
+        if changed := changed_fields(asdict(before) if before else {}, fields):
+            assert updated_ms == self.now_ms
+            self.effect(f"{name}:", changed)

@@ -1,0 +1,250 @@
+"""The order service with the sandbox provider and a worker, all in this process on one embedded store."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import aiohttp
+import msgspec
+from aiohttp import ClientResponse
+from aiohttp.test_utils import TestServer, get_unused_port_socket
+
+import kvstore
+from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
+from services.orders.app import Settings
+from services.orders.job_handlers import OrderJobs
+from services.orders.providers.by_hand import BankTransfer, CashOnDelivery
+from services.orders.providers.credit import StoreCredit
+from services.orders.providers.loading import OpenProvider
+from services.orders.providers.provider import Ability, Method, Provider
+from services.orders.records.orders import decode_order, order_key
+from services.shared.emails.mailers import Mailer
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, write
+from services.shared.work import jobs
+from services.shared.work.jobs import queue_of
+from services.shared.work.worker import Worker
+from services.tools.sandbox_psp import failures
+from services.tools.sandbox_psp.process import sandbox
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import until
+from tests.support.shop.programs import as_program
+from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, psp_options
+from tests.support.shop.shop import CREDIT_SECRETS, Person, Shop
+
+ADDRESS = {"name": "Ada", "line1": "1 Street", "postal_code": "12345", "city": "Town", "country": "DE"}
+
+
+class PaidShop:
+    """`async with PaidShop(store, tmp_path) as paid` starts it. The keyword arguments are the sandbox's settings for
+    failures. `paid.shop` is the usual `Shop`, and `paid.worker` is the worker that was started last. With
+    `all_methods` the shop also has the sandbox's page and QR code, bank transfer, and cash on delivery."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        path: Path,
+        *,
+        store_of_users: kvstore.Client | None = None,
+        workers: int = 1,
+        pay_within_s: float = 600.0,
+        webhooks: bool = True,
+        with_users: bool = False,
+        all_methods: bool = False,
+        with_credit: bool = False,
+        declined_cards: int = 0,
+        mailer: Mailer | None = None,
+        erased_list: Path | None = None,
+        others: Sequence[OpenProvider] = (),
+        **psp_settings: Any,
+    ) -> None:
+        self._store, self._path, self._workers = store, path, workers
+        self._pay_within_s, self._webhooks, self._with_users = pay_within_s, webhooks, with_users
+        self._store_of_users, self._erased_list = store_of_users, erased_list
+        self._psp_settings = failures.Settings(**psp_settings)
+        self._lease_s, self.mailer = 2.0, mailer
+        self._declined_cards = declined_cards
+        self._others: list[OpenProvider] = list(others)
+        if all_methods:
+            self._others += [partial(self.open_provider, method=method) for method in (PAGE, QR_CODE)]
+            self._others += [lambda _: BankTransfer("IBAN DE00 1234"), lambda _: CashOnDelivery()]
+        if with_credit:
+            self._others.append(self.open_credit)
+        self._stack = AsyncExitStack()
+        self._working: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> PaidShop:
+        async with AsyncExitStack() as stack:
+            # The provider must know the address before the service starts. So the port is kept, and nobody else gets
+            # it.
+            listener = stack.enter_context(get_unused_port_socket("127.0.0.1"))
+            url = f"http://127.0.0.1:{listener.getsockname()[1]}/v1/webhooks/sandbox" if self._webhooks else ""
+            options = psp_options(self._path, webhook_url=url, settings=self._psp_settings)
+            self.psp = TestServer(await stack.enter_async_context(sandbox(options)))
+            await self.psp.start_server()
+            stack.push_async_callback(self.psp.close)
+            settings = Settings(
+                providers=[self.open_provider, *self._others], pay_within_s=self._pay_within_s, mailer=self.mailer
+            )
+            settings = msgspec.structs.replace(
+                settings, declined_cards=self._declined_cards, return_origins=["https://shop.example"]
+            )
+            self.shop = Shop(
+                self._store,
+                store_of_users=self._store_of_users,
+                with_users=self._with_users,
+                orders_settings=settings,
+                orders_socket=listener,
+                erased_list=self._erased_list,
+            )
+            await stack.enter_async_context(self.shop)
+            self.session = await stack.enter_async_context(aiohttp.ClientSession())
+            self.provider = self.open_provider(self.session)
+            # For tests that read the provider's books: the answer must come even on a busy machine.
+            url = str(self.psp.make_url(""))
+            self.books = SandboxProvider(self.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
+            self.start_workers(self._workers)
+            stack.push_async_callback(self.stop_workers)
+            self.staff = await self.shop.staff()
+            self.buyer = await self.shop.customer()
+            self._stack = stack.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._stack.aclose()
+
+    def open_provider(self, session: aiohttp.ClientSession, method: Method = CARD) -> Provider:
+        return SandboxProvider(
+            session, str(self.psp.make_url("")), API_KEY, [WEBHOOK_SECRET], timeout_s=0.5, method=method
+        )
+
+    def open_credit(self, session: aiohttp.ClientSession) -> StoreCredit:
+        return StoreCredit(session, str(self.shop.users.make_url("")), CREDIT_SECRETS.copy)
+
+    def capture_separately(self) -> None:
+        """From now on, the provider does not declare that it can capture at once."""
+        assert isinstance(self.provider, SandboxProvider)
+        abilities = CARD.abilities - {Ability.CAPTURE_AT_ONCE}
+        self.provider.method = msgspec.structs.replace(CARD, abilities=abilities)
+
+    def start_worker(self, seed: int = 0) -> asyncio.Task[None]:
+        store = as_program(self._store, "worker")
+        work = OrderJobs(store, self.provider, *(open_other(self.session) for open_other in self._others))
+        self.worker = Worker(
+            store,
+            queue_of(Service.ORDERS),
+            work.handlers,
+            lease_s=self._lease_s,
+            stop_s=0,
+            chance=random.Random(seed),
+            also_parked=work.also_parked,
+        )
+        return asyncio.create_task(self.worker.run())
+
+    def start_patient_worker(self) -> None:
+        """Start a worker that makes no second attempt on a busy machine: it waits for the provider, and keeps its
+        lease."""
+        self.provider, self._lease_s = self.books, PATIENCE_S
+        self.start_workers(1)
+
+    def start_workers(self, count: int) -> None:
+        self._working += [self.start_worker(number) for number in range(count)]
+
+    async def stop_workers(self) -> None:
+        for task in self._working:
+            task.cancel()
+        if self._working:
+            await asyncio.wait(self._working)
+        self._working = []
+
+    # --- commands of customers and staff ------------------------------------------------------------------------------
+
+    async def say(self, who: Person, path: str, body: dict[str, Any] | None = None) -> ClientResponse:
+        """Send an idempotent POST to the order service."""
+        return await self.shop.orders.post(path, json=body, headers=who.once())
+
+    async def did(self, who: Person, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
+        answer = await self.say(who, path, body)
+        assert answer.status in (200, 201), await answer.text()
+        found: dict[str, Any] = await answer.json()
+        return found
+
+    async def get(self, path: str, who: Person | None = None) -> Any:
+        answer = await self.shop.orders.get(path, headers=(who or self.buyer).headers)
+        assert answer.status == 200, await answer.text()
+        return await answer.json()
+
+    async def placed(
+        self, lines: dict[str, int] | None = None, ship_to: dict[str, str] | None = ADDRESS
+    ) -> dict[str, Any]:
+        answer = await self.shop.order(self.buyer, lines or {"cup": 2}, ship_to=ship_to)
+        assert answer.status == 201, await answer.text()
+        order: dict[str, Any] = await answer.json()
+        return order
+
+    async def paid(self, order: dict[str, Any], token: str = "tok_ok", **more: Any) -> dict[str, Any]:
+        """Pay an order: as its buyer, or as staff if the money is to be captured later."""
+        who = self.staff if more.get("capture") == "manual" else self.buyer
+        return await self.did(who, f"/v1/orders/{order['id']}/payments", {"token": token, **more})
+
+    async def becomes(self, order: dict[str, Any], **expected: Any) -> dict[str, Any]:
+        """Wait until the order has these fields. Return it."""
+        found: dict[str, Any] = {}
+
+        async def is_so() -> bool:
+            found.update(await self.get(f"/v1/orders/{order['id']}"))
+            return all(found[name] == value for name, value in expected.items())
+
+        try:
+            await until(is_so, PATIENCE_S, f"an order with {expected}", poll_s=0.02)
+        except AssertionError as error:
+            raise AssertionError(f"{error}: {found}") from None
+        return found
+
+    async def end_time_to_pay(self, order: dict[str, Any]) -> None:
+        """Let the time to pay an order end now. With a short `pay_within_s`, a test would race the clock."""
+
+        async def body(txn: kvstore.Transaction) -> None:
+            record = await txn.get(order_key(int(order["id"])))
+            assert record is not None
+            txn.put(record.key, encode(msgspec.structs.replace(decode_order(record.value), expires_ms=now_ms())))
+            write(txn, [jobs.put(Service.ORDERS, "expire", str(order["id"]))])
+
+        await self._store.run_transaction(body)
+
+    async def payment_becomes(self, order: dict[str, Any], state: str, attempt: int = 1) -> dict[str, Any]:
+        found: dict[str, Any] = {}
+
+        async def is_so() -> bool:
+            found.update(await self.get(f"/v1/orders/{order['id']}/payments/{attempt}"))
+            return bool(found["state"] == state)
+
+        await until(is_so, PATIENCE_S, f"a payment that is {state}", poll_s=0.02)
+        return found
+
+    async def stock_of(self, sku: str) -> tuple[int, int, int]:
+        """Return the numbers on hand, reserved and allocated."""
+        records = [
+            await self._store.get(f"orders/stock/{sku}/{kind}".encode())
+            for kind in ("on_hand", "reserved", "allocated")
+        ]
+        on_hand, reserved, allocated = (int(record.value) if record is not None else 0 for record in records)
+        return on_hand, reserved, allocated
+
+    async def types_of(self, order: dict[str, Any]) -> list[str]:
+        """Return the types of an order's events, oldest first."""
+        page = await self.get(f"/v1/orders/{order['id']}/events?limit=100")
+        return [event["type"] for event in reversed(page["data"])]
+
+    async def charges(self) -> list[Any]:
+        return [entry.charge for entry in await self.books.charges()]

@@ -1,0 +1,111 @@
+"""A service with two endpoints and no store, and clients that send it exactly the given bytes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Annotated, NamedTuple
+
+import msgspec
+from aiohttp import web
+from msgspec import Meta, Struct
+
+import kvstore
+from services.shared.api.endpoints import Api, Call, get, post
+from services.shared.auth.tokens import Tokens
+from services.shared.http.bodies import RequestBody
+from services.shared.http.in_flight import STATE, State
+from services.shared.http.responses import json_response
+from services.shared.serving.app import new_app
+from services.shared.serving.runner import ServiceRunner
+from services.shared.store import owners
+from services.shared.store.idempotency import Idempotency
+from services.users.authentication.signing_keys import SigningKeys
+from tests.support.patience import PATIENCE_S
+
+
+class Thing(RequestBody, frozen=True):
+    name: Annotated[str, Meta(max_length=5)]
+
+
+class Large(Struct, frozen=True):
+    text: str
+
+
+class Things:
+    @post("/things", {200: Thing})
+    async def make(self, call: Call, body: Thing) -> web.Response:
+        """Make a thing"""
+        return json_response(msgspec.json.encode(body))
+
+    @get("/large", {200: Large})
+    async def read_large(self, call: Call) -> web.Response:
+        """Read more than the system's buffers hold"""
+        return json_response(msgspec.json.encode(Large("x" * 20_000_000)))
+
+
+class Answer(NamedTuple):
+    status: int
+    headers: dict[bytes, bytes]
+    body: bytes
+
+
+class Client:
+    """One connection, which sends exactly the given bytes."""
+
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.reader = reader
+        self.writer = writer
+
+    async def answer(self, request: bytes = b"") -> Answer:
+        """Send these bytes, and return the next answer. Its status is 0 if the connection is closed."""
+        self.writer.write(request)
+        async with asyncio.timeout(PATIENCE_S):
+            try:
+                head = await self.reader.readuntil(b"\r\n\r\n")
+            except (asyncio.IncompleteReadError, ConnectionError):
+                return Answer(0, {}, b"")
+            first, *lines = head.splitlines()[:-1]
+            headers = dict(line.split(b": ", 1) for line in lines)
+            body = await self.reader.readexactly(int(headers[b"Content-Length"]))
+        return Answer(int(first.split()[1]), headers, body)
+
+    async def status(self, request: bytes = b"") -> int:
+        """Send these bytes, and return the status of the next answer, or 0 if the connection is closed."""
+        return (await self.answer(request)).status
+
+
+class Service:
+    def __init__(self, state: State, address: tuple[str, int], stack: AsyncExitStack) -> None:
+        self.state = state
+        self._address = address
+        self._stack = stack
+
+    async def client(self, request: bytes = b"") -> Client:
+        """Open a connection, and send these bytes. The client reads only when it is asked to, up to 4 KiB ahead."""
+        reader, writer = await asyncio.open_connection(*self._address, limit=2048)
+        self._stack.push_async_callback(_closed, writer)
+        writer.write(request)
+        return Client(reader, writer)
+
+
+async def _closed(writer: asyncio.StreamWriter) -> None:
+    writer.transport.abort()
+    with contextlib.suppress(ConnectionError):
+        await writer.wait_closed()
+
+
+@asynccontextmanager
+async def service() -> AsyncIterator[Service]:
+    """A service without a store. These endpoints need none."""
+    async with kvstore.connect("127.0.0.1:1") as store, AsyncExitStack() as stack:
+        api = Api("Things", "For tests.", Tokens(SigningKeys(store)), Idempotency(store, owners.Service.ORDERS))
+        api.add(Things(), tag="Things")
+        app = new_app(store, api)
+        running = ServiceRunner(app)
+        await running.setup()
+        stack.push_async_callback(running.cleanup)
+        await web.TCPSite(running, "127.0.0.1", 0).start()
+        yield Service(app[STATE], running.addresses[0][:2], stack)

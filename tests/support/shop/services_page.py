@@ -1,0 +1,190 @@
+"""Writes the tables and the picture of the services' docs: `python -m tests.support.shop.services_page`.
+
+Each part is between two marks, such as `<!-- states: begin -->` and `<!-- states: end -->`. Tests check that
+the pages are up to date.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import re
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+import click
+import msgspec
+from aiohttp.test_utils import make_mocked_request
+
+import kvstore
+from services.__main__ import main as commands
+from services.contracts.states import MACHINES
+from services.orders.app import create_app as create_orders
+from services.orders.job_handlers import PARK_REASONS
+from services.shared.problems import PROBLEMS
+from services.tools.audit.findings import CODES
+from services.tools.audit.run import audit as _declares_them_all  # noqa: F401
+from services.users.app import create_app as create_users
+from tests.support.marks import filled
+from tests.support.rig.cluster import ROOT
+from tests.support.shop.order_picture import draw
+
+DOCS: Final = ROOT / "docs"
+PICTURE: Final = DOCS / "order-states.svg"
+_METHODS: Final = ("get", "post", "put", "patch", "delete")
+
+
+def states() -> str:
+    parts = []
+    for machine in MACHINES:
+        lines = ["| from | event | to | only if | in the same transaction |", "|---|---|---|---|---|"]
+        for one in machine.transitions:
+            source = f"`{one.source}`" if one.source is not None else ""
+            event = one.event.replace("_", " ")
+            lines.append(f"| {source} | {event} | `{one.target}` | {one.guard} | {one.effects} |")
+        parts.append(f"**{machine.noun.capitalize()}**\n\n" + "\n".join(lines))
+    return "\n\n".join(parts)
+
+
+def documents() -> list[dict[str, Any]]:
+    """Return the published documents of the user service and the order service."""
+
+    async def read() -> list[dict[str, Any]]:
+        # The services do not use the store before they are started.
+        store = kvstore.connect("127.0.0.1:1")
+        found = []
+        for app in (create_users(store), create_orders(store)):
+            request = make_mocked_request("GET", "/openapi.json")
+            handler = next(route.handler for route in app.router.routes() if _path_of(route) == "/openapi.json")
+            found.append(msgspec.json.decode((await handler(request)).body))
+        return found
+
+    return asyncio.run(read())
+
+
+def _path_of(route: Any) -> str:
+    return str(route.resource.canonical) if route.resource is not None else ""
+
+
+def _endpoints_of(document: dict[str, Any]) -> str:
+    lines = ["| | | for | |", "|---|---|---|---|"]
+    for tag in document["tags"]:
+        for path, operations in document["paths"].items():
+            for method in _METHODS:
+                operation = operations.get(method)
+                if operation is not None and tag["name"] in operation["tags"]:
+                    what = f"`{method.upper()} {path}`"
+                    lines.append(f"| {what} | {operation['summary']} | {_who(operation)} | {_headers(operation)} |")
+    return "\n".join(lines)
+
+
+def _who(operation: dict[str, Any]) -> str:
+    role = re.search(r"For (staff|admin)\.$", operation.get("description", ""))
+    if role is not None:
+        return role[1]
+    if "token of a subscription" in operation.get("description", ""):
+        return "subscription, admin"
+    return "signed in" if operation["security"] and {} not in operation["security"] else "anyone"
+
+
+def _headers(operation: dict[str, Any]) -> str:
+    found = {one["name"]: one["required"] for one in operation["parameters"] if one["in"] == "header"}
+    said = []
+    if "Idempotency-Key" in found:
+        said.append("key")
+    if "If-Match" in found:
+        said.append("If-Match required" if found["If-Match"] else "If-Match")
+    return ", ".join(said)
+
+
+def problems() -> str:
+    lines = ["| code | status | | again? |", "|---|---|---|---|"]
+    for code, kind in sorted(PROBLEMS.items(), key=lambda item: (item[1].status, item[0])):
+        lines.append(f"| `{code}` | {kind.status} | {kind.title} | {'yes' if kind.retryable else ''} |")
+    return "\n".join(lines)
+
+
+def reasons() -> str:
+    lines = ["| code of a parked job | |", "|---|---|"]
+    return "\n".join([*lines, *(f"| `{code}` | {meaning} |" for code, meaning in PARK_REASONS.items())])
+
+
+def options(*commands_of_page: str) -> str:
+    """Return a table with each option once, and the commands that have it."""
+    found: dict[str, tuple[click.Option, list[str]]] = {}
+    for name in commands_of_page:
+        for option in commands.get_command(click.Context(commands), name).params:
+            assert isinstance(option, click.Option)
+            if not option.hidden:
+                found.setdefault(_spelt(option), (option, []))[1].append(name)
+    lines = ["| option | of | default | |", "|---|---|---|---|"]
+    for spelt, (option, names) in found.items():
+        of = "all" if len(names) == len(commands_of_page) else ", ".join(names)
+        help_text = option.help or ""
+        if option.envvar:
+            variables = [option.envvar] if isinstance(option.envvar, str) else option.envvar
+            help_text = f"{help_text} Or {', '.join(f'`{name}`' for name in variables)}.".strip()
+        lines.append(f"| {spelt} | {of} | {_default(option, names)} | {help_text} |")
+    table = "\n".join(lines)
+    return table if len(commands_of_page) > 1 else re.sub(r"(?m)^(\|[^|]*)\|[^|]*", r"\1", table)  # without "of"
+
+
+def checks() -> str:
+    """Return a table of the auditor's checks, in the order of their declaration."""
+    lines = ["| code | what must hold |", "|---|---|"]
+    return "\n".join([*lines, *(f"| `{code}` | {proves} |" for code, proves in sorted(CODES.items()))])
+
+
+def _spelt(option: click.Option) -> str:
+    return " ".join(f"`{name}`" for name in (*option.opts, *option.secondary_opts))
+
+
+def _default(option: click.Option, names: list[str]) -> str:
+    """Return the default value as each command with this option shows it."""
+    if isinstance(option.show_default, str):
+        return option.show_default
+    if option.secondary_opts:
+        return "on" if option.default else "off"
+    defaults = []
+    for name in names:
+        command = commands.get_command(click.Context(commands), name)
+        same = next(one for one in command.params if one.name == option.name)
+        value = same.get_default(click.Context(command))
+        if value not in (None, (), False) and not isinstance(value, enum.Enum):  # click's mark for "no default"
+            defaults.append(f"`{value}`")
+    return ", ".join(dict.fromkeys(defaults))
+
+
+# The pages, with their generated parts. A test runs the curl lines of all of them, in this order.
+PAGES: Final[dict[str, dict[str, Callable[[], str]]]] = {
+    "services.md": {"problems": problems, "checks": checks},
+    "users.md": {"endpoints": lambda: _endpoints_of(documents()[0]), "options": lambda: options("users")},
+    "orders.md": {
+        "endpoints": lambda: _endpoints_of(documents()[1]),
+        "states": states,
+        "reasons": reasons,
+        "options": lambda: options("orders", "worker"),
+    },
+    "events.md": {},
+    "prices.md": {},
+    "store-credit.md": {},
+    "invoices.md": {},
+    "pages.md": {"options": lambda: options("pages")},
+}
+
+
+def written(name: str) -> str:
+    """Return a page with new generated parts. Raises `ValueError` if it has no marks for one."""
+    return filled((DOCS / name).read_text(encoding="utf-8"), PAGES[name])
+
+
+def main() -> int:
+    for path, text in (*((DOCS / name, written(name)) for name in PAGES), (PICTURE, draw())):
+        path.write_text(text, encoding="utf-8")
+        print(f"{path.name} is written")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

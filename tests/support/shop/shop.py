@@ -1,0 +1,351 @@
+"""Both services in this process on one embedded store or on two, with helpers to call them."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import itertools
+import socket
+import time
+import uuid
+from contextlib import AsyncExitStack, closing
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+import jwt
+import msgspec
+from aiohttp import ClientResponse, web
+from aiohttp.test_utils import TestClient, TestServer, get_unused_port_socket
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
+import kvstore
+from services.orders.app import Settings as OrdersSettings
+from services.orders.app import create_app as create_orders
+from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
+from services.orders.records.products import decode_item, item_key
+from services.shared.auth.public_keys import COPY_KEY
+from services.shared.auth.tokens import ISSUER, TOKEN_TTL_S, Audience, Role
+from services.shared.emails.mailers import Mail
+from services.shared.events.delivery import Delivery
+from services.shared.events.signatures import new_secret
+from services.shared.http.client_addresses import PROXIES, Proxies
+from services.shared.http.limits import Allowance
+from services.shared.store.audit_log import AuditLog
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.shared.store.records import encode, write
+from services.shared.telemetry.logs import AccessLog
+from services.users.accounts.accounts import move_role
+from services.users.app import create_app as create_users
+from services.users.audit_log import OPERATOR, Action
+from services.users.authentication.credentials import read_user, write_user
+from services.users.authentication.passwords import Passwords
+from services.users.authentication.signing_keys import SigningKey, SigningKeys
+from services.users.erasure.erased_list import ErasedList
+from services.users.orders_service import ORDERS, orders_subscriber
+from services.users.records import EVENTS, Session, session_key
+from services.users.service import Settings, UserService
+from tests.support.patience import PATIENCE_S
+from tests.support.shop.programs import as_program
+
+PASSWORD = "correct horse battery staple"
+_EVENTS_SECRET = new_secret()
+CREDIT_SECRETS = [new_secret()]
+_numbers = itertools.count(1)
+
+NO_BUDGET = kvstore.Put(BUDGET_KEY, encode(StoredBudget(100, 10**9, 10**9)))  # for tests with many unpaid orders
+
+
+@dataclass(frozen=True, slots=True)
+class Person:
+    id: int
+    email: str
+    token: str
+    account_token: str = ""
+
+    @property
+    def at_users(self) -> dict[str, str]:
+        """The headers for the user service. `headers` are those for the order service."""
+        return {"Authorization": f"Bearer {self.account_token}"}
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {"Authorization": f"Bearer {self.token}"}
+
+    def once(self, key: str | None = None) -> dict[str, str]:
+        """Return headers with an Idempotency-Key, which is new unless one is given. A command with them counts for any
+        version of an order."""
+        return {**self.headers, "Idempotency-Key": key or uuid.uuid4().hex, "If-Match": "*"}
+
+
+class Clock:
+    """The user service's clock: the real time plus `ahead_s`. Stop it if a slow machine could change the result."""
+
+    def __init__(self) -> None:
+        self.ahead_s = 0.0
+        self._stopped_ms: int | None = None
+
+    def stop(self) -> None:
+        self._stopped_ms = now_ms()
+
+    def now_ms(self) -> int:
+        return (now_ms() if self._stopped_ms is None else self._stopped_ms) + int(self.ahead_s * 1000)
+
+
+class Outbox:
+    """A mailer that keeps its mails."""
+
+    def __init__(self) -> None:
+        self.mails: list[Mail] = []
+        self.failures = 0
+        self._came = asyncio.Event()
+
+    async def send(self, mail: Mail) -> None:
+        if self.failures > 0:
+            self.failures -= 1
+            raise OSError("the mail server is down")
+        self.mails.append(mail)
+        self._came.set()
+
+    async def next(self, kind: str) -> Mail:
+        """Wait for a mail of this kind, remove the first one, and return it."""
+        async with asyncio.timeout(PATIENCE_S):
+            while True:
+                for mail in self.mails:
+                    if mail.kind == kind:
+                        self.mails.remove(mail)
+                        return mail
+                self._came.clear()
+                await self._came.wait()
+
+
+def _server(app: web.Application, listener: socket.socket | None) -> TestServer:
+    """A server on `listener`, a socket that is bound already. Without it, on any free port."""
+    return TestServer(app, socket_factory=lambda *_: listener) if listener is not None else TestServer(app)
+
+
+class Shop:
+    """Both services, each with its own access key if the store has them (`programs.py`).
+
+    `customer`, `staff` and `admin` return people with tokens but without accounts. That is enough for orders, and saves
+    the time for hashing a password. `register` creates a real account. Staff also have a session, because their
+    changes at the user service need one."""
+
+    def __init__(
+        self,
+        store: kvstore.Client,
+        *,
+        store_of_users: kvstore.Client | None = None,
+        with_users: bool = True,
+        tells_orders: bool = True,
+        orders_settings: OrdersSettings | None = None,
+        orders_socket: socket.socket | None = None,
+        allowance: Allowance | None = None,
+        demands_second_factor: bool = False,
+        erased_list: Path | None = None,
+    ) -> None:
+        """With `store_of_users`, the user service has that store, and `store` is only for orders. `allowance` is that
+        of the user service. Without `tells_orders`, it has no background work that sends events."""
+        self.store, self.store_of_users = store, store_of_users or store
+        self.users_store, self.orders_store = as_program(self.store_of_users, "users"), as_program(store, "orders")
+        self._with_users = with_users
+        self._key: SigningKey | None = None
+        self.clock, self.outbox = Clock(), Outbox()
+        self._access_lines = io.BytesIO()
+        self._access_log = AccessLog("tests", self._access_lines)
+        orders_socket = orders_socket or get_unused_port_socket("127.0.0.1")
+        self.secrets = [_EVENTS_SECRET]
+        """The secrets that sign the events of the user service to the order service."""
+        orders_settings = msgspec.structs.replace(orders_settings or OrdersSettings(), users_secrets=self.secrets.copy)
+        orders_url = f"http://127.0.0.1:{orders_socket.getsockname()[1]}"
+        subscriber = orders_subscriber(orders_url, self.secrets.copy)
+        settings = Settings(
+            demands_second_factor=demands_second_factor,
+            mailer=self.outbox,
+            orders_url=orders_url if tells_orders else "",
+            allowance=allowance,
+            subscribers=(subscriber,) if tells_orders else (),
+            orders_secrets=self.secrets.copy,
+            erased_list=erased_list,
+            credit_secrets=CREDIT_SECRETS.copy,
+            clock_ms=self.clock.now_ms,
+        )
+        self._delivery = Delivery(self.store_of_users, EVENTS, (subscriber,))
+        users = create_users(self.users_store, self._access_log, settings=settings)
+        users_socket = get_unused_port_socket("127.0.0.1") if with_users else None
+        users[PROXIES] = Proxies(["127.0.0.1"])  # so that tests can choose the address of a client
+        self.users: TestClient[Any, Any] = TestClient(_server(users, users_socket))
+        if users_socket is not None:
+            users_url = f"http://127.0.0.1:{users_socket.getsockname()[1]}"
+            orders_settings = msgspec.structs.replace(orders_settings, users_url=users_url)
+        orders = create_orders(self.orders_store, self._access_log, settings=orders_settings)
+        orders[PROXIES] = Proxies(["127.0.0.1"])
+        self.orders: TestClient[Any, Any] = TestClient(_server(orders, orders_socket))
+
+    async def signing_key(self) -> SigningKey:
+        """Return the key that signs tokens. If no user service runs, also give its public key to the order service."""
+        if self._key is None:
+            self._key = await (
+                SigningKeys(self.store_of_users).current() if self._with_users else trusted_key(self.store)
+            )
+        return self._key
+
+    async def __aenter__(self) -> Shop:
+        async with AsyncExitStack() as unless_started:
+            unless_started.push_async_exit(self)
+            if self._with_users:
+                await self.users.start_server()
+            await self.orders.start_server()
+            unless_started.pop_all()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self.users.close()
+        await self.orders.close()
+        self._access_log.flush()
+
+    async def told_orders(self) -> None:
+        """Wait until the order service has acknowledged all events of the user service."""
+        assert await self._delivery.wait_acknowledged(ORDERS, None, PATIENCE_S)
+
+    def access_log(self) -> bytes:
+        """Return the lines of the access log so far, of both services."""
+        self._access_log.flush()
+        return self._access_lines.getvalue()
+
+    async def customer(self, *, is_verified: bool = True) -> Person:
+        return await self._person(Role.CUSTOMER, is_verified)
+
+    async def staff(self) -> Person:
+        return await self._person(Role.STAFF)
+
+    async def admin(self) -> Person:
+        return await self._person(Role.ADMIN)
+
+    async def _person(self, role: Role, is_verified: bool = True) -> Person:
+        number = next(_numbers)
+        session = "" if role is Role.CUSTOMER else uuid.uuid4().hex
+        if session:
+            await self.store_of_users.put(session_key(number, session), blank_session(number, session))
+        sign = partial((await self.signing_key()).sign, number, role, session)
+        email = f"{role}{number}@example.com"
+        return Person(number, email, sign(email=email, is_email_verified=is_verified), sign(Audience.USERS))
+
+    async def register(self, role: Role = Role.CUSTOMER) -> Person:
+        """Return a new, signed-in user with an account. Another role than customer is given as
+        an operator would do it."""
+        email = f"customer{next(_numbers)}@example.com"
+        body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
+        answer = await self.users.post("/v1/users", json=body)
+        assert answer.status == 201, await answer.text()
+        if role is not Role.CUSTOMER:
+            await self.trust((await answer.json())["id"], role)
+        return await self.sign_in(email)
+
+    async def trust(self, user_id: int, role: Role = Role.CUSTOMER) -> None:
+        """Confirm the email of an account, and give it a role, as an operator would do it."""
+
+        async def body(txn: kvstore.Transaction) -> None:
+            before = (await read_user(self.store_of_users, txn, user_id)).user
+            user = await move_role(txn, before, role)
+            await write_user(self.store_of_users, txn, msgspec.structs.replace(user, is_email_confirmed=True))
+            if role is not before.role:
+                audit, details = AuditLog(self.store_of_users, Service.USERS), {"from": before.role, "to": role}
+                write(txn, await audit.puts(Action.ROLE_CHANGED, OPERATOR, user_id, details, actor=0))
+
+        await self.store_of_users.run_transaction(body)
+
+    async def sign_in(self, email: str, password: str = PASSWORD) -> Person:
+        answer = await self.users.post("/v1/sessions", json={"email": email, "password": password})
+        assert answer.status == 201, await answer.text()
+        session = await answer.json()
+        return Person(session["user_id"], email, session["access_token"], session["account_token"])
+
+    async def stock(self, staff: Person, sku: str, quantity: int, price: int = 1250, currency: str = "EUR") -> None:
+        product = {"name": f"A {sku}", "price": price, "currency": currency}
+        answer = await self.orders.put(f"/v1/products/{sku}", json=product, headers=staff.headers)
+        assert answer.status in (200, 201), await answer.text()
+        if quantity:
+            body = {"delta": quantity, "reason": "received"}
+            answer = await self.orders.post(f"/v1/products/{sku}/stock", json=body, headers=staff.once())
+            assert answer.status == 201, await answer.text()
+
+    async def order(
+        self, buyer: Person, lines: dict[str, int], key: str | None = None, ship_to: dict[str, str] | None = None
+    ) -> ClientResponse:
+        body: dict[str, Any] = {"lines": [{"sku": sku, "quantity": quantity} for sku, quantity in lines.items()]}
+        if ship_to is not None:
+            body["ship_to"] = ship_to
+        return await self.orders.post("/v1/orders", json=body, headers=buyer.once(key))
+
+    async def product_id(self, sku: str) -> int:
+        record = await self.store.get(item_key(sku))
+        assert record is not None, sku
+        return decode_item(record.value).product_id
+
+    async def on_hand(self, sku: str) -> int:
+        return await self._number(f"orders/stock/{sku}/on_hand")
+
+    async def reserved(self, sku: str) -> int:
+        return await self._number(f"orders/stock/{sku}/reserved")
+
+    async def _number(self, key: str) -> int:
+        record = await self.store.get(key.encode())
+        return 0 if record is None else int(record.value)
+
+
+def signed(key: SigningKey, *, typ: str = "JWT", **changed: Any) -> str:
+    """Return an Authorization header with a token for an admin. A claim that is changed to None is left out."""
+    now = int(time.time())
+    claims = {"iss": ISSUER, "aud": "services", "sub": "7", "role": "admin", "iat": now, "exp": now + TOKEN_TTL_S}
+    claims = {name: value for name, value in {**claims, **changed}.items() if value is not None}
+    private = Ed25519PrivateKey.from_private_bytes(key.secret)
+    return "Bearer " + jwt.encode(claims, private, "EdDSA", headers={"kid": key.kid, "typ": typ})
+
+
+async def trusted_key(store: kvstore.Client) -> SigningKey:
+    """Return a key whose tokens the order service on this store accepts, without a user service."""
+    keys = SigningKeys(store)
+    await store.put(COPY_KEY, encode(await keys.published()))
+    return await keys.current()
+
+
+async def compare_erased(store: kvstore.Client, listed: Path) -> None:
+    """Compare the store with the list of erased accounts, as the user service does regularly."""
+    with closing(Passwords()) as passwords:
+        service = UserService(store, passwords, Settings())
+        await ErasedList(store, service.erasure, service.sessions, listed).compare()
+
+
+def plain_headers(answer: ClientResponse) -> dict[str, str]:
+    """Return the headers without those that differ in every answer."""
+    return {name: value for name, value in answer.headers.items() if name.lower() not in ("x-request-id", "date")}
+
+
+async def problem(answer: ClientResponse, status: int, code: str) -> dict[str, Any]:
+    """Check that `answer` is this problem. Return its body."""
+    body = await answer.text()
+    assert answer.status == status, body
+    assert answer.content_type == "application/problem+json", body
+    found: dict[str, Any] = await answer.json(content_type=None)
+    assert found["code"] == code, body
+    assert found["status"] == status
+    assert found["type"] == f"/problems/{code}"
+    assert found["title"]
+    assert found["detail"]
+    assert found["instance"] == answer.url.path
+    assert found["request_id"]
+    assert isinstance(found["retryable"], bool)
+    assert isinstance(found["errors"], list)
+    assert all(error["code"] and error["message"] and isinstance(error["pointer"], str) for error in found["errors"])
+    return found
+
+
+def blank_session(user_id: int, session_id: str) -> bytes:
+    """Return the record of a session that has no refresh token and no personal data."""
+    return encode(Session(session_id, user_id, 0, 0, 0, "", "", "", "", ""))

@@ -1,0 +1,90 @@
+"""Client programs whose answers can be checked: see `base.Workload`. `all_workloads` is the mix for every campaign."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from random import Random
+
+from kvstore import Client
+from kvstore.client.transport.url import Credentials
+from tests.support.checkers.history import History
+from tests.support.workloads.access import AccessWorkload
+from tests.support.workloads.append import AppendWorkload
+from tests.support.workloads.backups import BackupWorkload
+from tests.support.workloads.bank import BankWorkload
+from tests.support.workloads.base import Workload
+from tests.support.workloads.counters import CounterWorkload
+from tests.support.workloads.leases import LeaseWorkload
+from tests.support.workloads.locks import LockWorkload
+from tests.support.workloads.queue import QueueWorkload
+from tests.support.workloads.raffle import RaffleWorkload
+from tests.support.workloads.redis_calls import Gateways
+from tests.support.workloads.redis_expiry import RedisExpiryWorkload
+from tests.support.workloads.redis_keys import RedisKeysWorkload
+from tests.support.workloads.redis_locks import RedisLockWorkload
+from tests.support.workloads.register import RegisterWorkload
+from tests.support.workloads.sale import ORDERS_PER_PRODUCT, SaleWorkload
+from tests.support.workloads.watches import WatchWorkload
+
+__all__ = ["Workload", "all_workloads", "redis_workloads"]
+
+# The share of orders among the steps of a sale. The other steps are reads.
+_ORDERS_SHARE = 0.75
+
+
+def all_workloads(
+    history: History,
+    chance: Random,
+    size: int,
+    *,
+    timeout_s: float = 5.0,
+    prefix: bytes = b"",
+    backups: bool = True,
+    connect: Callable[[Credentials], Client] | None = None,
+) -> list[Workload]:
+    """Return one workload of each kind, for a run of about `size` steps that they share equally.
+
+    `chance` decides how often their keys are used. `timeout_s` is the timeout of each call. `prefix` separates several
+    runs on one cluster. `backups`: also take backups of the whole store in this process. `connect`
+    returns a client with an access key; the cluster then has access keys.
+    """
+    share = max(1, size // 10)
+    products = max(1, round(share * _ORDERS_SHARE / ORDERS_PER_PRODUCT))
+    append = AppendWorkload(history, timeout_s=timeout_s, hot_lists=chance.randint(2, 5), prefix=prefix + b"append/")
+    bank = BankWorkload(history, timeout_s=timeout_s, accounts=chance.randint(2, 5), prefix=prefix + b"bank/")
+    workloads: list[Workload] = [
+        RegisterWorkload(
+            history,
+            timeout_s=timeout_s,
+            hot_registers=chance.randint(1, 3),
+            hot_numbers=chance.randint(1, 2),
+            prefix=prefix + b"register/",
+        ),
+        append,
+        bank,
+        SaleWorkload(history, timeout_s=timeout_s, products=products, prefix=prefix + b"sale/"),
+        CounterWorkload(history, timeout_s=timeout_s, hot=chance.randint(1, 3), prefix=prefix + b"counters/"),
+        QueueWorkload(history, timeout_s=timeout_s, prefix=prefix + b"queue/"),
+        LeaseWorkload(history, timeout_s=timeout_s, hot=chance.randint(1, 4), prefix=prefix + b"leases/"),
+        WatchWorkload(history, timeout_s=timeout_s, views=chance.randint(2, 4), prefix=prefix + b"watches/"),
+        LockWorkload(history, timeout_s=timeout_s, locks=chance.randint(1, 2), prefix=prefix + b"locks/"),
+    ]
+    if backups:
+        workloads.append(
+            BackupWorkload(history, timeout_s=timeout_s, readers=(append, bank), prefix=prefix + b"backups/")
+        )
+    if connect is not None:
+        workloads.append(AccessWorkload(history, timeout_s=timeout_s, connect=connect, prefix=prefix + b"access/"))
+    return workloads
+
+
+def redis_workloads(history: History, chance: Random, *, stall_share: float = 0.0) -> list[Workload]:
+    """Return the workloads that use Redis's protocol. Finish them in this order, because the last one looks at the
+    records of all. After the share `stall_share` of script runs, the gateway waits before it commits."""
+    gateways = Gateways(chance, stall_share)
+    return [
+        RedisKeysWorkload(history, gateways, hot=chance.randint(1, 3)),
+        RedisLockWorkload(history, gateways, hot=chance.randint(1, 3)),
+        RaffleWorkload(history, gateways),
+        RedisExpiryWorkload(history, gateways),
+    ]

@@ -1,0 +1,97 @@
+"""Keys of all sizes that expire or are deleted, and the cleanup that removes what is left of them.
+
+In the end, nothing may be left of these keys, and the records of all Redis keys must fit together.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from random import Random
+
+from kvstore import Client
+from kvstore.protocol.errors import KvError
+from kvstore.redis.storage.database import REDIS_ROOT
+from tests.support.checkers.history import History
+from tests.support.checkers.redis_records import check_records, leftovers
+from tests.support.checkers.verdict import Inconsistent
+from tests.support.fakes.gateway import Command
+from tests.support.workloads.redis_calls import Gateways, Unexpected, answered, insist
+
+TTL_MAX_S = 2.0
+# Log time may have fallen behind, but then it runs as fast as real time. So all keys expire in their time.
+GONE_WITHIN_S = 3 * TTL_MAX_S
+_HOT = 8
+_MEMBERS = [b"%d" % number for number in range(10)]
+_FAILED = (KvError, ValueError)
+
+
+class RedisExpiryWorkload:
+    name = "redis expiry"
+
+    def __init__(self, history: History, gateways: Gateways, *, prefix: bytes = b"expiry/") -> None:
+        self.history = history.part(self.name)
+        self._gateways = gateways
+        self._prefix = prefix
+        self._numbers = itertools.count(1)
+        self._records: dict[bytes, bytes] = {}
+
+    async def set_up(self, kv: Client) -> None:
+        """Nothing to do: keys do not exist at first."""
+
+    async def step(self, kv: Client, worker: int, chance: Random) -> None:
+        gateway = self._gateways.of(kv)
+        if chance.random() < 0.4:
+            entry = self.history.begin(worker, "cleanup")
+            try:
+                entry.ok(await gateway.delete_expired())
+            except _FAILED as error:
+                entry.unknown(str(error))
+            return
+        with gateway.connected() as redis:
+            commands = self._commands(chance)
+            entry = self.history.begin(worker, b"; ".join(command[0] for command in commands).decode())
+            if await answered(entry, redis.run((b"MULTI",), *commands, (b"EXEC",))) is not None:
+                entry.ok()
+
+    def _commands(self, chance: Random) -> list[Command]:
+        """Return commands that leave a key with a time to live, or no key."""
+        key, other = (self._prefix + b"%d" % number for number in chance.sample(range(_HOT), 2))
+        ttl_ms = b"%d" % (1000 * TTL_MAX_S * chance.random() ** 2 + 1)
+        expire: Command = (b"PEXPIRE", key, ttl_ms)
+        return chance.choice(
+            [
+                [(b"SET", key, b"value", b"PX", ttl_ms)],
+                [(b"DEL", key), (b"RPUSH", key, *_MEMBERS), expire],
+                [(b"DEL", key), (b"HSET", key, *_MEMBERS), expire],
+                [(b"DEL", key), (b"SADD", key, *_MEMBERS), expire],
+                [expire],
+                [(b"SET", key, b"value", b"PX", b"3600000")],
+                [(b"DEL", key, other)],
+                [(b"COPY", key, other, b"REPLACE"), (b"PEXPIRE", other, ttl_ms)],
+            ]
+        )
+
+    async def finish(self, kv: Client) -> None:
+        """Let all keys expire soon. Then clean up until nothing is left to do, and read all records."""
+        gateway, until_s = self._gateways.of(kv), self.history.now_s() + GONE_WITHIN_S
+        with gateway.connected() as redis:
+            expire = [(b"PEXPIRE", self._prefix + b"%d" % number, b"50") for number in range(_HOT)]
+            await insist(lambda: redis.run(*expire))
+        while True:
+            try:
+                while await gateway.delete_expired():
+                    pass
+            except _FAILED as error:
+                raise Unexpected(f"the cleanup fails: {error}") from error
+            self._records = {record.key: record.value async for record in kv.scan(prefix=REDIS_ROOT)}
+            if not leftovers(self._records, REDIS_ROOT) or self.history.now_s() > until_s:
+                return
+            await asyncio.sleep(0.1)
+
+    def check(self) -> None:
+        if left := leftovers(self._records, REDIS_ROOT):
+            raise Inconsistent(
+                "redis_leftovers", f"after {GONE_WITHIN_S} s without faults, these are still there: {left}"
+            )
+        check_records(self._records, REDIS_ROOT)

@@ -1,0 +1,328 @@
+"""Strings, hashes, lists and sorted sets in Redis: single commands, transactions and scripts. They are checked for
+linearizability.
+
+The keys that are used together make a group. After some operations a group is replaced by a new one, because the
+checker must find an order of all operations on a group.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from random import Random
+from typing import Any
+
+from kvstore import Client
+from kvstore.protocol import model
+from tests.support.checkers.history import Entry, History
+from tests.support.checkers.linearizability import check
+from tests.support.checkers.redis_keys import Block, Command, RedisModel
+from tests.support.checkers.verdict import Inconsistent
+from tests.support.fakes.gateway import OwnGateway, RedisClient
+from tests.support.workloads.base import all_ended
+from tests.support.workloads.redis_calls import Gateways, answered, failure_in, insist
+
+# With more, or with more unknown outcomes, the search for an order takes long.
+OPERATIONS_PER_GROUP, UNKNOWN_PER_GROUP = 60, 5
+# The programs that use a gateway at the same time. Their commands travel together.
+TOGETHER_MAX = 5
+_PAUSE_S = 0.01
+_BOTH = (True, False)
+# Runs the commands that it gets, each of them as a list of its words.
+SCRIPT = b"""
+local replies = {}
+for number, command in ipairs(ARGV) do
+    replies[number] = redis.call(unpack(cmsgpack.unpack(command)))
+end
+return replies
+"""
+_READS: tuple[Command, ...] = (
+    (b"GET", b"n"),
+    (b"GET", b"s"),
+    (b"HGETALL", b"h"),
+    (b"LRANGE", b"l", b"0", b"-1"),
+    (b"ZRANGE", b"z", b"0", b"-1", b"WITHSCORES"),
+)
+# In the end, clients wait for a list that gets an element after this time, or some multiple of it. No client waits for
+# longer than `WAITS_S`.
+_STAGGER_S, _WAITERS = 0.0005, 20
+WAITS_S = 8
+
+
+class _Group:
+    """Some keys in use."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.entries: list[Entry] = []
+
+    @property
+    def is_worn_out(self) -> bool:
+        unknown = sum(not (entry.is_ok or entry.is_failed) for entry in self.entries)
+        return len(self.entries) >= OPERATIONS_PER_GROUP or unknown >= UNKNOWN_PER_GROUP
+
+
+class RedisKeysWorkload:
+    name = "redis keys"
+
+    def __init__(self, history: History, gateways: Gateways, *, hot: int = 2, prefix: bytes = b"keys/") -> None:
+        self.history = history.part(self.name)
+        self._gateways = gateways
+        self._prefix = prefix
+        self._values = itertools.count(1)
+        self._groups = [_Group(f"g{number}") for number in range(1, hot + 1)]
+        self._hot = list(self._groups)
+        self._stuck = ""
+        self._observed: set[OwnGateway] = set()
+        self._put_back: list[model.Block] = []
+
+    async def set_up(self, kv: Client) -> None:
+        """Nothing to do: keys do not exist at first."""
+
+    async def step(self, kv: Client, worker: int, chance: Random) -> None:
+        gateway = self._gateways.of(kv)
+        self._observe(gateway)
+        place = chance.randrange(len(self._hot))
+        if self._hot[place].is_worn_out:
+            self._hot[place] = _Group(f"g{len(self._groups) + 1}")
+            self._groups.append(self._hot[place])
+        group = self._hot[place]
+        if not group.entries:
+            with gateway.connected() as redis:
+                # If these are too many for the records of their keys, both keys get tables at the same moment.
+                await self._transact(redis, worker, group, (self._push(8), self._set_fields(4)))
+
+        async def use(act: Callable[[RedisClient, int, _Group, Random], Awaitable[None]]) -> None:
+            await _pause(chance)
+            with gateway.connected() as redis:
+                await act(redis, worker, group, chance)
+
+        kind = chance.random()
+        if kind > 0.8:
+            gateways = [gateway, self._gateways.of(kv, 1)]
+            await all_ended(self._contend(one, worker, group, chance, by_script=by) for one in gateways for by in _BOTH)
+            return
+        acts: list[Callable[[RedisClient, int, _Group, Random], Awaitable[None]]]
+        if kind < 0.2:
+            acts = [self._come_and_go, *[partial(self._change_watched, read=(b"GET", b"s"))] * 2]
+        else:
+            acts = [self._step] * chance.randint(1, TOGETHER_MAX)
+        await all_ended(map(use, acts))
+
+    def _observe(self, gateway: OwnGateway) -> None:
+        """If a BLPOP with an unknown outcome has taken an element, the gateway puts it back. Record that as an
+        operation of its own, which may take effect once."""
+        if gateway in self._observed:
+            return
+        self._observed.add(gateway)
+        run = gateway.backend.own.run
+
+        def observed(block: model.Block, *args: Any, **options: Any) -> None:
+            if options.get("on_late") and block.commands[0][0] == b"LPUSH":
+                _, key, element = block.commands[0]
+                group = next((group for group in self._groups if key == self._key(group, b"l")), None)
+                if group is not None and not any(block is known for known in self._put_back):
+                    self._put_back.append(block)
+                    self._begin(-2, group, [(b"LPUSH", b"l", element)]).unknown("it is put back")
+            run(block, *args, **options)
+
+        gateway.backend.own.run = observed  # type: ignore[method-assign]
+
+    async def _step(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
+        kind = chance.random()
+        if kind < 0.4:
+            commands = [self._command(chance) for _ in range(chance.choice((1, 1, 3)))]
+            await self._run_plain(redis, worker, group, commands)
+        elif kind < 0.5:
+            await self._transact(redis, worker, group, _READS)
+        elif kind < 0.6:
+            await self._transact(redis, worker, group, self._commands(chance))
+        elif kind < 0.75:
+            await self._change_watched(redis, worker, group, chance, read=chance.choice(_READS))
+        elif kind < 0.85:
+            # Many do this at the same time, because it is what queues do.
+            await self._run_script(redis, worker, group, ((b"LPOP", b"l"), self._push(1)), chance)
+        else:
+            await self._run_script(redis, worker, group, self._commands(chance), chance)
+
+    async def _contend(
+        self, gateway: OwnGateway, worker: int, group: _Group, chance: Random, *, by_script: bool
+    ) -> None:
+        """Change the list a few times without a pause. Scripts take turns then, and the leader defers the writes."""
+        with gateway.connected() as redis:
+            for _ in range(3):
+                if group.is_worn_out:
+                    return
+                if by_script:
+                    scripts = [((b"LPOP", b"l"), (b"INCRBY", b"n", b"1"))] * chance.choice((1, 1, 2))
+                    await all_ended(self._run_script(redis, worker, group, one, chance) for one in scripts)
+                else:
+                    await self._run_plain(redis, worker, group, [(b"RPUSH", b"l", b"v%d" % next(self._values))])
+
+    async def finish(self, kv: Client) -> None:
+        gateway = self._gateways.of(kv)
+        with gateway.connected() as redis:
+            for group in self._groups:
+                entry = self._begin(-1, group, _READS)
+                (replies,) = await insist(lambda group=group: self._send(redis, group, _READS))  # type: ignore[misc]
+                entry.ok(_seen(_READS, replies))
+        await asyncio.gather(*(self._wait_and_get(gateway, number) for number in range(_WAITERS)))
+
+    async def _wait_and_get(self, gateway: OwnGateway, number: int) -> None:
+        """Wait for an element that comes soon."""
+        key = self._prefix + b"last%d" % number
+        with gateway.connected() as redis, gateway.connected() as other:
+            waiting = asyncio.ensure_future(redis.run((b"BLPOP", key, b"%d" % WAITS_S)))
+            await asyncio.sleep(_STAGGER_S * number)
+            await insist(lambda: other.run((b"RPUSH", key, b"element")))
+            if (found := await waiting) != [[key, b"element"]]:
+                self._stuck = f"a client waited for {WAITS_S} s beside an element that it should have got: {found!r}"
+
+    def check(self) -> None:
+        if self._stuck:
+            raise Inconsistent("redis_wait", self._stuck)
+        check(RedisModel(), self.history.entries)
+
+    # --- what to do ---------------------------------------------------------------------------------------------------
+
+    def _command(self, chance: Random) -> Command:
+        number = next(self._values)
+        value = b"v%d" % number
+        return chance.choice(
+            (
+                *_READS,
+                (b"INCRBY", b"n", b"%d" % chance.choice((1, 10))),
+                (b"SET", b"s", value),
+                (b"DEL", b"s"),
+                self._set_fields(1),
+                (b"HINCRBY", b"h", b"count", b"1"),
+                (b"HDEL", b"h", b"f%d" % (number % 4)),
+                (b"LPUSH", b"l", value),
+                self._push(1),
+                (b"LPOP", b"l"),
+                (b"RPOP", b"l"),
+                (b"BLPOP", b"l", b"0.2"),
+                (b"ZADD", b"z", b"%d" % (number % 3), b"m%d" % (number % 5)),
+                (b"ZPOPMIN", b"z"),
+            )
+        )
+
+    def _commands(self, chance: Random) -> tuple[Command, ...]:
+        """Return some commands that can run in a transaction or a script."""
+        drawn = [self._command(chance) for _ in range(chance.randint(1, 4))]
+        return tuple([(b"LPOP", b"l") if command[0] == b"BLPOP" else command for command in drawn])
+
+    def _push(self, count: int) -> Command:
+        return (b"RPUSH", b"l", *[b"v%d" % next(self._values) for _ in range(count)])
+
+    def _set_fields(self, count: int) -> Command:
+        numbers = [next(self._values) for _ in range(count)]
+        return (b"HSET", b"h", *[part for number in numbers for part in (b"f%d" % (number % 4), b"v%d" % number)])
+
+    # --- how to do it -------------------------------------------------------------------------------------------------
+
+    def _begin(self, worker: int, group: _Group, commands: Sequence[Command], seen: tuple[Any, ...] = ()) -> Entry:
+        entry = self.history.begin(worker, Block(group.name, tuple(commands), seen))
+        group.entries.append(entry)
+        return entry
+
+    def _loop_state(self, group: _Group, command: Command) -> Command:
+        """Return the command with the whole name of its key."""
+        name, key, *args = command
+        return (name, self._key(group, key), *args)
+
+    def _key(self, group: _Group, key: bytes) -> bytes:
+        return self._prefix + group.name.encode() + b"/" + key
+
+    async def _run_plain(self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command]) -> None:
+        """Send commands together. Each takes effect by itself."""
+        entries = [self._begin(worker, group, [command]) for command in commands]
+        replies = await redis.run(*[self._loop_state(group, command) for command in commands])
+        for entry, command, reply in zip(entries, commands, replies, strict=True):
+            if await answered(entry, _ready([reply])):
+                entry.ok(_seen([command], [reply]))
+
+    async def _transact(self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command]) -> None:
+        entry = self._begin(worker, group, commands)
+        replies = await answered(entry, self._send(redis, group, commands))
+        if replies is not None:
+            entry.ok(_seen(commands, replies[0]))
+
+    async def _send(self, redis: RedisClient, group: _Group, commands: Sequence[Command]) -> list[Any]:
+        """Run a transaction, and return the reply to EXEC: a list, or null if a watched key has changed."""
+        wired = [self._loop_state(group, command) for command in commands]
+        return (await redis.run((b"MULTI",), *wired, (b"EXEC",)))[-1:]
+
+    async def _come_and_go(self, redis: RedisClient, worker: int, group: _Group, chance: Random) -> None:
+        """Make a key, and soon delete it."""
+        for command in ((b"SET", b"s", b"v%d" % next(self._values)), (b"DEL", b"s")):
+            await self._run_plain(redis, worker, group, [command])
+            await _pause(chance)
+
+    async def _change_watched(
+        self, redis: RedisClient, worker: int, group: _Group, chance: Random, *, read: Command
+    ) -> None:
+        """Read a key, and change something if nobody else has changed the key meanwhile."""
+        if failure_in(await redis.run((b"WATCH", self._key(group, read[1])))):
+            return
+        await _pause(chance)
+        first = self._begin(worker, group, [read])
+        replies = await answered(first, redis.run(self._loop_state(group, read)))
+        if replies is None:
+            return
+        seen = _seen([read], replies)
+        first.ok(seen)
+        await _pause(chance)
+        commands = (read, *self._commands(chance))
+        entry = self._begin(worker, group, commands, seen)
+        found = await answered(entry, self._send(redis, group, commands[1:]))
+        if found == [None]:
+            entry.failed("changed")
+        elif found is not None:
+            entry.ok(seen + _seen(commands[1:], found[0]))
+
+    async def _run_script(
+        self, redis: RedisClient, worker: int, group: _Group, commands: Sequence[Command], chance: Random
+    ) -> None:
+        """Run a script. It names its keys, or lets the gateway find out which ones it uses."""
+        keys = [self._key(group, key) for key in dict.fromkeys(command[1] for command in commands)]
+        if chance.random() < 0.3:
+            keys = []
+        packed = [_packed(self._loop_state(group, command)) for command in commands]
+        entry = self._begin(worker, group, commands)
+        replies = await answered(entry, redis.run((b"EVAL", SCRIPT, b"%d" % len(keys), *keys, *packed)))
+        if replies is not None:
+            entry.ok(_seen(commands, replies[0]))
+
+
+async def _pause(chance: Random) -> None:
+    """Wait for as long as others need for a command or two, or not at all."""
+    if chance.random() < 0.7:
+        await asyncio.sleep(_PAUSE_S * chance.random())
+
+
+async def _ready(replies: list[Any]) -> list[Any]:
+    return replies
+
+
+def _seen(commands: Sequence[Command], replies: Sequence[Any]) -> tuple[Any, ...]:
+    """Return the replies as the model has them."""
+    return tuple([_as_in_model(command, reply) for command, reply in zip(commands, replies, strict=True)])
+
+
+def _as_in_model(command: Command, reply: Any) -> Any:
+    if not isinstance(reply, list):
+        return reply
+    if command[0] == b"BLPOP":
+        return command[1], reply[1]
+    return tuple(sorted(zip(reply[::2], reply[1::2], strict=True))) if command[0] == b"HGETALL" else tuple(reply)
+
+
+def _packed(command: Command) -> bytes:
+    """Return a list of strings in MessagePack, for the script."""
+    return b"\xdc%b%b" % (
+        len(command).to_bytes(2, "big"),
+        b"".join([b"\xda%b%b" % (len(part).to_bytes(2, "big"), part) for part in command]),
+    )
