@@ -99,15 +99,15 @@ def read(directory: Path) -> Summary:
 def of_pages(summary: Summary) -> Iterator[tuple[str, str, str]]:
     """Yield the page, the name and the text of each table whose figures were measured."""
     yield "README.md", "figures", overview(summary)
-    yield "docs/performance.md", "costs", _costs(summary)
+    yield "docs/store/performance.md", "costs", _costs(summary)
     if summary.sales:
-        yield "docs/performance.md", "sales", sales(summary.sales)
+        yield "docs/store/performance.md", "sales", sales(summary.sales)
         first = summary.sales[0]
         origin = _wrapped(f"From `{first.command}`, on {report.machine_line(first.machine)}.")
-        yield "docs/scale.md", "cores", f"{origin}\n\n{cores.describe(_plain_sales(summary))}"
+        yield "docs/operate/scale.md", "cores", f"{origin}\n\n{cores.describe(_plain_sales(summary))}"
     if summary.long_run is not None:
         load = _wrapped(tail.load_line(summary.long_run))
-        yield "docs/performance.md", "tail", f"{load}\n\n{tail.verdicts(summary.long_run)}"
+        yield "docs/store/performance.md", "tail", f"{load}\n\n{tail.verdicts(summary.long_run)}"
 
 
 def with_table(page: str, name: str, table: str) -> str:

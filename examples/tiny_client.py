@@ -1,4 +1,4 @@
-"""A client that needs only `msgpack` and a socket: a model for other languages. docs/protocol.md explains it."""
+"""A client that needs only `msgpack` and a socket: a model for other languages. docs/store/protocol.md explains it."""
 
 import socket
 import sys

@@ -4,7 +4,7 @@
 #     curl --insecure https://orders.localhost:8443/v1/products
 #
 # This is for tests and for a look at how the parts fit together. One machine is not a safe place for three replicas:
-# docs/deploy.md tells how to use three. Each container sees only its own folder of the volume `certs`, with its own key
+# docs/operate/deploy.md tells how to use three. Each container sees only its own folder of the volume `certs`, with its own key
 # and its own secrets. two-clusters.yaml gives the user service a cluster of its own.
 name: shop
 
@@ -177,7 +177,7 @@ services:
       - users:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/users.pem
-      MAIL_URL: ${MAIL_URL:-}  # docs/mails.md
+      MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
       SHOP_URL: ${SHOP_URL:-}
     networks:
       default: {ipv4_address: 172.30.74.3}
@@ -196,7 +196,7 @@ services:
       - orders:/data
     environment:
       KVSTORE_URL: kvstore://n1:7421,n2:7421,n3:7421?ca=/certs/ca.pem&certificate=/certs/orders.pem
-      MAIL_URL: ${MAIL_URL:-}  # docs/mails.md
+      MAIL_URL: ${MAIL_URL:-}  # docs/shop/emails.md
       SHOP_URL: ${SHOP_URL:-}
       SANDBOX_PSP_URL: http://psp:8003
       PAYMENT_PROVIDERS: sandbox store_credit

@@ -1,4 +1,4 @@
-# Alerts for the store and the shop. docs/operations.md#alarms says what each means, and what to do.
+# Alerts for the store and the shop. docs/operate/operations.md#alarms says what each means, and what to do.
 #
 # severity: page    wake somebody: customers notice, or soon will
 # severity: ticket  look at it on a working day
@@ -191,7 +191,7 @@ groups:
         expr: sum by (reason) (increase(store_credit_stopped_total[15m])) > 0
         labels: {severity: page}
         annotations:
-          summary: "The user service stops store credit: {{ $labels.reason }}. See docs/store-credit.md"
+          summary: "The user service stops store credit: {{ $labels.reason }}. See docs/shop/store-credit.md"
       - alert: ShopJobsParked
         expr: sum by (kind, code) (increase(jobs_ended_total{outcome="parked"}[15m])) > 0
         labels: {severity: ticket}

@@ -421,7 +421,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: page, reason: daily_limit}
             exp_annotations:
-              summary: "The user service stops store credit: daily_limit. See docs/store-credit.md"
+              summary: "The user service stops store credit: daily_limit. See docs/shop/store-credit.md"
   - name: ShopJobsParked
     interval: 15s
     input_series:

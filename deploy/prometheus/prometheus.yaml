@@ -1,4 +1,4 @@
-# Prometheus for the three machines of docs/deploy.md: /etc/prometheus/prometheus.yml, or a part of it.
+# Prometheus for the three machines of docs/operate/deploy.md: /etc/prometheus/prometheus.yml, or a part of it.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s

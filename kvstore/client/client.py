@@ -512,7 +512,7 @@ class Client:
         - `on_lost`: called if the lock is lost before the end of the block.
 
         A holder that was paused or cut off may have lost its lock without knowing it. So add `lock.held` to the
-        conditions of each transaction, or send `lock.token` to other systems. `docs/consistency.md` says
+        conditions of each transaction, or send `lock.token` to other systems. `docs/store/consistency.md` says
         more.
 
         If the store cannot be reached for long, a client that waits gets `Unavailable` with the code `lock_lost`.

@@ -133,7 +133,7 @@ class LockHeld(Unavailable):
 
 class OutcomeUnknown(KvError):
     """The request took effect once, or not at all, or it still will. A request that is repeated could take effect
-    twice. So give it a compare that holds only the first time: docs/guide.md shows how."""
+    twice. So give it a compare that holds only the first time: docs/store/guide.md shows how."""
 
     default_code = "outcome_unknown"
 

@@ -1,6 +1,6 @@
 """Store credit: what customers read of it, and the requests with which the order service moves it.
 
-Amounts are in minor units. docs/store-credit.md has the rules.
+Amounts are in minor units. docs/shop/store-credit.md has the rules.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The types of events, and their subjects. docs/events.md says what the data of each type is.
+"""The types of events, and their subjects. docs/shop/events.md says what the data of each type is.
 
 The envelope is in `services/shared/events/envelope.py`. A subscriber must ignore types and fields that it does not
 know.

@@ -1,4 +1,4 @@
-"""The figures of a sale, and what a part of it is worth. docs/prices.md has the rules.
+"""The figures of a sale, and what a part of it is worth. docs/shop/prices.md has the rules.
 
 Amounts are integers of minor units. A tax rate is an integer of thousandths of a percent: 19 % is 19000.
 """

@@ -2,7 +2,7 @@
 
 A table has every possible transition. If there is none for an event in a state, the event is refused with `Problem`
 `order_state`, which names the state. Guards and effects are texts for people: they say what the transaction checks and
-writes (`draft.py`). The tables in `docs/orders.md` are generated from these.
+writes (`draft.py`). The tables in `docs/shop/orders.md` are generated from these.
 """
 
 from __future__ import annotations

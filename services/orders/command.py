@@ -40,7 +40,7 @@ def provider_options(command: F) -> F:
         "providers",
         envvar="PAYMENT_PROVIDERS",
         multiple=True,
-        help="A payment provider: its name (see docs/payments.md), or module:function that returns your own. Repeat it"
+        help="A payment provider: its name (see docs/shop/payments.md), or module:function that returns your own. Repeat it"
         " for several. The service and its workers need the same ones. Default: sandbox.",
     )(command)
 
@@ -107,7 +107,7 @@ def main(
     Variables:
       KVSTORE_URL                  the store of this service
       KVSTORE_CLUSTER_FILE         a file that keeps the id of that store
-      MAIL_URL                     the SMTP server and the sender: see docs/mails.md
+      MAIL_URL                     the SMTP server and the sender: see docs/shop/emails.md
       ORDERS_MASTER_KEY            protects personal data. Default: a new file in data/secrets
       ORDERS_KEY_SERVICE           module:function of a key management service, instead
       USERS_EVENTS_SECRET          verifies the events of the user service. Default: a file in data/secrets

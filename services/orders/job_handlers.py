@@ -90,7 +90,7 @@ from services.shared.telemetry.tracing import call, join, traceparent
 from services.shared.work import jobs
 from services.shared.work.worker import Handler, Worker
 
-# Reason codes of jobs that are tried again or parked. docs/orders.md lists them.
+# Reason codes of jobs that are tried again or parked. docs/shop/orders.md lists them.
 PROVIDER_UNKNOWN: Final = "provider_unknown"
 PROVIDER_BUSY: Final = "provider_busy"
 PROVIDER_PENDING: Final = "provider_pending"

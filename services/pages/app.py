@@ -1,4 +1,4 @@
-"""The pages for browsers: the shop and the back office. docs/pages.md shows them."""
+"""The pages for browsers: the shop and the back office. docs/shop/pages.md shows them."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def checked_site(
         if url:
             check_service_url(option, url, insecure=True)
     if public_url.startswith("http:") and not is_loopback(urlsplit(public_url).hostname or ""):
-        why = "browsers on other machines get the cookies only over https. See docs/pages.md, In production"
+        why = "browsers on other machines get the cookies only over https. See docs/shop/pages.md, In production"
         raise CannotServe("startup_failed", f"--public-url (SHOP_URL of `make shop`) must begin with https: {why}")
     try:
         zone = ZoneInfo(time_zone) if time_zone else None

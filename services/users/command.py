@@ -94,7 +94,7 @@ def main(
     Variables:
       KVSTORE_URL           the store of this service
       KVSTORE_CLUSTER_FILE  a file that keeps the id of that store
-      MAIL_URL              the SMTP server and the sender: see docs/mails.md
+      MAIL_URL              the SMTP server and the sender: see docs/shop/emails.md
       USERS_MASTER_KEY      protects personal data. Default: a new file in data/secrets
       USERS_KEY_SERVICE     module:function of a key management service, instead
       USERS_EVENTS_SECRET   signs the events to the order service. Default: a file in data/secrets

@@ -1,4 +1,4 @@
-"""The way out of an entry that kills every node, as docs/operations.md describes it."""
+"""The way out of an entry that kills every node, as docs/operate/operations.md describes it."""
 
 from __future__ import annotations
 

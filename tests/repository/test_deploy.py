@@ -44,7 +44,7 @@ from tests.support.rig.cluster import free_ports, run_command, until
 DEPLOY = ROOT / "deploy"
 UNITS = DEPLOY / "systemd"
 ALERTS = DEPLOY / "prometheus" / "alerts.yaml"
-PAGE = ROOT / "docs" / "deploy.md"
+PAGE = ROOT / "docs/operate/deploy.md"
 MANIFESTS = sorted(DEPLOY.glob("kubernetes/**/*.yaml"))
 COMPOSE = DEPLOY / "container" / "compose.yaml"
 # The secrets of each program. It must have these, and no others.
@@ -492,7 +492,7 @@ def test_the_panels_of_the_dashboard_have_a_place_each() -> None:
 
 
 async def test_each_alarm_of_the_operations_page_has_an_alert() -> None:
-    page = (ROOT / "docs" / "operations.md").read_text()
+    page = (ROOT / "docs/operate/operations.md").read_text()
     table = page.partition("| alarm | what it means, and what to do |")[2].partition("\n\n")[0]
     alarms = {found[1] for line in table.splitlines() if (found := re.match(r"\| `(kvstore_\w+)", line))}
     assert len(alarms) >= 8

@@ -1,4 +1,4 @@
-"""docs/protocol.md says what the code does. `python -m tests.repository.test_protocol` writes its reference."""
+"""docs/store/protocol.md says what the code does. `python -m tests.repository.test_protocol` writes its reference."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.kvstore.server.access.test_access import served
 from tests.support.imports import ROOT
 from tests.support.patience import PATIENCE_S
 
-PAGE = ROOT / "docs/protocol.md"
+PAGE = ROOT / "docs/store/protocol.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 _REFERENCE = re.compile(r"(?<=<!-- reference: begin -->\n).*(?=<!-- reference: end -->)", re.DOTALL)
 _PLAIN = {bytes: "bin", str: "str", int: "int", bool: "bool", float: "float", NoneType: "nil", Raw: "array"}

@@ -1,4 +1,4 @@
-"""The examples of the README, of the guide and of docs/redis.md do what the pages say."""
+"""The examples of the README, of the guide and of docs/store/redis.md do what the pages say."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.support.rig.cluster import free_base_port, free_ports
 
 ROOT = Path(__file__).parents[2]
 README = (ROOT / "README.md").read_text(encoding="utf-8")
-GUIDE = (ROOT / "docs/guide.md").read_text(encoding="utf-8")
-REDIS = (ROOT / "docs/redis.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs/store/guide.md").read_text(encoding="utf-8")
+REDIS = (ROOT / "docs/store/redis.md").read_text(encoding="utf-8")
 
 
 def run(arguments: list[str], directory: Path) -> str:

@@ -16,7 +16,7 @@ FILES = {
     "services/throttle.py": "",
     "services/sessions.py": "from services import throttle",
     "tests/services/conftest.py": "",
-    "tests/services/page.py": 'PAGE = "docs/services.md"',
+    "tests/services/page.py": 'PAGE = "docs/shop/services.md"',
     "tests/services/test_everything.py": "from services import sessions, throttle",
     "tests/services/test_page.py": "from tests.services import page",
     "tests/services/test_sessions.py": "from services import sessions",
@@ -54,7 +54,7 @@ def test_a_changed_test_is_the_nearest() -> None:
 
 @pytest.mark.usefixtures("repository")
 def test_a_page_reaches_the_tests_that_name_it() -> None:
-    assert near_tests(["docs/services.md"])["tests/services/test_page.py"] == 2
+    assert near_tests(["docs/shop/services.md"])["tests/services/test_page.py"] == 2
     assert near_tests(["a file that no test names"]) == {}
 
 

@@ -301,8 +301,8 @@ def test_a_campaign_with_a_mutant_or_only_one_size_is_not_a_full_one() -> None:
 
 
 def test_the_page_names_every_fault() -> None:
-    """docs/simulation.md lists all kinds of fault, and no others."""
-    page = (ROOT / "docs" / "simulation.md").read_text(encoding="utf-8")
+    """docs/develop/simulation.md lists all kinds of fault, and no others."""
+    page = (ROOT / "docs/develop/simulation.md").read_text(encoding="utf-8")
     table = page.partition("| fault in the simulation |")[2].partition("\n\n")[0]
     named = [name for row in table.splitlines()[2:] for name in re.findall(r"`([^`]+)`", row.split("|")[1])]
     assert sorted(named) == sorted(FAULTS)
@@ -310,7 +310,7 @@ def test_the_page_names_every_fault() -> None:
 
 def test_the_page_names_every_check() -> None:
     """The page names each rule that is checked after every step."""
-    page = (ROOT / "docs" / "simulation.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/develop/simulation.md").read_text(encoding="utf-8")
     promises = page.partition("## What is promised")[2].partition("\n## ")[0]
     assert {*RULES, *conduct.RULES} - set(re.findall(r"(?<!\*)\*([^*|]+)\*(?!\*)", promises)) == set()
 
@@ -318,7 +318,7 @@ def test_the_page_names_every_check() -> None:
 def test_the_command_on_the_page_prints_the_story_on_the_page() -> None:
     """If this test fails, the seed has become a different run. Look for another one with `--seeds 30 --fail-fast`
     instead of `--seed`, and write its story into the page."""
-    page = (ROOT / "docs" / "testing.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/develop/testing.md").read_text(encoding="utf-8")
     section = page.partition("\n## How to replay a failure")[2].partition("\n## ")[0]
     told = section.partition("```\nVIOLATION")[2].partition("```")[0].splitlines()[1:]
     (replay,) = (line for line in told if line.startswith("replay it: "))

@@ -232,7 +232,7 @@ async def test_clocks_that_differ_do_not_look_like_a_restore(
 
 @pytest.mark.parametrize("position", [None, b"\xff\n"], ids=["deleted", "damaged"])
 async def test_without_its_position_orders_gets_the_marks_back(shop: Shop, position: bytes | None) -> None:
-    """That is the repair after a worker was taken over (docs/security.md)."""
+    """That is the repair after a worker was taken over (docs/operate/security.md)."""
     ada = await shop.register()
     await erase(shop, ada)
     await shop.told_orders()

@@ -1,6 +1,6 @@
 # The order service. The secret `orders` is its environment: KVSTORE_URL, ORDERS_MASTER_KEY, USERS_EVENTS_SECRET, and
 # what your payment provider needs. Add the provider's module to the image, and name it with --provider.
-# For mails about orders, it also has MAIL_URL (docs/mails.md).
+# For mails about orders, it also has MAIL_URL (docs/shop/emails.md).
 # The ConfigMap `cluster` has the id of its store: a new pod remembers nothing, and would otherwise accept any cluster.
 apiVersion: apps/v1
 kind: Deployment

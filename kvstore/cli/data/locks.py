@@ -67,7 +67,7 @@ def lock(name: str, command: tuple[str, ...], ttl: float, wait: float | None, co
     If the lock is lost while COMMAND runs, COMMAND is ended: SIGTERM first, SIGKILL after 10 seconds. The exit code is
     then 3. A COMMAND that was paused may lose the lock without noticing. So it gets a fencing token in
     KVSTORE_LOCK_TOKEN, a number that grows with each holder. Send it to other systems, and let them refuse smaller
-    ones. docs/consistency.md says more.
+    ones. docs/store/consistency.md says more.
 
     SIGTERM and SIGHUP are passed on to COMMAND. If it does not end within 10 seconds, it is killed. Then the lock is
     released. If this process is killed, Linux also kills COMMAND, but not the processes that COMMAND has started.

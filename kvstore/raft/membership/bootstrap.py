@@ -102,7 +102,7 @@ class Birth:
         return (
             f"{self._own.name} has no cluster yet, and waits for {', '.join(sorted(missing))}: a new cluster begins "
             "only when all its first members run, and none of them has a cluster. If this node has lost its disk, see "
-            '"Nodes have lost their disks" in docs/operations.md'
+            '"Nodes have lost their disks" in docs/operate/operations.md'
         )
 
     def met_other(self, identity: Identity) -> None:

@@ -60,7 +60,7 @@ FORGET_CUSTOMER: Final = "forget-customer"
 _BATCH: Final = 100
 _ENDED: Final = (OrderState.COMPLETED, OrderState.CANCELLED, OrderState.EXPIRED)
 
-# A code for which staff have to look at an order. docs/orders.md says what they can do.
+# A code for which staff have to look at an order. docs/shop/orders.md says what they can do.
 ADDRESS_ERASED: Final = "address_erased"
 
 

@@ -22,7 +22,7 @@ Rules for callers
 later. To be certain, send the same request again and use its answer. Or void it, if the provider has
 `Ability.VOID_UNSEEN`.
 
-Money is an integer of minor units (cents) and a currency. docs/payments.md says what an adapter must do.
+Money is an integer of minor units (cents) and a currency. docs/shop/payments.md says what an adapter must do.
 """
 
 from __future__ import annotations

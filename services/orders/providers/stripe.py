@@ -1,4 +1,4 @@
-"""The adapter of Stripe: the customer pays by card on Stripe's own page. docs/stripe.md says how to set it up.
+"""The adapter of Stripe: the customer pays by card on Stripe's own page. docs/shop/stripe.md says how to set it up.
 
 A payment begins as a Checkout Session (`cs_…`). When the customer has paid, the session has a PaymentIntent (`pi_…`),
 and its id becomes the id of the charge. Sessions, intents and refunds have our key in their metadata. So they can be

@@ -102,7 +102,7 @@ EXPIRY_JOB: Final = "expire"
 FORGET_ORDER: Final = "forget-guest"  # see `erasure.py`. Waiting jobs of 1.0.0 have this name
 WITHDRAWN: Final = "withdrawn"  # the `failure` of a payment that was never sent
 
-# There are fewer than half as many codes (docs/orders.md lists them), so none is ever dropped. The limit is for a
+# There are fewer than half as many codes (docs/shop/orders.md lists them), so none is ever dropped. The limit is for a
 # mistake: if a code were made from data, the record would grow with each failure.
 ATTENTION_CODES_MAX: Final = 100
 # The job of an order's first payment has a copy of the order, if that has at most this many bytes (some 35 lines). A

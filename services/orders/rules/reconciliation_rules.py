@@ -24,7 +24,7 @@ from services.orders.rules import payment_rules
 from services.orders.rules.draft import Draft, settle
 from services.orders.rules.refund_parts import Refunded, overpaid
 
-MONEY_CAME_BACK: Final = "money_came_back"  # an attention code. docs/orders.md says what staff can do
+MONEY_CAME_BACK: Final = "money_came_back"  # an attention code. docs/shop/orders.md says what staff can do
 
 
 def reconcile(draft: Draft, attempt: int, charge: Charge) -> None:

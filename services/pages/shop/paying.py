@@ -26,7 +26,7 @@ from services.pages.wording import N_, PAYMENT_FLOWS, PAYMENT_TITLES
 
 _RESULT_WITHIN_S: Final = 4  # a provider usually answers within two seconds
 _SANDBOX: Final = "sandbox"
-# Another provider of the flow `token` needs its own form, which turns a card into a token (docs/pages.md).
+# Another provider of the flow `token` needs its own form, which turns a card into a token (docs/shop/pages.md).
 _TEST_CARDS: Final = (
     ("tok_ok", "4242", N_("Pays at once")),
     ("tok_requires_action", "3220", N_("The bank asks you to confirm (3-D Secure)")),

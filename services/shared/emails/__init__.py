@@ -1,1 +1,1 @@
-"""Mails to customers: their templates, and how they are sent. docs/mails.md is the guide."""
+"""Mails to customers: their templates, and how they are sent. docs/shop/emails.md is the guide."""

@@ -64,7 +64,9 @@ class Templates:
             language, _, file = name.rpartition("/")
             kind = Path(file).stem
             if not file.startswith("_") and name != "layout.html" and not (language and kind in ours):
-                raise CannotServe(TEMPLATE_FAILED, f"no mail uses the template {name}: docs/mails.md lists the names")
+                raise CannotServe(
+                    TEMPLATE_FAILED, f"no mail uses the template {name}: docs/shop/emails.md lists the names"
+                )
             if kind in examples:
                 try:
                     self.write("example", kind, "ada@example.com", language, examples[kind])

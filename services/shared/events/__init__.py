@@ -1,1 +1,1 @@
-"""Events for other services: the log, its readers, and webhooks. docs/events.md explains them."""
+"""Events for other services: the log, its readers, and webhooks. docs/shop/events.md explains them."""

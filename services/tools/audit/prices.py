@@ -40,7 +40,7 @@ def _shares(amount: int, weights: Sequence[int]) -> list[int]:
 @ORDER_CHECKS("order_total")
 def order_total(case: Case) -> Iterator[Difference]:
     """An order has exactly one line for each of its products. Its discounts, taxes, shipping costs and totals follow
-    from its unit prices and tax rates, by the rules of docs/prices.md."""
+    from its unit prices and tax rates, by the rules of docs/shop/prices.md."""
     order, quote, lines = case.order, case.order.quote, case.order.lines
     skus = [line.sku for line in lines]
     if not skus or len(skus) != len(set(skus)):

@@ -113,7 +113,7 @@ async def run_demo(
     if stay:
         report.say("Everything keeps running. Press Ctrl-C to stop it.")
     if pages_url:
-        report.say("For an empty shop of your own, stop this one, and follow docs/shop.md.")
+        report.say("For an empty shop of your own, stop this one, and follow docs/shop/start.md.")
         report.say(f"For the back office, sign in as {STAFF_EMAIL} with the password {escape(staff_password)}")
         report.say()
         report.say(f"[bold]Open the shop, its back office and the demo:  {escape(pages_url)}[/]")

@@ -32,7 +32,7 @@ _FIRST_ADMIN: Final = FIRST.directory / "admin"
 _WELCOME: Final = "welcome"
 _CLIENT_PORT_ABOVE: Final = 10  # `kvstore dev` listens for clients this far above its base port
 _NEW_SETTINGS: Final = """\
-# The settings of your shop. docs/shop.md explains them. This file will have passwords, so keep it to yourself.
+# The settings of your shop. docs/shop/start.md explains them. This file will have passwords, so keep it to yourself.
 # Remove the # before a line to use it, and keep the quotes. Then stop the shop, and start it again.
 
 # The ways to pay. Without this line, the shop takes only test cards.

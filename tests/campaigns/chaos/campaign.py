@@ -50,7 +50,7 @@ LEADER_KILLS_PER_MINUTE = 1.5
 LONGER_MAX = 0.25
 # A campaign of this length must have had each kind of fault and event. It has time for about two rounds of faults.
 ALL_KINDS_MINUTES = 10
-LOSS_MAX_S = 2.0  # docs/backups.md promises it
+LOSS_MAX_S = 2.0  # docs/operate/backups.md promises it
 CONVERGE_S = 60.0
 # Calls in doubt end after 20 s. Then a few hundred thousand small records are read.
 FINISH_S = 180.0

@@ -1,4 +1,4 @@
-"""The programs on the machines, and the everyday work of a team, with the commands of docs/deploy.md.
+"""The programs on the machines, and the everyday work of a team, with the commands of docs/operate/deploy.md.
 
 The cluster of orders is on n1, n2 and n3. That of users is the one node u1, with a CA of its own. n1 and n2 also have
 both services, and one proxy leads to them. The worker and the payment provider for tests share a machine, because the
@@ -423,7 +423,7 @@ class Shop:
     async def restore(self, backup: Path, erased: int) -> str:
         """Restore a backup of users into another cluster, with a user service that tells nobody. Returns its URL.
 
-        The service gets the list of erased accounts from a machine of the shop, as docs/users.md says. Waits until
+        The service gets the list of erased accounts from a machine of the shop, as docs/shop/users.md says. Waits until
         the service has erased the user `erased` again, whom the backup still has.
         """
         listed = self.shops[0].path / "erased"

@@ -1,4 +1,4 @@
-"""Mutation testing puts one small fault at a time into the code. Does a test notice? (docs/testing.md)
+"""Mutation testing puts one small fault at a time into the code. Does a test notice? (docs/develop/testing.md)
 
 `make verify NAME=mutation` runs it. These are the parts:
 

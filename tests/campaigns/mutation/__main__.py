@@ -20,7 +20,7 @@ FOLDER = Path("build/mutation")
 
 EPILOG = """
 exit code: 0: at least 90 % were caught; 1: fewer; 130: interrupted, and the next run continues from there.
-docs/testing.md says how to read a surviving fault, and what to do about it."""
+docs/develop/testing.md says how to read a surviving fault, and what to do about it."""
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:

@@ -1,4 +1,4 @@
-"""`python -m tests.campaigns.security`: attacks three running nodes and the services, as docs/security.md lists it.
+"""`python -m tests.campaigns.security`: attacks three running nodes and the services, as docs/operate/security.md lists it.
 
     python -m tests.campaigns.security                        all attacks
     python -m tests.campaigns.security eavesdrop late-mail    only these
@@ -85,13 +85,15 @@ def main(arguments: list[str]) -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("attacks", nargs="*", metavar="ATTACK", help="a name from docs/security.md (default: all)")
+    parser.add_argument(
+        "attacks", nargs="*", metavar="ATTACK", help="a name from docs/operate/security.md (default: all)"
+    )
     parser.add_argument("--minutes", type=float, default=0.0, help="for malformed input, in all (default: a few cases)")
     parser.add_argument("--seed", type=int, default=1, help="of the first case of malformed input (default: 1)")
     parser.add_argument("--nodes", type=int, default=NODES, help="how many nodes run (default: 3)")
     options = parser.parse_args(arguments)
     if unknown := sorted(set(options.attacks) - known.keys()):
-        parser.error(f"docs/security.md has no attack {', '.join(unknown)}")
+        parser.error(f"docs/operate/security.md has no attack {', '.join(unknown)}")
     tried = [known[name] for name in options.attacks or known]
     tests = [test for attack in tried for test in attack.tests]
     endless = sum(test.startswith(ENDLESS) for test in tests)

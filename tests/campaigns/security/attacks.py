@@ -1,4 +1,4 @@
-"""The attacks, and the tests that try them. docs/security.md says what each attacker wants, and what stops them.
+"""The attacks, and the tests that try them. docs/operate/security.md says what each attacker wants, and what stops them.
 
 To add an attack, write a test. Then add its name here, and a row to a table of the page.
 """
@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from tests.support.imports import ROOT
 
-PAGE: Final = ROOT / "docs" / "security.md"
+PAGE: Final = ROOT / "docs/operate/security.md"
 _ROW: Final = re.compile(r"^\| (.+?) \| (.+?) \| `([\w-]+)` \|$", re.MULTILINE)
 
 # Below `tests/`, as pytest takes them. No test belongs to two attacks.

@@ -22,7 +22,7 @@ from tests.campaigns.simulation.report.terminal import Display, coloured, print_
 
 EPILOG = """
 exit code: 0: no violation; 1: a violation, or a full campaign in which too little happened; 130: interrupted.
-docs/testing.md says how to read a story, and docs/simulation.md how to add a fault or a check."""
+docs/develop/testing.md says how to read a story, and docs/develop/simulation.md how to add a fault or a check."""
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:

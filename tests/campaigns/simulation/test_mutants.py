@@ -1,6 +1,6 @@
 """Tests that every rule has a mutant or a reason why not, and that each mutant leaves a working cluster.
 
-`make verify NAME=mutants` shows that all mutants are caught. The table in docs/mutants.md says by which seed.
+`make verify NAME=mutants` shows that all mutants are caught. The table in docs/develop/mutants.md says by which seed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from tests.kvstore.raft.cluster import Cluster
 
 RULES = read_rules(PAGE.read_text(encoding="utf-8"))
 KVSTORE = PAGE.parents[1] / "kvstore"
-# The code on which a node's durability rests. RocksDB keeps its own promises (docs/simulation.md).
+# The code on which a node's durability rests. RocksDB keeps its own promises (docs/develop/simulation.md).
 ON_DISK = ("raft/**/*.py", "server/*.py", "state/*.py", "backup.py")
 STEPS = {"sync", "sync_dir", "rename", "replace"}
 _TABLE = "## The rules, and the mutant that breaks each\n\n| id | rule | kept in | broken by |\n|---|---|---|---|\n"
@@ -111,7 +111,7 @@ def end(files):
 
 def test_only_listed_rules_have_no_mutant() -> None:
     """The exceptions are listed here, so that no other rule can lose its mutant unnoticed.
-    docs/raft.md has the reasons."""
+    docs/develop/raft.md has the reasons."""
     with_mutant = {number_of(rule.id) for rule in RULES.values() if rule.mutant}
     assert {number_of(rule_id) for rule_id in RULES} - with_mutant == {
         *("S1", "S2", "S4", "S6", "S9"),  # they replace parts of the engine, and protect nothing by themselves

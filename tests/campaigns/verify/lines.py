@@ -70,7 +70,7 @@ LINES: Final = (
     Line("options", "all options", "python -m tests.cluster.edge_values", (*_SHOP, "tests/cluster/edge_values.py"), 5),
     Line(
         "security", "all attacks, {size} min of malformed input, seed {seed}",
-        "python -m tests.campaigns.security --minutes {size} --seed {seed}", (*_ALL, "docs/security.md"), 4, 1,
+        "python -m tests.campaigns.security --minutes {size} --seed {seed}", (*_ALL, "docs/operate/security.md"), 4, 1,
     ),
     Line("watches", "{size} watches", "python -m bench watches --watches {size}", (*_STORE, "bench"), 2, 10_000),
     Line("join", "{size} GB", "python -m bench.join --gigabytes {size}", (*_STORE, "bench/join.py"), 5, 1),

@@ -129,7 +129,7 @@ def test_the_first_lines_of_the_guide_can_run_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    cell = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide.md").read_text(), re.DOTALL)[0]
+    cell = re.findall(r"```python\n(.*?)```", (ROOT / "docs/store/guide.md").read_text(), re.DOTALL)[0]
     notebook: dict[str, Any] = {}
     exec(cell, notebook)
     exec(cell, notebook)

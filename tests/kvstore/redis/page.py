@@ -1,4 +1,4 @@
-"""Writes the tables in docs/redis.md: `python -m tests.kvstore.redis.page`.
+"""Writes the tables in docs/store/redis.md: `python -m tests.kvstore.redis.page`.
 
 `commands.txt` lists the commands of Redis. Each is sent to a gateway, to see whether it is there. This file only says
 how a command differs from Redis's, and why one is missing.
@@ -33,7 +33,7 @@ from tests.support.marks import filled
 from tests.support.rig.cluster import ROOT
 from tests.support.stores import embedded_store
 
-PAGE: Final = ROOT / "docs" / "redis.md"
+PAGE: Final = ROOT / "docs/store/redis.md"
 LIST: Final = Path(__file__).with_name("commands.txt")
 _ARGUMENTS_MAX = 4  # of a subcommand, until the gateway says something else than that it does not know it
 

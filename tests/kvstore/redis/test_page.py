@@ -1,4 +1,4 @@
-"""docs/redis.md agrees with the code."""
+"""docs/store/redis.md agrees with the code."""
 
 from __future__ import annotations
 

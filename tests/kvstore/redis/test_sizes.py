@@ -1,4 +1,4 @@
-"""The sizes that docs/redis.md promises. Work grows with the size, so a small part of both is tried."""
+"""The sizes that docs/store/redis.md promises. Work grows with the size, so a small part of both is tried."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A new owner follows docs/shop.md in a browser without JavaScript: from an empty shop to a shipped order."""
+"""A new owner follows docs/shop/start.md in a browser without JavaScript: from an empty shop to a shipped order."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 from tests.support.shop.mail_server import MailServer
 
-GUIDE = (ROOT / "docs" / "shop.md").read_text(encoding="utf-8")
+GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
 NAMED = {" ".join(words.split()) for words in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}
 OWNER = "owner@example.com"
 

@@ -1,4 +1,4 @@
-"""Draws the picture of docs/orders.md: the state machines of an order as an SVG, made from their tables.
+"""Draws the picture of docs/shop/orders.md: the state machines of an order as an SVG, made from their tables.
 
 The positions of the states are written here, because a grid made by hand is easier to read than a computed one.
 The states and arrows come from the tables. If a state has no position, or a position has no state, a

@@ -1,4 +1,4 @@
-"""Finds the command lines of docs/services.md, and runs them as a reader would: in a shell, with curl.
+"""Finds the command lines of docs/shop/services.md, and runs them as a reader would: in a shell, with curl.
 
 A line in a ```sh block is run by a test if it begins with `curl`. It may continue over several lines, as in a shell. It
 ends with a comment that has the expected status, and the values to remember from the answer:

@@ -1,4 +1,4 @@
-# The gateway for Redis programs (docs/redis.md): rediss://NAME:SECRET@redis:6379, with an access key of the cluster.
+# The gateway for Redis programs (docs/store/redis.md): rediss://NAME:SECRET@redis:6379, with an access key of the cluster.
 #
 # The secret `redis` has KVSTORE_URL. `redis-certs` has ca.pem, the certificate `redis` that the gateways show to the
 # nodes, and the certificate `redis-server` that they show to programs.

@@ -1,4 +1,4 @@
-"""Import and export of the catalogue, as CSV files. docs/import.md tells how to use them.
+"""Import and export of the catalogue, as CSV files. docs/shop/import.md tells how to use them.
 
 | module | does |
 |---|---|

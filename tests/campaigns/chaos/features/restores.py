@@ -31,7 +31,7 @@ from tests.campaigns.runner import Violation, checking
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports, run_command, until
 
-# The follower ignores a change of up to 1 s in the lag of log time, and 1 % of its absence (docs/backups.md).
+# The follower ignores a change of up to 1 s in the lag of log time, and 1 % of its absence (docs/operate/backups.md).
 _TIME_SLACK_S = 1.2
 # Longer than an election, and longer than the interval of the follower's polls by far.
 _AWAY_MAX_S = 3.0

@@ -5,7 +5,7 @@ different runs find more than runs that all do everything. Faults may overlap, w
 majority of the disks may be lost for good, because nobody can bring back data that a majority has lost. And the
 operator does one thing at a time.
 
-To add a fault, write the method, add its line to `FAULTS`, and describe it in `docs/simulation.md`.
+To add a fault, write the method, add its line to `FAULTS`, and describe it in `docs/develop/simulation.md`.
 """
 
 from __future__ import annotations
@@ -655,7 +655,7 @@ class Nemesis:
 
     def _flip(self, victim: Machine) -> str:
         """Flip a bit, but not in the last batch of a log. Damage there looks like a batch torn by a power loss, so the
-        node cuts it off (docs/simulation.md)."""
+        node cuts it off (docs/develop/simulation.md)."""
         for _ in range(FLIP_DRAWS):
             place = victim.files.flip_somewhere(self.chance, self.chance.choice(["/data/wal", "/data"]))
             if place is None:
@@ -752,7 +752,7 @@ class Nemesis:
             world.operator.begin("replace", victim.name)
 
     # --- moments that chance alone seldom hits ------------------------------------------------------------------------
-    # Each of these faults exists because some rule of docs/raft.md matters only at that moment: in a start, in an
+    # Each of these faults exists because some rule of docs/develop/raft.md matters only at that moment: in a start, in an
     # install, between two readings of a clock. A run of a minute would hardly ever get there by itself.
 
     def booted_rare(self, machine: Machine) -> None:

@@ -1,4 +1,4 @@
-"""Replays the recorded seed of each mutant, and keeps the table of docs/mutants.md true: `make verify NAME=mutants`.
+"""Replays the recorded seed of each mutant, and keeps the table of docs/develop/mutants.md true: `make verify NAME=mutants`.
 
     python -m tests.campaigns.simulation.report.mutation_table                   all mutants; writes the table
     python -m tests.campaigns.simulation.report.mutation_table --only NAME …     only these; the other rows stay
@@ -33,7 +33,7 @@ from tests.campaigns.simulation.report.outcome import Options, Outcome
 from tests.campaigns.simulation.report.pool import DIED, HANGS, RAISED, Run, outcomes
 
 SEEDS = 200
-PAGE = Path(__file__).parents[4] / "docs" / "mutants.md"
+PAGE = Path(__file__).parents[4] / "docs/develop/mutants.md"
 BEGIN, END = "<!-- mutation table: begin -->", "<!-- mutation table: end -->"
 _HEAD = "| rule | mutant | what it does | seed | nodes | by the check | at virtual s |\n|---|---|---|---|---|---|---|\n"
 _ROW = re.compile(r"^\| \S+ \| `(\w+)` \|")

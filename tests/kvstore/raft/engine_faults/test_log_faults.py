@@ -1,7 +1,7 @@
 """Faults 1 to 6 and 16 of pysyncobj 0.3.17: the log on the disk, and entries that it must not lose. The stock
 engine fails, ours holds.
 
-The faults' numbers are those of `docs/raft.md`.
+The faults' numbers are those of `docs/develop/raft.md`.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ async def test_the_first_event_comes_once(paid: PaidShop) -> None:
 
 
 async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
-    """docs/performance.md has this figure. Each node keeps these bytes."""
+    """docs/store/performance.md has this figure. Each node keeps these bytes."""
     order = await paid.placed()
     (placed,) = (await paid.shop.store.range(order_key(order["id"]))).records
     written = [one async for one in paid.shop.store.scan(b"", b"") if one.mod_revision == placed.mod_revision]
@@ -64,7 +64,7 @@ async def test_the_size_of_an_order_in_the_store(paid: PaidShop) -> None:
 
 
 async def test_the_size_of_a_completed_order(paid: PaidShop) -> None:
-    """docs/performance.md has this figure. Records under a lease and the log of events are left out, because they
+    """docs/store/performance.md has this figure. Records under a lease and the log of events are left out, because they
     end."""
 
     async def size_after_an_order() -> int:

@@ -62,7 +62,7 @@ async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_answer(paid: Pa
 
 
 async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
-    """docs/performance.md has these figures."""
+    """docs/store/performance.md has these figures."""
     await paid.stop_workers()
     paid.start_patient_worker()
     path = f"/v1/orders?wait={results.WAIT_MAX_S}"

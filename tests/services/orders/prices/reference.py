@@ -1,4 +1,4 @@
-"""The rules of docs/prices.md in exact fractions. It was written before the product's calculation, and shares no code
+"""The rules of docs/shop/prices.md in exact fractions. It was written before the product's calculation, and shares no code
 with it. Input and output have the form of `quotes.json`: amounts in minor units, rates in percent as text."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads the list of rules in docs/raft.md."""
+"""Reads the list of rules in docs/develop/raft.md."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import re
 from pathlib import Path
 from typing import Any, NamedTuple
 
-PAGE = Path(__file__).parents[5] / "docs" / "raft.md"
+PAGE = Path(__file__).parents[5] / "docs/develop/raft.md"
 _HEADING = "## The rules, and the mutant that breaks each"
 _ROW = re.compile(r"^\| ([GSDX]\d+[a-z]?) \| (.+?) \| `(\S+) (\S+)` \| (.+) \|$")
 _MUTANT = re.compile(r"^`(\w+)`$")
