@@ -73,10 +73,10 @@ comma := ,
 
 # `exec` lets a SIGTERM for make reach the shop. Without it, only the shell ends, and all processes stay.
 run: $(VENV)/installed-to-run
-	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m services.tools.demo --stores $(or $(STORES),1)
+	@PATH="$(CURDIR)/$(BIN):$$PATH" exec $(BIN)/python -m demo.scenario --stores $(or $(STORES),1)
 
 shop: $(VENV)/installed-to-run
-	@exec $(BIN)/python -m services.tools.own_shop --email "$$EMAIL"
+	@exec $(BIN)/python -m services.admin.own_shop --email "$$EMAIL"
 
 lint: $(VENV)/installed-to-test
 	@echo "ruff check"

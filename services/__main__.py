@@ -41,7 +41,7 @@ def main() -> None:
     """The shop: a user service, an order service with its workers, the pages, and tools.
 
     You can run any number of each. `python -m services users` is the same as `python -m services.users`, and
-    `python -m services audit` the same as `python -m services.tools audit`.
+    `python -m services audit` the same as `python -m services.admin audit`.
     """
 
 

@@ -13,9 +13,9 @@ from itertools import accumulate, product
 
 import msgspec
 
+from demo.seed.people import user
 from services.orders.catalogue.inputs import ProductInput, VariantInput
 from services.orders.records.orders import ShipTo
-from services.tools.seed.people import user
 
 CURRENCY = "EUR"
 _KINDS = {

@@ -26,6 +26,10 @@ from bench.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.system import COUPON, Product, Setup
 from bench.websystem import CURRENCY, STOCK, wait_ready
+from demo.seed.prices import INVOICING
+from services.admin.access_keys import give_access
+from services.admin.audit.orders.orders import ORDERS
+from services.admin.audit.run import Report
 from services.orders.records.invoices import WAITING
 from services.orders.records.orders import decode_order
 from services.shared.auth.public_keys import COPY_KEY
@@ -36,10 +40,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
 from services.shared.work.jobs import MAIL_JOB, queue_of
-from services.tools.access_keys import give_access
-from services.tools.audit.orders import ORDERS
-from services.tools.audit.run import Report
-from services.tools.seed.prices import INVOICING
 from services.users.authentication.signing_keys import SIGNING_KEYS
 
 _PRODUCTS_AT_ONCE = 16

@@ -1,4 +1,4 @@
-"""The adapter of the sandbox (`services/tools/sandbox_psp`), over HTTP. Use it as an example for other adapters.
+"""The adapter of the sandbox (`demo/sandbox`), over HTTP. Use it as an example for other adapters.
 
 | answer to a request | meaning |
 |---|---|

@@ -249,7 +249,7 @@ services:
       - {type: volume, source: certs, target: /data/secrets, read_only: true, volume: {subpath: secrets/psp}}
       - psp:/data
     command: >
-      python -m services.tools sandbox-psp --host 0.0.0.0 --insecure --data-dir /data/sandbox-psp
+      python -m services.admin sandbox-psp --host 0.0.0.0 --insecure --data-dir /data/sandbox-psp
       --webhook-url http://orders:8002/v1/webhooks/sandbox
 
   proxy:

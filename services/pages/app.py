@@ -12,10 +12,10 @@ import aiohttp
 from aiohttp import web
 
 import kvstore
+from demo.page.controls import Controls
+from demo.page.page import DemoPage
 from services.contracts.shop import FRESH_S, KnownShop
 from services.pages import invoices as documents
-from services.pages.demo.controls import Controls
-from services.pages.demo.page import DemoPage
 from services.pages.routing import Router
 from services.pages.shop import account, cart, checkout, orders, product, products, second_factor, sign_in, terms
 from services.pages.staff import audit, categories, customers, imports, overview, packing, prices, restore, setup

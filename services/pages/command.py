@@ -46,8 +46,8 @@ def main(
     Start both services with --trusted-proxy and the address of this machine. Otherwise they take all visitors for one
     client.
     """
+    from demo.page.demo_controls import DemoControls
     from services.pages.app import checked_site, create_app
-    from services.pages.demo.demo_controls import DemoControls
 
     check_service_url("--users-url", users_url, options["insecure"])
     check_service_url("--orders-url", orders_url, options["insecure"])

@@ -1,5 +1,5 @@
 """The ledger of store credit. Only requests of the order service change it (`api/credit.py`), and an operator after a
-restore (`services/tools/reconcile_credit.py`).
+restore (`services/admin/reconcile_credit.py`).
 
 | key, after `users/` | value |
 |---|---|

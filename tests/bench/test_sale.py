@@ -18,7 +18,7 @@ from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
 from bench.sale.shop import check_counts
 from bench.sale.system import Product
-from services.tools.audit.run import Report
+from services.admin.audit.run import Report
 from services.users.authentication.signing_keys import KeyRing
 
 PENDING = {"id": 7, "state": "pending_payment", "total": 100, "captured": 0}

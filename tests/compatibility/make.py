@@ -17,6 +17,8 @@ import time_machine
 import uvloop
 
 import kvstore
+from demo.seed.prices import COUPONS, TABLES
+from services.admin.audit.run import audit
 from services.orders.invoices.issuing import issue_all
 from services.orders.payments.reconciliation_rounds import begin_rounds
 from services.orders.privacy.erasure import FORGET_CUSTOMER
@@ -26,8 +28,6 @@ from services.shared.store.ids import now_ms
 from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.tools.audit.run import audit
-from services.tools.seed.prices import COUPONS, TABLES
 from services.users.service import create_staff
 from tests.compatibility.archive import RELEASES, Facts, pack
 from tests.support.environment import work_folder

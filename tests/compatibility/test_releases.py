@@ -20,7 +20,7 @@ from click.testing import CliRunner
 
 import kvstore
 from kvstore.cli.backup import restore
-from services.tools.audit.run import audit
+from services.admin.audit.run import audit
 from tests.compatibility.archive import RELEASES, Facts, unpack
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.imports import ROOT

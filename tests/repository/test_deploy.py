@@ -90,7 +90,7 @@ def calls(text: str) -> Iterator[tuple[list[str], set[str]]]:
     text = re.sub(r"\[([^][]*)\]", lambda found: re.sub(r",\s*", " ", found[1]), text)  # lists of YAML
     text = (
         re.sub(r"\n +--", " --", text)
-        .replace("-m services.tools", "-m services")
+        .replace("-m services.admin", "-m services")
         .replace("-m services.", "-m services ")
     )
     for program, rest in re.findall(r"(kvstore|-m services) ([a-z%$][^\n;|#`]*)", text):

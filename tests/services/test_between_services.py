@@ -22,6 +22,7 @@ from aiohttp.test_utils import RawTestServer, TestServer
 import kvstore
 from kvstore.cli.main import run
 from kvstore.protocol.limits import EMBEDDED_NODE
+from services.admin.audit.run import audit
 from services.contracts import events
 from services.orders.app import Settings, create_app
 from services.orders.order.order_store import OrderStore
@@ -44,7 +45,6 @@ from services.shared.store.personal_data import erased_key
 from services.shared.store.records import encode
 from services.shared.store.sessions import signed_out_key
 from services.shared.work import jobs
-from services.tools.audit.run import audit
 from services.users import orders_service
 from services.users.records import EVENTS, SESSIONS
 from tests.services.shared.events.test_delivery import running as delivering

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 import kvstore
+from services.admin.audit.run import audit
 from services.orders.privacy import erasure_reports
 from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.tools.audit.run import audit
 from tests.services.test_between_services import quick, restored, soon
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import API_KEY

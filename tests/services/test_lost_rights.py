@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 import kvstore
+from demo.seed.prices import INVOICING
 from services.orders import app as orders
 from services.orders.catalogue.categories import Categories
 from services.shared.api.endpoints import Access, Api, Endpoint, EventStream
 from services.shared.api.uploads import Media
 from services.shared.auth.tokens import Role
-from services.tools.seed.prices import INVOICING
 from services.users import app as users
 from tests.services.orders.catalogue.test_images import RED, plain, saved
 from tests.services.users.test_administration import block, give

@@ -19,6 +19,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from services.admin.rights import RIGHTS
 from services.contracts.events import ACCOUNT_ERASED, INBOX_PATH
 from services.pages.visitor.cookie import Cookies, Memory, SignedIn
 from services.shared.auth.public_keys import COPY_KEY, JWKS_PATH, KeySet
@@ -31,7 +32,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import decode_shop_keys, keys_key
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from services.tools.rights import RIGHTS
 from services.users.authentication.signing_keys import SigningKey
 from services.users.email_jobs import KIND, RESET
 from tests.services.pages.conftest import SECRET, Pages

@@ -13,7 +13,7 @@ Each service has its own log, and serves it (`services/shared/api/audit_api.py`)
 | `audit-origin/{inverted time}/{id}` | `EntryOrigin`: the personal data of an entry |
 
 **Nobody removes an entry.** Below `audit/`, the access keys of a service may only create records
-(`services/tools/rights.py`). Old entries expire with a lease. The store takes a lease there only if it lasts for
+(`services/admin/rights.py`). Old entries expire with a lease. The store takes a lease there only if it lasts for
 `KEPT_S`, and these keys cannot revoke it.
 
 **The work of staff.** Each command of an account with the role staff or admin has an entry. `idempotency.py` writes it,

@@ -33,20 +33,20 @@ import aiohttp
 import msgspec
 
 import kvstore
+from demo.shoppers.accounts import Account
+from demo.shoppers.client import Refused
+from demo.shoppers.command import ShoppersReport, report_of, staff_of
+from demo.shoppers.simulation import Options as ShoppersOptions
+from demo.shoppers.simulation import Simulation
+from services.admin.audit.credit import CreditBooks
+from services.admin.audit.findings import Findings
+from services.admin.audit.view import View
 from services.contracts.shop import Budget
 from services.orders.job_handlers import PARK_REASONS
 from services.orders.providers.provider import Books
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.tools.audit.credit import CreditBooks
-from services.tools.audit.findings import Findings
-from services.tools.audit.view import View
-from services.tools.shoppers.accounts import Account
-from services.tools.shoppers.client import Refused
-from services.tools.shoppers.command import ShoppersReport, report_of, staff_of
-from services.tools.shoppers.simulation import Options as ShoppersOptions
-from services.tools.shoppers.simulation import Simulation
 from services.users.authentication.credentials import read_user, write_user
 from tests.campaigns.chaos_shop import books, stripe_adapter
 from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, Scene, lane

@@ -10,14 +10,14 @@ from collections.abc import Mapping
 from typing import Final
 
 import kvstore
+from demo.shoppers.staff import COUPON_SCARCE, COUPON_TWICE
+from services.admin.audit.orders.orders import ORDERS
 from services.contracts.invoices import DocumentKind
 from services.contracts.orders import CaptureMode, is_guest
 from services.contracts.prices import PriceMode
 from services.contracts.states import OrderState, RefundState
 from services.orders.records.invoices import SUMMARIES, decode_summary
 from services.orders.records.orders import PAYMENTS, decode_order, decode_payment, decode_refund
-from services.tools.audit.orders import ORDERS
-from services.tools.shoppers.staff import COUPON_SCARCE, COUPON_TWICE
 from tests.campaigns.chaos_shop.late_money import REFUNDS
 from tests.campaigns.chaos_shop.shop import PROVIDERS
 

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 import kvstore
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE
+from demo.shoppers.ledger import Ledger
 from services.contracts.orders import HoldReason
 from services.contracts.states import LIVE, PaymentState, RefundState
 from services.orders.order.order_store import OrderStore
@@ -28,7 +29,6 @@ from services.orders.rules.payment_rules import PAID_TWICE
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.tools.shoppers.ledger import Ledger
 from tests.campaigns.chaos_shop.provider import ProviderControl
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
 from tests.campaigns.runner import together

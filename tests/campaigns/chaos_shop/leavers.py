@@ -21,13 +21,13 @@ import aiohttp
 import jwt
 
 import kvstore
+from demo.shoppers.accounts import ADDRESS
+from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
+from demo.shoppers.simulation import Simulation
+from demo.shoppers.tally import Tally
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import erased_key
 from services.shared.store.sessions import signed_out_key
-from services.tools.shoppers.accounts import ADDRESS
-from services.tools.shoppers.client import Broken, GaveUp, Refused, ServiceClient
-from services.tools.shoppers.simulation import Simulation
-from services.tools.shoppers.tally import Tally
 from tests.campaigns.runner import together
 
 LEAVERS: Final = 4  # at a time. Each hashes four passwords, which takes processor time from the shop

@@ -6,6 +6,7 @@ from collections import Counter
 from functools import cache
 
 import kvstore
+from services.admin.audit.orders.orders import ORDERS
 from services.contracts.orders import RefundOrigin
 from services.contracts.states import RefundState
 from services.orders.emails.template_values import EXAMPLES
@@ -13,7 +14,6 @@ from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import decode_order
 from services.orders.rules.notifications import OrderMail
 from services.shared.emails.writing import Templates
-from services.tools.audit.orders import ORDERS
 from tests.support.shop.mail_server import MailServer
 
 

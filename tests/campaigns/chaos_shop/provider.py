@@ -14,8 +14,8 @@ from typing import Any
 import aiohttp
 
 from demo.sandbox.adapter import SandboxProvider
+from demo.sandbox.failures import OF_ANSWERS, OF_WEBHOOKS, Failure
 from services.orders.providers.loading import open_sandbox, sandbox_secrets
-from services.tools.sandbox_psp.failures import OF_ANSWERS, OF_WEBHOOKS, Failure
 
 _POLL_EVERY_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)

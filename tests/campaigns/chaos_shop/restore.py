@@ -16,10 +16,10 @@ from pathlib import Path
 from random import Random
 from typing import Any, Final
 
+from demo.shoppers.accounts import ADDRESS, Account, Guest
+from demo.shoppers.client import Refused
+from demo.shoppers.simulation import Simulation
 from services.shared.store.owners import Service
-from services.tools.shoppers.accounts import ADDRESS, Account, Guest
-from services.tools.shoppers.client import Refused
-from services.tools.shoppers.simulation import Simulation
 from tests.campaigns.chaos_shop.provider import ProviderControl
 from tests.campaigns.chaos_shop.shop import Shop, nodes_of
 from tests.campaigns.runner import Violation, checking

@@ -20,10 +20,10 @@ from typing import Any, Final, NamedTuple
 import aiohttp
 import pyotp
 
-from services.tools.shoppers.accounts import Account
-from services.tools.shoppers.client import Refused, ServiceClient
-from services.tools.shoppers.ledger import Ledger
-from services.tools.shoppers.tally import Tally
+from demo.shoppers.accounts import Account
+from demo.shoppers.client import Refused, ServiceClient
+from demo.shoppers.ledger import Ledger
+from demo.shoppers.tally import Tally
 from tests.campaigns.drill.traces import Traces
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until

@@ -10,11 +10,11 @@ from typing import Final
 
 import msgspec
 
+from demo.seed.people import user
 from kvstore.backup.format import read_backup
 from services.shared.auth.public_keys import FETCH_EVERY_S, JWKS_PATH
 from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import PROBES
-from services.tools.seed.people import user
 from tests.campaigns.chaos_shop.campaign import under_way
 from tests.campaigns.drill.buyers import BUYERS, SKU, Buyers, Customer, waited
 from tests.campaigns.drill.shop import STAFF, Shop

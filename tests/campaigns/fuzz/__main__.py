@@ -16,7 +16,7 @@ from pathlib import Path
 
 import uvloop
 
-from services.tools.audit.command import print_report
+from services.admin.audit.command import print_report
 from tests.campaigns.fuzz.campaign import ALL_PHASES, Effort, Outcome, endpoints_by_luck, fuzz_all
 from tests.campaigns.fuzz.shops import SERVICES, WHO, FuzzedShop
 from tests.support.environment import work_folder

@@ -20,6 +20,9 @@ from aiohttp.test_utils import TestServer, get_unused_port_socket
 
 import kvstore
 from demo.sandbox.adapter import SandboxProvider
+from demo.sandbox.process import sandbox
+from demo.seed.drawings import picture_for
+from services.admin.audit.run import Report, audit
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
 from services.orders.job_handlers import OrderJobs
@@ -33,9 +36,6 @@ from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from services.tools.audit.run import Report, audit
-from services.tools.sandbox_psp.process import sandbox
-from services.tools.seed.drawings import picture_for
 from services.users.app import create_app as create_users
 from services.users.authentication.signing_keys import SigningKeys
 from services.users.records import Session, encode, session_key

@@ -58,17 +58,17 @@ TESTS = (
 )
 NOT_AMONG_THEM = (
     # Left out: tests that start the services as separate processes.
-    "tests/services/tools/test_demo.py",
+    "tests/demo/test_demo.py",
     "tests/services/orders/checkout/test_hot_product.py",
-    "tests/services/tools/test_sandbox_restarts.py",
-    "tests/services/tools/test_seed.py",
+    "tests/demo/test_sandbox_restarts.py",
+    "tests/demo/test_seed.py",
     "tests/services/test_service_process.py",
     "tests/services/test_services_page.py",
-    "tests/services/tools/test_shoppers.py",
+    "tests/demo/test_shoppers.py",
     "tests/services/shared/work/test_work_metrics.py",
     "tests/kvstore/state/storage/test_kill.py",
     # Left out: tests of the simulation's checks, and of the auditor.
-    "tests/services/tools/test_audit.py",
+    "tests/services/admin/test_audit.py",
     "tests/selftests/checkers/test_property.py",
 )
 

@@ -9,12 +9,12 @@ import click
 import pytest
 
 import kvstore
+from demo.sandbox.books import Books
 from kvstore.cli.main import cli
 from kvstore.cli.options import AbsolutePath
 from kvstore.protocol.errors import StartupError
 from kvstore.system.paths import absolute_path
 from services.shared.emails.mailers import FileMailer, Mail
-from services.tools.sandbox_psp.books import Books
 
 
 @pytest.fixture

@@ -13,11 +13,11 @@ import click
 import pytest
 
 import kvstore
+from demo.sandbox.books import Books
 from kvstore.cli.main import cli, run
 from services.__main__ import main as services
+from services.admin.supervisor import Output
 from services.shared.emails.mailers import FileMailer, Mail
-from services.tools.sandbox_psp.books import Books
-from services.tools.supervisor import Output
 from tests.kvstore.system.test_paths import options_of
 from tests.support.imports import name_of, sources
 

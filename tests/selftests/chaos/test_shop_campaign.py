@@ -9,12 +9,12 @@ import aiohttp
 import pytest
 
 import kvstore
+from demo.sandbox.failures import Failure
+from demo.shoppers.command import ShoppersReport
 from services.orders.providers.provider import Authorise, Capture, Operation, Succeeded, request_key
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.tools.sandbox_psp.failures import Failure
-from services.tools.shoppers.command import ShoppersReport
 from tests.campaigns.chaos_shop.books import paid_twice
 from tests.campaigns.chaos_shop.campaign import Options, ShopChaos, Statistics, under_way
 from tests.campaigns.chaos_shop.outages import OUTAGES, Survived

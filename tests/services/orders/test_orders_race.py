@@ -17,10 +17,10 @@ from typing import Any, Final
 import pytest
 
 import kvstore
+from services.admin.audit.run import Report, audit
 from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs as work_jobs
-from services.tools.audit.run import Report, audit
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop

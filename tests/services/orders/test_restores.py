@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+from services.admin.audit.run import audit
 from services.orders.payments.inbox import Inbox
 from services.orders.providers.provider import News, WebhookEvent
 from services.orders.records.restores import RESTORE_KEY, read_restore
@@ -18,7 +19,6 @@ from services.shared.store.ids import now_ms, parse_moment
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
-from services.tools.audit.run import audit
 from tests.services.orders.fulfilment.test_holds import SALE, guest_order, is_held, sold, to_pack
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S

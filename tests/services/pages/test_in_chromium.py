@@ -56,7 +56,7 @@ def shop(started: Running) -> Iterator[Running]:
 _WAYS = [pytest.param(True, True, id="keyboard"), pytest.param(False, False, id="no-script")]
 
 
-# In the short form, the first day of an owner is the journey without a script (`tools/test_own_shop.py`).
+# In the short form, the first day of an owner is the journey without a script (`admin/test_own_shop.py`).
 @pytest.mark.parametrize(("has_script", "by_keyboard"), length(short=_WAYS[:1], long=_WAYS))
 def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_keyboard: bool) -> None:
     customer, staff = (Person(shop.window(java_script_enabled=has_script), by_keyboard, has_script) for _ in range(2))

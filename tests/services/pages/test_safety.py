@@ -12,8 +12,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer, make_mocked_request
 from yarl import URL
 
+from demo.page.controls import Node, Sale
 from services.pages.app import checked_site
-from services.pages.demo.controls import Node, Sale
 from services.pages.visitor import visit
 from services.pages.visitor.cookie import needs_secure
 from services.shared.auth.tokens import Role

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import kvstore
 from demo.sandbox.adapter import CARD
+from demo.seed.prices import INVOICING
 from services.orders.invoices.issuing import issue_all
 from services.orders.providers.provider import Capture, ChargeEntry, RefundEntry
-from services.tools.seed.prices import INVOICING
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop

@@ -11,14 +11,14 @@ from typing import Any, Final
 import msgspec
 
 import kvstore
+from services.admin.audit.between_services import OVERDUE_MS
+from services.admin.audit.run import Report, audit
 from services.orders.providers.provider import Charge, ChargeEntry, RefundEntry
 from services.orders.records.orders import ADDRESSES
 from services.orders.records.products import category_key, product_key
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
-from services.tools.audit.between_services import OVERDUE_MS
-from services.tools.audit.run import Report, audit
 from services.users.records import EVENTS, ErasedUser, encode
 from tests.support.shop.busy_shop import FixedBooks, Snapshot
 

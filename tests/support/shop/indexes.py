@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import kvstore
-from services.tools.audit.catalogue import check_catalogue
-from services.tools.audit.findings import Findings
-from services.tools.audit.view import View
+from services.admin.audit.catalogue import check_catalogue
+from services.admin.audit.findings import Findings
+from services.admin.audit.view import View
 
 
 async def check_indexes(store: kvstore.Client) -> int:

@@ -17,7 +17,9 @@ from aiohttp import ClientResponse
 from aiohttp.test_utils import TestServer, get_unused_port_socket
 
 import kvstore
+from demo.sandbox import failures
 from demo.sandbox.adapter import CARD, PAGE, QR_CODE, SandboxProvider
+from demo.sandbox.process import sandbox
 from services.orders.app import Settings
 from services.orders.job_handlers import OrderJobs
 from services.orders.providers.by_hand import BankTransfer, CashOnDelivery
@@ -32,8 +34,6 @@ from services.shared.store.records import encode, write
 from services.shared.work import jobs
 from services.shared.work.jobs import queue_of
 from services.shared.work.worker import Worker
-from services.tools.sandbox_psp import failures
-from services.tools.sandbox_psp.process import sandbox
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.programs import as_program

@@ -15,10 +15,10 @@ from aiohttp.test_utils import TestServer
 from multidict import CIMultiDictProxy
 
 from demo.sandbox.adapter import SandboxProvider
+from demo.sandbox.failures import Settings
+from demo.sandbox.process import Options, sandbox
 from services.orders.providers.provider import Authorise, Charge, Operation, Succeeded, request_key
 from services.shared.events.signatures import secret_of
-from services.tools.sandbox_psp.failures import Settings
-from services.tools.sandbox_psp.process import Options, sandbox
 from tests.support.environment import SECRETS
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until

@@ -19,12 +19,12 @@ from aiohttp.test_utils import make_mocked_request
 
 import kvstore
 from services.__main__ import main as commands
+from services.admin.audit.findings import CODES
+from services.admin.audit.run import audit as _declares_them_all  # noqa: F401
 from services.contracts.states import MACHINES
 from services.orders.app import create_app as create_orders
 from services.orders.job_handlers import PARK_REASONS
 from services.shared.problems import PROBLEMS
-from services.tools.audit.findings import CODES
-from services.tools.audit.run import audit as _declares_them_all  # noqa: F401
 from services.users.app import create_app as create_users
 from tests.support.marks import filled
 from tests.support.rig.cluster import ROOT

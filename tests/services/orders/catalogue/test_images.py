@@ -16,6 +16,7 @@ from PIL import Image, ImageCms
 from PIL.ExifTags import Base
 
 import kvstore
+from services.admin.audit.run import audit
 from services.contracts.catalogue.products import PICTURE_BYTES_MAX
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.resizing import FILE_BYTES_MAX, picture_of, picture_of_upload
@@ -24,7 +25,6 @@ from services.shared.api import uploads
 from services.shared.problems import Problem
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.owners import Service
-from services.tools.audit.run import audit
 from tests.support.shop.shop import Person, Shop, problem
 
 CUP = "/v1/products/cup"

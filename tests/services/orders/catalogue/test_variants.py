@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 import kvstore
+from services.admin.audit.run import audit
 from services.contracts.catalogue.products import PICTURES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, escaped
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import DEPTH_MAX, Categories
@@ -21,7 +22,6 @@ from services.orders.records.public_events import EVENT_LOG
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Origin, StaffRequest
 from services.shared.store.owners import Service
-from services.tools.audit.run import audit
 from tests.support.shop.indexes import check_indexes
 from tests.support.shop.many_products import SKUS
 from tests.support.shop.paid_shop import ADDRESS, PaidShop

@@ -13,11 +13,11 @@ from aiohttp import ClientResponse
 from msgspec.structs import asdict
 
 import kvstore
+from services.admin.audit.run import audit
 from services.contracts.shop import Alarm, Budget
 from services.orders.records import orders as records
 from services.orders.records.alerts import recent_alarms
 from services.orders.records.unpaid_counts import ORDERS_KEY
-from services.tools.audit.run import audit
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop

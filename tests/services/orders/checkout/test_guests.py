@@ -11,6 +11,7 @@ import pytest
 from aiohttp import ClientResponse, web
 
 import kvstore
+from services.admin.audit.run import audit
 from services.orders.order import contacts
 from services.orders.payments.declines import Declines
 from services.orders.payments.results import PaymentResults
@@ -19,7 +20,6 @@ from services.shared.problems import Problem
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.tools.audit.run import audit
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop

@@ -10,12 +10,12 @@ import msgspec
 import pytest
 
 import kvstore
+from services.admin.audit.run import audit
 from services.orders.fulfilment import blocks
 from services.orders.payments import changes
 from services.shared.auth.tokens import Role, mailbox_hash
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
-from services.tools.audit.run import audit
 from services.users.authentication.credentials import read_user
 from services.users.public_events import OLD_BLOCKS_SENT, send_old_blocks
 from services.users.records import user_key

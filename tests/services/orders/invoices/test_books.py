@@ -12,6 +12,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from msgspec.structs import asdict, replace
 
 import kvstore
+from services.admin.audit.orders.invoices import differences
 from services.contracts.invoices import Document, Invoicing, Reference
 from services.contracts.orders import CaptureMode
 from services.contracts.prices import Taxed, by_rate
@@ -21,7 +22,6 @@ from services.orders.records.invoices import ISSUE_JOB, WAITING, Counter, decode
 from services.orders.records.orders import OrderLine, order_key
 from services.orders.rules.draft import Draft
 from services.shared.store.records import encode
-from services.tools.audit.invoices import differences
 from tests.services.orders.invoices.random_sales import SELLERS
 from tests.services.orders.rules.order_rules import ORDER_ID, SKUS, OrderRules
 from tests.support.length import length

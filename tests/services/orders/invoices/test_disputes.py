@@ -5,12 +5,12 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from services.admin.audit.run import audit
 from services.contracts.orders import RefundOrigin
 from services.contracts.states import RefundEvent
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Charge
 from services.orders.rules import payment_rules, reconciliation_rules
-from services.tools.audit.run import audit
 from tests.services.orders.invoices.test_invoices import exported, paid, sold
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.shop import problem

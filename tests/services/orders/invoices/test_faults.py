@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 import kvstore
+from services.admin.audit.run import audit
 from services.orders.emails.owner import summary_values
 from services.orders.invoices import issuing
 from services.orders.invoices.contents import document_of
@@ -20,7 +21,6 @@ from services.orders.records.orders import address_key, order_key
 from services.orders.rules import payment_rules
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.tools.audit.run import audit
 from tests.services.orders.invoices.test_invoices import ADDRESS, all_jobs, exported, paid, run_job, sold
 from tests.support.shop.job_runs import decode_job, run_of
 from tests.support.shop.paid_shop import PaidShop

@@ -18,6 +18,8 @@ import pytest
 
 import kvstore
 from demo.sandbox.adapter import CARD
+from demo.seed.prices import INVOICING, TABLES
+from services.admin.audit.run import audit
 from services.contracts.invoices import DocumentKind, Invoicing
 from services.contracts.orders import CaptureMode
 from services.orders.invoices import issuing
@@ -36,8 +38,6 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
 from services.shared.work.worker import Handler
-from services.tools.audit.run import audit
-from services.tools.seed.prices import INVOICING, TABLES
 from tests.services.orders.invoices.random_sales import documents_of_a_sale
 from tests.services.test_between_services import restored
 from tests.support.patience import PATIENCE_S

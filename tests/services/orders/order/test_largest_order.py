@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 import kvstore
+from services.admin.audit.run import audit
 from services.contracts.catalogue.products import QUANTITY_MAX
 from services.contracts.orders import LINES_MAX, LineItem
 from services.orders.catalogue.catalogue import Catalogue
@@ -20,7 +21,6 @@ from services.orders.rules.draft import Draft
 from services.orders.rules.fulfilment_rules import RETURNS_MAX, SHIPMENTS_MAX
 from services.orders.staff import search
 from services.shared.problems import Problem
-from services.tools.audit.run import audit
 from tests.services.orders.test_delivery_addresses import erased
 from tests.support.shop.many_products import LONGEST_ITEM_NAME, LONGEST_NAME, SKUS, each, stock_all
 from tests.support.shop.paid_shop import ADDRESS, PaidShop

@@ -9,8 +9,8 @@ import aiohttp
 import pytest
 
 from demo.sandbox.adapter import SandboxProvider
+from services.admin.audit.run import audit
 from services.orders.providers.provider import ProviderRefused, Result, Void
-from services.tools.audit.run import audit
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import PaidShop

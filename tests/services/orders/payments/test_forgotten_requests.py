@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 import kvstore
+from demo.sandbox.webhooks import Webhooks
 from services.orders.providers.provider import Capture, Refund
-from services.tools.sandbox_psp.webhooks import Webhooks
 from tests.support.shop.fake_stripe import RETURN_URL, fake_stripe
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY

@@ -10,6 +10,8 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
+from demo.seed.prices import INVOICING
+from services.admin.audit.run import audit
 from services.orders.fulfilment.blocks import block, block_keys
 from services.orders.invoices.issuing import issue_all
 from services.orders.order.order_store import OrderStore
@@ -17,8 +19,6 @@ from services.orders.privacy.erasure import forget
 from services.orders.records.prices import uses_key
 from services.shared.auth.tokens import mailbox_hash
 from services.shared.store.ids import now_ms, timestamp
-from services.tools.audit.run import audit
-from services.tools.seed.prices import INVOICING
 from tests.services.orders.providers.test_methods import PARCEL, Body, codes_become, path
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import problem

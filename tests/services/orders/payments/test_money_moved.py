@@ -10,12 +10,12 @@ import pytest
 
 import kvstore
 from demo.sandbox.adapter import SandboxProvider
+from demo.sandbox.webhooks import Webhooks
+from services.admin.audit.run import audit
 from services.orders.payments import reconciliation_rounds
 from services.orders.providers.provider import DeclineCode, Declined, Lookup, Result, Succeeded
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.tools.audit.run import audit
-from services.tools.sandbox_psp.webhooks import Webhooks
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job, run_of, write_of

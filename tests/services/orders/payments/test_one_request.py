@@ -11,6 +11,7 @@ import msgspec
 
 import kvstore
 from demo.sandbox.adapter import CARD, SandboxProvider
+from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
 from services.orders.payments import inbox, results
 from services.orders.providers.provider import Ability, Authorise, Capture, Refund
@@ -18,7 +19,6 @@ from services.orders.records.public_events import EVENT_LOG
 from services.shared.events.signatures import sign
 from services.shared.http.in_flight import STATE
 from services.shared.store.ids import now_ms
-from services.tools.audit.run import audit
 from tests.support.patience import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.psp import WEBHOOK_SECRET

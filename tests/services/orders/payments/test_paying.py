@@ -11,7 +11,10 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from demo.sandbox import rules as sandbox_rules
 from demo.sandbox.adapter import SandboxProvider
+from demo.sandbox.records import ChargeStatus
+from services.admin.audit.run import audit
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.provider import Capture, Operation, ProviderRefused, request_key
 from services.orders.records.orders import attention_key
@@ -19,9 +22,6 @@ from services.orders.rules import payment_rules
 from services.shared.store.ids import timestamp
 from services.shared.store.owners import Service
 from services.shared.work import jobs
-from services.tools.audit.run import audit
-from services.tools.sandbox_psp import rules as sandbox_rules
-from services.tools.sandbox_psp.records import ChargeStatus
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.job_runs import decode_job

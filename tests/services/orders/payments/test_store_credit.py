@@ -14,6 +14,8 @@ from aiohttp.test_utils import TestServer
 
 import kvstore
 from kvstore import Again
+from services.admin.audit.run import audit
+from services.admin.reconcile_credit import reconcile_credit
 from services.contracts.credit import (
     GRANTED_PER_DAY,
     REQUESTS_PATH,
@@ -41,8 +43,6 @@ from services.shared.problems import Problem
 from services.shared.serving.app import METRICS
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode
-from services.tools.audit.run import audit
-from services.tools.reconcile_credit import reconcile_credit
 from services.users.credit import CreditLedger, LedgerClosed
 from tests.services.test_between_services import restored, soon
 from tests.services.users.test_erasure import erase

@@ -11,6 +11,7 @@ import pytest
 from aiohttp import ClientResponse
 
 import kvstore
+from services.admin.audit.run import audit
 from services.contracts.price_tables import PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PriceMode
 from services.orders.order.order_store import OrderStore
@@ -22,7 +23,6 @@ from services.orders.rules import cancellation_rules
 from services.orders.rules.draft import Draft
 from services.shared.problems import Problem
 from services.shared.store.ids import timestamp
-from services.tools.audit.run import audit
 from tests.support.shop.shop import NO_BUDGET, Person, Shop, problem
 
 TABLES: dict[str, Any] = {

@@ -11,6 +11,8 @@ import pytest
 
 import kvstore
 from demo.sandbox.adapter import CARD
+from demo.sandbox.webhooks import Webhooks
+from services.admin.audit.run import audit
 from services.orders import job_handlers
 from services.orders.checkout import placement
 from services.orders.fulfilment import old_parcels
@@ -20,8 +22,6 @@ from services.orders.privacy import erasure
 from services.orders.providers.provider import Authorise, Capture, ProviderRefused, Refund, Void
 from services.orders.records.unpaid_counts import ORDERS_KEY
 from services.shared.store.ids import now_ms
-from services.tools.audit.run import audit
-from services.tools.sandbox_psp.webhooks import Webhooks
 from tests.services.orders.test_delivery_addresses import erased, has_address, jobs_of
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until

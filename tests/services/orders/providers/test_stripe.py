@@ -14,6 +14,7 @@ from aiohttp import web
 from msgspec.structs import replace
 
 import kvstore
+from services.admin.audit.run import audit
 from services.orders.payments import changes
 from services.orders.providers.contract import CHECKS
 from services.orders.providers.provider import (
@@ -29,7 +30,6 @@ from services.orders.providers.provider import (
 )
 from services.orders.providers.stripe import ANSWER_BYTES_MAX, open_stripe
 from services.shared.store.ids import now_ms
-from services.tools.audit.run import audit
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.fake_stripe import (

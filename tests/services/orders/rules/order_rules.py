@@ -27,6 +27,11 @@ from hypothesis.stateful import (
 import kvstore
 from demo.sandbox.adapter import CARD
 from kvstore import Job
+from services.admin.audit.findings import Findings
+from services.admin.audit.orders import orders as _declares_the_checks  # noqa: F401
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
+from services.admin.audit.orders.order_indexes import attention_index_key, number_of, state_index_key
+from services.admin.audit.orders.stock import PRODUCT_CHECKS, ProductStock, Promised
 from services.contracts.orders import CaptureMode, LineItem, RefundLine
 from services.contracts.prices import Quote
 from services.contracts.states import OrderState
@@ -43,11 +48,6 @@ from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
 from services.shared.work import jobs
-from services.tools.audit import orders as _declares_the_checks  # noqa: F401
-from services.tools.audit.findings import Findings
-from services.tools.audit.order_case import ORDER_CHECKS, Case, DurableJobs
-from services.tools.audit.order_indexes import attention_index_key, number_of, state_index_key
-from services.tools.audit.stock import PRODUCT_CHECKS, ProductStock, Promised
 from tests.services.orders.order_events import checked_operations
 from tests.services.orders.rules.order_shelf import Account, Bank, Shelf
 from tests.support.shop.job_runs import decode_job, write_of

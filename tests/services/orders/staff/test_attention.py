@@ -7,11 +7,11 @@ import json
 import pytest
 
 import kvstore
+from services.admin.audit.run import audit
 from services.contracts.states import OrderState
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import Order, attention_key, order_key
 from services.orders.rules.draft import ATTENTION_CODES_MAX, Draft, FullOrder
-from services.tools.audit.run import audit
 from tests.support.shop.shop import Person, Shop, problem
 
 

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from services.admin.audit.run import audit
 from services.orders.records.orders import NOTES, Note, note_key
 from services.orders.staff.notes import NOTES_MAX
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, PersonalData, erased_key, personal_data
-from services.tools.audit.run import audit
 from tests.services.orders.test_delivery_addresses import erased, path_of
 from tests.services.shared.store.test_audit_log import log
 from tests.services.users.test_erasure import everything

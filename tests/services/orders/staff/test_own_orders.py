@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 import kvstore
+from demo.seed.prices import INVOICING
+from services.admin.audit.run import audit
 from services.shared.auth.tokens import Role
-from services.tools.audit.run import audit
-from services.tools.seed.prices import INVOICING
 from tests.services.orders.providers.test_methods import PARCEL, TOTAL, Body, path
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Person, problem

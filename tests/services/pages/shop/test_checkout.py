@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from services.tools.seed.load import load_prices, load_texts
+from demo.seed.load import load_prices, load_texts
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS
 

@@ -8,8 +8,8 @@ from email.message import EmailMessage
 from pathlib import Path
 
 import kvstore
+from demo.seed.prices import INVOICING
 from services.shared.emails.smtp import SmtpMailer
-from services.tools.seed.prices import INVOICING
 from tests.services.orders.emails.test_order_emails import CARD, ordered
 from tests.services.pages.conftest import Pages
 from tests.support.patience import PATIENCE_S

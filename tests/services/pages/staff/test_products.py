@@ -9,9 +9,9 @@ from xml.etree import ElementTree
 
 import aiohttp
 
+from demo.seed.drawings import picture_for
+from services.admin.audit.run import audit
 from services.shared.auth.tokens import Role
-from services.tools.audit.run import audit
-from services.tools.seed.drawings import picture_for
 from tests.services.pages.conftest import Pages
 from tests.services.pages.visitor import ADDRESS, Visitor
 

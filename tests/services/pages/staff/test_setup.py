@@ -5,12 +5,12 @@ from __future__ import annotations
 import aiohttp
 
 import kvstore
+from services.admin.audit.run import audit
 from services.contracts.shop import Alarm
 from services.orders.app import Settings
 from services.orders.records.alerts import raise_alarm
 from services.shared.auth.tokens import Role
 from services.shared.emails.smtp import SmtpMailer
-from services.tools.audit.run import audit
 from services.users.email_jobs import RESET
 from tests.services.orders.catalogue.import_export.files import imported
 from tests.services.orders.catalogue.test_images import RED, plain, saved

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 
 import kvstore
+from services.admin.audit.recorded_changes import Present, Trail
 from services.orders.records.products import Item
 from services.shared.api.paging import after_cursor
 from services.shared.auth.tokens import Role
@@ -24,7 +25,6 @@ from services.shared.store.audit_log import (
     origins_of,
 )
 from services.shared.store.owners import Service
-from services.tools.audit.recorded_changes import Present, Trail
 from tests.services.orders.test_delivery_addresses import erased
 from tests.services.users.test_recovery import no_jobs
 from tests.support.shop.paid_shop import PaidShop

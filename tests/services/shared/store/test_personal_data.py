@@ -13,7 +13,9 @@ import msgspec
 import pytest
 
 import kvstore
+from demo.seed.load import load_users
 from kvstore.cli.main import run
+from services.admin.audit import clear_records
 from services.shared.problems import Problem
 from services.shared.serving.app import METRICS
 from services.shared.serving.runner import ServiceRunner
@@ -30,8 +32,6 @@ from services.shared.store.personal_data import (
     personal_data,
 )
 from services.shared.store.sealing import Personal, Unreadable, outline, personal_fields
-from services.tools.audit import clear_records
-from services.tools.seed.load import load_users
 from services.users.app import create_app as create_users
 from services.users.authentication.credentials import stored_user
 from services.users.authentication.passwords import Passwords

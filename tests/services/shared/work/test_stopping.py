@@ -46,6 +46,6 @@ def test_the_launcher_stops_the_store_last(tmp_path: Path) -> None:
         "worker": until_stopped("worker", "sleep 0.3"),
         "shown": "until [ -e store -a -e worker ]; do sleep 0.05; done",
     }
-    program = f"import os, services.tools.supervisor as s; s.supervise({processes!r}, os.environ, 'shown')"
+    program = f"import os, services.admin.supervisor as s; s.supervise({processes!r}, os.environ, 'shown')"
     subprocess.run([sys.executable, "-c", program], cwd=tmp_path, timeout=PATIENCE_S, check=True)
     assert (tmp_path / "ends").read_text().split() == ["worker", "store"]

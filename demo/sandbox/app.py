@@ -1,0 +1,145 @@
+"""The HTTP API of the sandbox.
+
+| request | effect |
+|---|---|
+| `POST /v1/charges` | authorise: `{amount, currency, token, reference, return_url, mode}`. `capture` captures too |
+| `POST /v1/charges/{id}/captures` | `{amount, currency}`: capture all, or less. The rest is released |
+| `POST /v1/charges/{id}/void` | `{}`: give up the authorisation, if nothing is captured |
+| `POST /v1/voids` | `{payment}`: void the payment with this key. If it arrives later, it is refused |
+| `POST /v1/charges/{id}/refunds` | `{amount, currency}`: refund all or a part. Several are possible |
+| `GET /v1/charges/{id}`, `GET /v1/refunds/{id}` | read one charge or refund |
+| `GET /v1/operations?key=` | find the result of the request with this Idempotency-Key |
+| `GET /v1/charges`, `GET /v1/refunds` | list all, oldest first: `limit`, `starting_after` |
+| `POST /v1/tokens` | `{card}`: get a token for a test card. A browser sends this, without the API key |
+| `GET`, `POST /actions/{secret}` | the page where a customer approves or refuses a payment (`decision` in a form) |
+| `GET`, `PUT /control/failures` | read or change the `Settings` for failures |
+| `GET /control/counts`, `GET /control/tokens` | count the failures so far; list the test tokens |
+| `POST /control/settle` | decide all pending charges and refunds now |
+| `POST /control/forget-keys` | forget all idempotency keys, as after a day. Look-ups still find the requests |
+| `POST /control/charges/{id}/pay-late` | let the money of a voided payment page or QR code arrive |
+| `POST /control/charges/{id}/lapse` | let the authorisation expire, as after a week without a capture |
+| `POST /control/charges/{id}/fraud-warning` | the customer's bank reports that the card may be stolen |
+| `POST /control/charges/{id}/chargeback` | let the customer's bank take money back: `{amount}`, or `{}` for the rest |
+| `POST /control/charges/{id}/chargeback/end` | end the chargebacks: `{won}`. If true, the bank returns the money |
+
+With the `mode` `page` or `qr`, the token is empty, and the customer pays at the charge's `action_url`.
+
+The first five requests need an `Idempotency-Key`. If such a request comes again, it gets the same answer, with
+`Idempotent-Replayed: true`. All requests need the API key as `Authorization: Bearer`, apart from those of the
+customer's browser. Errors are `{"error": {"code", "message"}}`.
+
+The sandbox stands for the system of another company. So it does not use `services/shared/api/endpoints.py`, which has
+the rules of the shop. The shop's adapter has to cope with other rules, as it would with a real provider.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+import structlog
+from aiohttp import web
+from aiohttp.typedefs import Middleware
+
+from demo.sandbox.acquirer import Acquirer
+from demo.sandbox.bodies import json_answer
+from demo.sandbox.books import Books
+from demo.sandbox.connection_faults import ConnectionFaults
+from demo.sandbox.control import Control, Lists
+from demo.sandbox.customer import Customer
+from demo.sandbox.failures import Failures
+from demo.sandbox.operations import Operations
+from demo.sandbox.rules import Refusal
+from demo.sandbox.webhooks import Webhooks
+from services.shared.private_files import Renewed, newest
+from services.shared.telemetry import tracing
+
+BODY_BYTES_MAX: Final = 16 * 1024  # ten times the longest request
+_WITHOUT_KEY: Final = ("/actions/", "/v1/tokens", "/livez", "/readyz")  # for the customer's browser, and for probes
+
+Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+log = structlog.get_logger("sandbox_psp")
+
+
+def create_app(
+    books: Books,
+    failures: Failures,
+    acquirer: Acquirer,
+    webhooks: Webhooks | None,
+    api_key: Renewed[str],
+    public_url: str = "",
+) -> web.Application:
+    """Make the application. The caller closes its parts. `public_url` is the address for customers, if it differs from
+    the one for requests."""
+    faults = ConnectionFaults()
+    operations = Operations(books, failures, acquirer, faults, public_url)
+    lists, customer = Lists(books, operations), Customer(books, acquirer)
+    control = Control(books, failures, acquirer, webhooks, operations)
+    middlewares = [*tracing.server_middlewares(), _frame(books, api_key)]
+    app = web.Application(middlewares=middlewares, client_max_size=BODY_BYTES_MAX)
+    app.add_routes(
+        [
+            web.post("/v1/charges", operations.authorise),
+            web.post("/v1/charges/{charge}/captures", operations.capture),
+            web.post("/v1/charges/{charge}/void", operations.void),
+            web.post("/v1/charges/{charge}/refunds", operations.refund),
+            web.post("/v1/voids", operations.void_by_key),
+            web.get("/v1/operations", operations.find),
+            web.get("/v1/charges", lists.list_charges),
+            web.get("/v1/charges/{charge}", lists.read_charge),
+            web.get("/v1/refunds", lists.list_refunds),
+            web.get("/v1/refunds/{refund}", lists.read_refund),
+            web.post("/v1/tokens", customer.make_token),
+            web.get("/actions/{action}", customer.show_action),
+            web.post("/actions/{action}", customer.decide_action),
+            web.get("/control/failures", control.read_failures),
+            web.put("/control/failures", control.put_failures),
+            web.get("/control/counts", control.counts),
+            web.get("/control/tokens", control.tokens),
+            web.post("/control/settle", control.settle),
+            web.post("/control/forget-keys", control.forget_keys),
+            web.post("/control/charges/{charge}/pay-late", control.pay_late),
+            web.post("/control/refunds/{refund}/fail", control.fail_refund),
+            web.post("/control/charges/{charge}/lapse", control.lapse),
+            web.post("/control/charges/{charge}/fraud-warning", control.warn_of_fraud),
+            web.post("/control/charges/{charge}/chargeback", control.charge_back),
+            web.post("/control/charges/{charge}/chargeback/end", control.end_chargebacks),
+            web.get("/livez", _alive),
+            web.get("/readyz", _alive),
+        ]
+    )
+    app.on_shutdown.append(faults.close)
+    return app
+
+
+def _frame(books: Books, api_key: Renewed[str]) -> Middleware:
+    """Make the middleware. It checks the API key, and turns errors into bodies. Before it answers, it waits until the
+    journal is on the disk."""
+
+    @web.middleware
+    async def frame(request: web.Request, handler: Handler) -> web.StreamResponse:
+        try:
+            if not request.path.startswith(_WITHOUT_KEY):
+                given = request.headers.get("Authorization", "").encode("utf-8", "surrogateescape")
+                if not hmac.compare_digest(given, f"Bearer {newest(api_key)}".encode()):
+                    raise Refusal(401, "unauthorised", "Send Authorization: Bearer with the API key")
+            try:
+                return await handler(request)
+            finally:
+                await books.synced()
+        except Refusal as refusal:
+            return json_answer(refusal.body, refusal.http_status)
+        except web.HTTPRedirection:
+            raise
+        except web.HTTPException as error:
+            return json_answer(Refusal(error.status, "http", error.reason).body, error.status)
+        except Exception as error:
+            log.error("unexpected error", method=request.method, path=request.path, exc_info=error)
+            return json_answer(Refusal(500, "internal", "The error is in the sandbox's log").body, 500)
+
+    return frame
+
+
+async def _alive(request: web.Request) -> web.Response:
+    return json_answer(b'{"status":"ok"}')

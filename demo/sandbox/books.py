@@ -1,0 +1,152 @@
+"""The sandbox's books: all charges, refunds and operations, in memory and in the journal.
+
+Only `commit` changes them. It checks the invariants, appends the change to the journal, and applies it, without an
+`await` in between. After a restart, the changes in the journal are applied again.
+
+The books may contain changes that are not on the disk yet. So wait for `synced` before you answer a request.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from demo.sandbox.journal import Journal
+from demo.sandbox.records import Change, Charge, Event, Operation, Refund, decode_change, encode
+from demo.sandbox.rules import Refusal
+
+# An operation with its charge takes about 1.6 KB of memory. So this limit stands for 1.6 GB. The benchmark of an aged
+# shop needs a quarter of it.
+OPERATIONS_MAX: Final = 1_000_000
+
+CHARGE: Final = "ch"  # the first letters of the ids
+REFUND: Final = "re"
+
+T = TypeVar("T")
+
+
+class Books:
+    """All charges, refunds and operations, and the events that still have to be delivered."""
+
+    def __init__(self, directory: Path) -> None:
+        """Read the journal in `directory`. Raises `JournalDamaged` and OSError."""
+        self.charges: dict[str, Charge] = {}
+        self.refunds: dict[str, Refund] = {}
+        self.operations: dict[str, Operation] = {}
+        self.events: dict[str, Event] = {}  # not delivered yet
+        self.barred: set[str] = set()  # the keys of payments that were voided before they arrived
+        self._forgotten: set[str] = set()
+        self._earlier: dict[str, Operation] = {}  # the first success of each key that was forgotten and used again
+        self._by_action: dict[str, str] = {}
+        self._events_made = 0
+        self._journal = Journal(
+            Path(os.path.expanduser(directory)).absolute(), lambda record: self._apply(decode_change(record))
+        )
+
+    def commit(self, change: Change) -> None:
+        """Make a change. Raises `Refusal` if the books are full, and OSError if the journal has failed. Then nothing
+        has changed."""
+        if change.operation is not None and len(self.operations) >= OPERATIONS_MAX:
+            raise Refusal(
+                503, "sandbox_full", f"there are {OPERATIONS_MAX} operations: start again with an empty --data-dir"
+            )
+        self._check(change)
+        self._journal.append(encode(change))
+        self._apply(change)
+
+    async def synced(self) -> None:
+        """Wait until all changes so far are on the disk. Raises OSError."""
+        await self._journal.synced()
+
+    async def close(self) -> None:
+        """Write the last changes, and close the journal. Raises OSError."""
+        await self._journal.close()
+
+    def answered(self, key: str, fingerprint: str) -> Operation | None:
+        """Return the operation with this key, or None. Raises `Refusal` if the key was used for another request."""
+        operation = self.operations.get(key) if self.remembers(key) else None
+        if operation is not None and operation.fingerprint != fingerprint:
+            raise Refusal(409, "idempotency_key_reused", "This Idempotency-Key was used for another request")
+        return operation
+
+    def remembers(self, key: str) -> bool:
+        """Return whether a request with this key would get the answer of an earlier one."""
+        return key in self.operations and key not in self._forgotten
+
+    def forget_keys(self) -> int:
+        """Forget all idempotency keys, until the next start. Return how many there are."""
+        self._forgotten = set(self.operations)
+        return len(self._forgotten)
+
+    def find(self, key: str) -> Operation | None:
+        """Return the operation with this key, also if the key is forgotten."""
+        return self._earlier.get(key) or self.operations.get(key)
+
+    def charge(self, charge_id: str) -> Charge:
+        """Return a charge. Raises `Refusal` 404."""
+        charge = self.charges.get(charge_id)
+        if charge is None:
+            raise Refusal(404, "not_found", "There is no such charge")
+        return charge
+
+    def charge_of_action(self, action: str) -> Charge:
+        """Return the charge that a customer has to approve at `/actions/{action}`. Raises `Refusal` 404."""
+        return self.charge(self._by_action.get(action, ""))
+
+    def next_charge_id(self) -> str:
+        return _id(CHARGE, len(self.charges) + 1)
+
+    def next_refund_id(self) -> str:
+        return _id(REFUND, len(self.refunds) + 1)
+
+    def next_event_id(self) -> str:
+        return _id("evt", self._events_made + 1)
+
+    def _check(self, change: Change) -> None:
+        charge, operation = change.charge, change.operation
+        if charge is not None:
+            charge.check()
+            before = self.charges.get(charge.id)
+            assert (before.version if before else 0) + 1 == charge.version or charge is before, charge
+        if operation is not None:
+            assert not self.remembers(operation.key), f"{operation.key} would be carried out twice"
+
+    def _apply(self, change: Change) -> None:
+        if change.charge is not None:
+            self.charges[change.charge.id] = change.charge
+            if change.charge.action:
+                self._by_action[change.charge.action] = change.charge.id
+        if change.refund is not None:
+            self.refunds[change.refund.id] = change.refund
+        if change.operation is not None:
+            self._forgotten.discard(change.operation.key)
+            if (earlier := self.operations.get(change.operation.key)) is not None and earlier.charge:
+                self._earlier.setdefault(earlier.key, earlier)
+            # A body that was read from the journal would keep its whole line in memory.
+            self.operations[change.operation.key] = replace(change.operation, body=change.operation.body.copy())
+        if change.event is not None:
+            self._events_made += 1
+            self.events[change.event.id] = change.event
+        if change.barred:
+            self.barred.add(change.barred)
+        if change.event_done:
+            self.events.pop(change.event_done, None)
+
+
+def page(records: Mapping[str, T], kind: str, after: str, limit: int) -> tuple[list[T], bool]:
+    """Return the first `limit` records after the id `after`, in the order of creation, and whether there are more.
+    `kind` is `CHARGE` or `REFUND`."""
+    numbers = range(1, len(records) + 1)
+    rest = numbers[bisect_right(numbers, after, key=partial(_id, kind)) :]
+    return [records[_id(kind, number)] for number in rest[:limit]], len(rest) > limit
+
+
+def _id(kind: str, number: int) -> str:
+    """Return an id. All have the same length, so their alphabetical order is that of creation."""
+    return f"{kind}_{number:010d}"

@@ -1,0 +1,70 @@
+"""Endpoints for the customer's browser: tokens for test cards, and the page of the bank (3-D Secure)."""
+
+from __future__ import annotations
+
+from html import escape
+from typing import Final
+
+from aiohttp import web
+
+from demo.sandbox.acquirer import Acquirer
+from demo.sandbox.bodies import CardBody, json_answer, read_body
+from demo.sandbox.books import Books
+from demo.sandbox.failures import CARDS
+from demo.sandbox.records import Charge, ChargeStatus, encode
+from demo.sandbox.rules import Refusal
+from services.contracts.currencies import amount_text
+
+# It looks different from the shop on purpose: a bank's page is another site.
+_HEAD: Final = """<!doctype html><html lang="en"><meta charset="utf-8"><title>Sandbox bank</title>
+<meta name="viewport" content="width=device-width, initial-scale=1"><link rel="icon" href="data:,">
+<style>
+:root { color-scheme: light dark; font: 16px/1.5 system-ui, sans-serif; background: Canvas; }
+main { max-width: 24rem; margin: 12vh auto; padding: .5rem 1.75rem 1.75rem; border: 1px solid #8888;
+  border-top: 6px solid #28449c; border-radius: 10px; overflow-wrap: anywhere; }
+button { font: inherit; padding: .55rem 1.4rem; border: 1px solid #888; border-radius: 7px; cursor: pointer;
+  background: Canvas; color: CanvasText; }
+[value=approve] { background: #28449c; border-color: #28449c; color: #fff; }
+</style>"""
+
+
+class Customer:
+    """Handles the requests of customers."""
+
+    def __init__(self, books: Books, acquirer: Acquirer) -> None:
+        self._books = books
+        self._acquirer = acquirer
+
+    async def make_token(self, request: web.Request) -> web.Response:
+        body = await read_body(request, CardBody)
+        token = CARDS.get(body.card.replace(" ", ""))
+        if token is None:
+            raise Refusal(422, "unknown_card", "This is not one of the test cards")
+        return json_answer(encode({"token": token}), 201)
+
+    async def show_action(self, request: web.Request) -> web.Response:
+        return _page(self._books.charge_of_action(request.match_info["action"]))
+
+    async def decide_action(self, request: web.Request) -> web.Response:
+        """Approve or refuse a payment. Only the first decision counts; a second click shows its result."""
+        decision = (await request.post()).get("decision")
+        if decision not in ("approve", "refuse"):
+            raise Refusal(422, "invalid_body", "decision must be approve or refuse")
+        charge = self._acquirer.decide_action(request.match_info["action"], decision == "approve")
+        await self._books.synced()
+        if charge.return_url:
+            raise web.HTTPSeeOther(charge.return_url)
+        return _page(charge)
+
+
+def _page(charge: Charge) -> web.Response:
+    text = f"<strong>{amount_text(charge.amount, charge.currency)}</strong> for {escape(charge.reference)}"
+    buttons = (
+        "<p>Do you want to make this payment? No real money moves.</p>"
+        '<form method="post"><button name="decision" value="approve">Approve</button> '
+        '<button name="decision" value="refuse">Refuse</button></form>'
+        if charge.status is ChargeStatus.REQUIRES_ACTION
+        else f"<p>It is {charge.status}.</p>"
+    )
+    html = f"{_HEAD}<main><h1>Sandbox bank</h1><p>{text}</p>{buttons}</main></html>"
+    return web.Response(text=html, content_type="text/html", headers={"Cache-Control": "no-store"})

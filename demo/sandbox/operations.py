@@ -1,0 +1,145 @@
+"""Endpoints that move money, and the look-up of their results by key. Here requests fail on purpose."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Final
+
+from aiohttp import web
+from msgspec import Struct
+from yarl import URL
+
+from demo.sandbox.acquirer import Acquirer, Outcome
+from demo.sandbox.bodies import AmountBody, AuthoriseBody, VoidBody, VoidByKeyBody, json_answer, read_body, read_key
+from demo.sandbox.books import Books
+from demo.sandbox.connection_faults import ConnectionFaults
+from demo.sandbox.failures import NO_TOKEN, Failure, Failures, Plan, plan_of
+from demo.sandbox.records import OperationBody, OperationKind, charge_body, encode
+from demo.sandbox.rules import Refusal
+
+_NOT_CARRIED_OUT: Final = (Failure.TIMEOUT_BEFORE, Failure.ERROR_BEFORE, Failure.RESET_BEFORE, Failure.ACTS_LATE)
+
+
+@lru_cache(maxsize=16)  # a sandbox has one name or two
+def _origin(scheme: str, host: str) -> str:
+    return str(URL.build(scheme=scheme, authority=host).origin())
+
+
+class Operations:
+    """Handles authorisations, captures, voids, refunds, and look-ups of these."""
+
+    def __init__(
+        self, books: Books, failures: Failures, acquirer: Acquirer, faults: ConnectionFaults, public_url: str
+    ) -> None:
+        self._books = books
+        self._failures = failures
+        self._acquirer = acquirer
+        self._faults = faults
+        self._public_url = public_url.rstrip("/")
+
+    async def authorise(self, request: web.Request) -> web.Response:
+        key = read_key(request.headers.get("Idempotency-Key"))
+        body = await read_body(request, AuthoriseBody)
+
+        def decide() -> Outcome:
+            return self._acquirer.authorise(key, body)
+
+        return await self._act(request, key, OperationKind.AUTHORISE, body, plan_of(body.token), decide)
+
+    async def capture(self, request: web.Request) -> web.Response:
+        key = read_key(request.headers.get("Idempotency-Key"))
+        body = await read_body(request, AmountBody)
+        charge = request.match_info["charge"]
+
+        def decide() -> Outcome:
+            return self._acquirer.capture(charge, body.amount, body.currency)
+
+        return await self._act(request, key, OperationKind.CAPTURE, body, self._plan(charge), decide)
+
+    async def void(self, request: web.Request) -> web.Response:
+        key = read_key(request.headers.get("Idempotency-Key"))
+        body = await read_body(request, VoidBody)
+        charge = request.match_info["charge"]
+
+        def decide() -> Outcome:
+            return self._acquirer.void(charge)
+
+        return await self._act(request, key, OperationKind.VOID, body, self._plan(charge), decide)
+
+    async def void_by_key(self, request: web.Request) -> web.Response:
+        key = read_key(request.headers.get("Idempotency-Key"))
+        body = await read_body(request, VoidByKeyBody)
+
+        def decide() -> Outcome:
+            return self._acquirer.void_by_key(body.payment)
+
+        return await self._act(request, key, OperationKind.VOID, body, NO_TOKEN, decide)
+
+    async def refund(self, request: web.Request) -> web.Response:
+        key = read_key(request.headers.get("Idempotency-Key"))
+        body = await read_body(request, AmountBody)
+        charge = request.match_info["charge"]
+
+        def decide() -> Outcome:
+            return self._acquirer.refund(key, charge, body.amount, body.currency)
+
+        return await self._act(request, key, OperationKind.REFUND, body, self._plan(charge), decide)
+
+    async def find(self, request: web.Request) -> web.Response:
+        """Return the result of the request with this key. Look-ups may also fail at random, but never because of a
+        token."""
+        key = read_key(request.query.get("key"))
+        failure = self._failures.of_answer(key, None, Plan())
+        settings = self._failures.settings
+        if failure is Failure.SLOW:
+            await self._faults.pause(settings.slow_ms)
+        elif failure is not None:
+            return await self._faults.fail(request, failure, settings.hold_ms)
+        operation = self._books.find(key)
+        if operation is None:
+            raise Refusal(404, "not_found", "Nothing was done with this key")
+        charge, refund = self._books.charges.get(operation.charge), self._books.refunds.get(operation.refund)
+        shown = charge_body(charge, self.actions_url(request)) if charge is not None else None
+        return json_answer(encode(OperationBody(key, operation.kind, operation.http_status, shown, refund)))
+
+    def actions_url(self, request: web.Request) -> str:
+        """Return the address under which customers approve payments. Raises `Refusal`."""
+        try:
+            return f"{self._public_url or _origin(request.scheme, request.host)}/actions"
+        except ValueError:
+            raise Refusal(400, "http", "The header Host must be a name or an address, perhaps with a port") from None
+
+    def _plan(self, charge_id: str) -> Plan:
+        charge = self._books.charges.get(charge_id)
+        return plan_of(charge.token) if charge is not None else NO_TOKEN
+
+    async def _act(
+        self,
+        request: web.Request,
+        key: str,
+        kind: OperationKind,
+        body: Struct,
+        plan: Plan,
+        decide: Callable[[], Outcome],
+    ) -> web.Response:
+        failure, settings = self._failures.of_answer(key, kind, plan), self._failures.settings
+        charge_id, actions_url = request.match_info.get("charge", ""), self.actions_url(request)
+
+        def act() -> web.Response:
+            is_replay = self._books.remembers(key)
+            operation = self._acquirer.act(key, kind, charge_id, body, actions_url, decide)
+            headers = {"Idempotent-Replayed": "true"} if is_replay else None
+            return json_answer(bytes(operation.body), operation.http_status, headers)
+
+        if failure is Failure.ACTS_LATE:
+            self._faults.later(settings.late_ms, act)
+        if failure in _NOT_CARRIED_OUT:
+            return await self._faults.fail(request, failure, settings.hold_ms)
+        answer = act()  # the middleware sends it when it is on the disk
+        if failure is Failure.SLOW:
+            await self._faults.pause(settings.slow_ms)
+        elif failure is not None:
+            await self._books.synced()
+            return await self._faults.fail(request, failure, settings.hold_ms)
+        return answer

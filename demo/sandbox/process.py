@@ -1,0 +1,115 @@
+"""Runs the sandbox as a process.
+
+Only one process can use a data directory. It may be killed at any moment: everything that was answered is on the disk.
+A second signal ends the process at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+import structlog
+import uvloop
+from aiohttp import web
+from msgspec import Struct
+
+from demo.sandbox.acquirer import Acquirer
+from demo.sandbox.app import create_app
+from demo.sandbox.books import Books
+from demo.sandbox.failures import Failures, Settings
+from demo.sandbox.journal import JournalDamaged
+from demo.sandbox.webhooks import AT_ONCE_MAX, Webhooks
+from services.orders.providers.loading import sandbox_secrets
+from services.shared.http.connections import BoundedRunner, outgoing, raise_descriptor_limit
+from services.shared.private_files import Renewed
+from services.shared.serving.serve import CannotServe, check_host, collect_garbage_seldom, listening, stopped_by_signal
+from services.shared.telemetry import tracing
+from services.shared.telemetry.logs import configure_logs
+
+GRACE_S: Final = 2.0  # the time that requests have to finish. Connections that are held on purpose are closed at once
+
+log = structlog.get_logger("sandbox_psp")
+
+
+class Options(Struct, frozen=True, kw_only=True):
+    """Options of the sandbox. `api_key` is the key that requests must send. If `webhook_url` is empty, it sends no
+    webhooks. Each webhook has a signature for each of the `webhook_secrets`."""
+
+    data_dir: Path
+    host: str = "127.0.0.1"
+    port: int = 0
+    insecure: bool = False
+    api_key: Renewed[str]
+    webhook_url: str = ""
+    webhook_secrets: Renewed[Sequence[str]]
+    public_url: str = ""
+    settings: Settings = Settings()
+
+
+def run_command(*, seed: int, rates: tuple[str, ...], **more: Any) -> None:
+    """Run `python -m services sandbox-psp` with the options from the command line. Raises `CannotServe`, ValueError,
+    and `kvstore.StartupError` if it cannot get its secrets."""
+    configure_logs("sandbox-psp")
+    run(Options(**sandbox_secrets()._asdict(), settings=settings_of(seed, rates), **more))
+
+
+def settings_of(seed: int, rates: tuple[str, ...]) -> Settings:
+    """Make settings from rates such as `slow=0.1`. Raises ValueError."""
+    pairs = [rate.partition("=") for rate in rates]
+    return msgspec.convert({"seed": seed, "rates": {kind: rate for kind, _, rate in pairs}}, Settings, strict=False)
+
+
+def run(options: Options) -> None:
+    """Run the sandbox until a signal. Raises `CannotServe`."""
+    check_host(options.host, options.insecure)
+    raise_descriptor_limit()
+    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        runner.run(_serve(options))
+
+
+@contextlib.asynccontextmanager
+async def sandbox(options: Options) -> AsyncIterator[web.Application]:
+    """Open the books, start the webhooks, and yield the application. Raises `CannotServe`."""
+    try:
+        books = Books(options.data_dir)
+    except JournalDamaged as error:
+        raise CannotServe("journal_unusable", str(error)) from None
+    except OSError as error:
+        raise CannotServe("startup_failed", f"cannot use {options.data_dir}: {error.strerror or error}") from None
+    failures = Failures(options.settings)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(books.close)
+        webhooks = None
+        if options.webhook_url:
+            session = await stack.enter_async_context(
+                aiohttp.ClientSession(
+                    connector=outgoing(AT_ONCE_MAX),
+                    cookie_jar=aiohttp.DummyCookieJar(),
+                    middlewares=tracing.client_middlewares(),
+                )
+            )
+            webhooks = Webhooks(books, failures, session, options.webhook_url, options.webhook_secrets)
+            stack.push_async_callback(webhooks.close)
+        acquirer = Acquirer(books, failures, webhooks)
+        stack.callback(acquirer.close)
+        acquirer.start()
+        yield create_app(books, failures, acquirer, webhooks, options.api_key, options.public_url)
+
+
+async def _serve(options: Options) -> None:
+    stop = stopped_by_signal()
+    async with sandbox(options) as app:
+        collect_garbage_seldom()
+        # If a client gives up, its handler is cancelled, and the held connection is free.
+        runner = BoundedRunner(
+            app, access_log=None, handle_signals=False, handler_cancellation=True, shutdown_timeout=GRACE_S
+        )
+        async with listening(runner, options.host, options.port):
+            await stop.wait()
+    log.info("stopped")

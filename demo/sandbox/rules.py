@@ -1,0 +1,141 @@
+"""The rules for charges: pure functions that return the changed charge, or raise `Refusal`."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import structs
+
+from demo.sandbox.records import Charge, ChargeStatus, ErrorBody, ErrorDetail, Mode, Refund, RefundStatus, encode
+
+_WAITING: Final = (ChargeStatus.REQUIRES_ACTION, ChargeStatus.PENDING)
+_WITH_MONEY: Final = (ChargeStatus.CAPTURED, ChargeStatus.PARTIALLY_CAPTURED)
+
+
+class Refusal(Exception):
+    """The request is refused, and changes nothing. `code` never changes."""
+
+    def __init__(self, http_status: int, code: str, message: str) -> None:
+        super().__init__(message)
+        self.http_status = http_status
+        self.code = code
+        self.message = message
+
+    @property
+    def body(self) -> bytes:
+        return encode(ErrorBody(ErrorDetail(self.code, self.message)))
+
+
+def begin(charge: Charge, status: ChargeStatus, decline_code: str) -> Charge:
+    """Give a new charge its first status."""
+    if status is ChargeStatus.AUTHORISED:
+        return _approved(charge)
+    assert status in (*_WAITING, ChargeStatus.DECLINED), status
+    return structs.replace(charge, status=status, decline_code=decline_code if status is ChargeStatus.DECLINED else "")
+
+
+def decide(charge: Charge, decline_code: str) -> Charge:
+    """Decide a waiting charge: it is declined if there is a `decline_code`, otherwise approved."""
+    assert charge.status in _WAITING, charge
+    if decline_code:
+        return _next(charge, status=ChargeStatus.DECLINED, decline_code=decline_code)
+    return _next(_approved(charge))
+
+
+def _approved(charge: Charge) -> Charge:
+    if charge.captures_at_once:
+        return structs.replace(charge, status=ChargeStatus.CAPTURED, authorised=charge.amount, captured=charge.amount)
+    return structs.replace(charge, status=ChargeStatus.AUTHORISED, authorised=charge.amount)
+
+
+def capture(charge: Charge, amount: int, currency: str) -> Charge:
+    if charge.status not in (ChargeStatus.AUTHORISED, ChargeStatus.PARTIALLY_CAPTURED):
+        raise _wrong_state(charge, "captured")
+    _check_currency(charge, currency)
+    if amount > charge.authorised - charge.captured:
+        raise Refusal(409, "amount_too_large", f"{charge.authorised - charge.captured} are left to capture")
+    return _next(charge, status=ChargeStatus.CAPTURED, captured=charge.captured + amount)
+
+
+def void(charge: Charge) -> Charge:
+    if charge.status not in (ChargeStatus.AUTHORISED, *_WAITING):
+        raise _wrong_state(charge, "voided")
+    return _next(charge, status=ChargeStatus.VOIDED)
+
+
+def refund(charge: Charge, refund: Refund) -> Charge:
+    """Add a refund to the charge. A pending refund counts as well."""
+    if charge.status not in _WITH_MONEY:
+        raise _wrong_state(charge, "refunded")
+    _check_currency(charge, refund.currency)
+    _check_left(refund.amount, _left(charge), "refund")
+    return _next(charge, refunded=charge.refunded + refund.amount)
+
+
+def settle_refund(charge: Charge, refund: Refund, fails: bool) -> tuple[Charge, Refund]:
+    """Decide a pending refund. If it fails, its amount can be refunded again."""
+    assert refund.status is RefundStatus.PENDING, refund
+    if not fails:
+        return charge, structs.replace(refund, status=RefundStatus.SUCCEEDED)
+    back = _next(charge, refunded=charge.refunded - refund.amount)
+    return back, structs.replace(refund, status=RefundStatus.FAILED)
+
+
+def fail_refund(charge: Charge, refund: Refund) -> tuple[Charge, Refund]:
+    """Let a refund fail after it has succeeded: the customer's bank sends the money back."""
+    if refund.status is not RefundStatus.SUCCEEDED:
+        raise Refusal(409, "refund_state", f"A refund that is {refund.status} cannot fail later")
+    return settle_refund(charge, structs.replace(refund, status=RefundStatus.PENDING), fails=True)
+
+
+def lapse(charge: Charge) -> Charge:
+    """Let an authorisation expire, because nobody captured it in time."""
+    if charge.status is not ChargeStatus.AUTHORISED:
+        raise _wrong_state(charge, "expired")
+    return _next(charge, status=ChargeStatus.EXPIRED)
+
+
+def pay_late(charge: Charge) -> Charge:
+    """Take the money of a customer who was already paying when the charge was voided."""
+    if charge.status is not ChargeStatus.VOIDED or charge.authorised or charge.mode is Mode.TOKEN:
+        raise _wrong_state(charge, "paid late")
+    return _next(charge, status=ChargeStatus.CAPTURED, authorised=charge.amount, captured=charge.amount)
+
+
+def charge_back(charge: Charge, amount: int | None) -> Charge:
+    """Let the customer's bank take back `amount`. None means all that is left. The bank may not know about refunds, so
+    `amount` may include refunded money."""
+    if charge.status not in _WITH_MONEY:
+        raise _wrong_state(charge, "charged back")
+    amount = _left(charge) if amount is None else amount
+    _check_left(amount, charge.captured - charge.charged_back, "charge back")
+    return _next(charge, charged_back=charge.charged_back + amount)
+
+
+def end_chargebacks(charge: Charge, *, is_won: bool) -> Charge:
+    """End the chargebacks of a charge. If the merchant has won, the bank returns the money."""
+    if charge.charged_back == charge.lost:
+        raise Refusal(409, "no_chargeback", "This charge has no open chargeback")
+    return _next(charge, charged_back=charge.lost) if is_won else _next(charge, lost=charge.charged_back)
+
+
+def _left(charge: Charge) -> int:
+    return max(0, charge.captured - charge.refunded - charge.charged_back)
+
+
+def _check_left(amount: int, left: int, wish: str) -> None:
+    if not 0 < amount <= left:
+        raise Refusal(409, "amount_too_large", f"{left} are left to {wish}")
+
+
+def _next(charge: Charge, **changes: object) -> Charge:
+    return structs.replace(charge, version=charge.version + 1, **changes)
+
+
+def _check_currency(charge: Charge, currency: str) -> None:
+    if currency != charge.currency:
+        raise Refusal(409, "currency_mismatch", f"The charge is in {charge.currency}, not {currency}")
+
+
+def _wrong_state(charge: Charge, wish: str) -> Refusal:
+    return Refusal(409, "charge_state", f"A charge that is {charge.status} cannot be {wish}")

@@ -1,0 +1,267 @@
+"""A flash sale: simulated buyers want more pieces of a new product than there are.
+
+1. `preparing`: sign in, and stock a new product.
+2. `selling`: buyers come one after the other. Each orders over HTTP, and pays. If no answer comes, the buyer sends the
+   request again with the same Idempotency-Key. So the sale goes on while the store loses its leader.
+3. `paying`: archive the product, and wait until a worker has charged all orders.
+4. `checking`: read the product's orders back. Compare them with the orders that buyers were told of, and with the
+   stock.
+
+The buyers share a few accounts, which stay for the next sale. Real visitors of the shop may also buy the product. Their
+orders count as sold, but the sale does not wait for their payments.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+import uuid
+from collections.abc import Callable, Sequence
+from random import Random
+from typing import Any, Final
+
+import aiohttp
+from msgspec import Struct
+from msgspec.structs import replace
+
+import kvstore
+from demo.page.controls import Sale
+from demo.page.local_cluster import DemoFailed
+from demo.shoppers.accounts import ADDRESS, Account
+from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
+from demo.shoppers.tally import Tally
+from services.contracts.states import OrderState
+from services.shared.auth.tokens import Role
+from services.shared.private_files import secret
+from services.shared.problems import Problem
+from services.users.service import create_staff
+
+STAFF_EMAIL: Final = "flash-sale-staff@example.com"
+SKU_PREFIX: Final = "flash-sale-"
+PRODUCT: Final = {"name": "Flash sale: a limited mug", "price": 990, "currency": "EUR"}
+
+_QUANTITY_MAX: Final = 5  # of one order. So 500 pieces are some 170 orders
+_DEMAND: Final = 1.2  # times the stock: enough that some buyers get nothing
+# By default, an account's unpaid orders may hold 10 pieces of a scarce product. With an account for each 25 pieces of
+# the stock, two fifths of it can wait for their payment. Each account costs a password hash in each sale.
+_PIECES_FOR_AN_ACCOUNT: Final = 25
+_ACCOUNTS_MAX: Final = 50
+_SIGN_INS_AT_ONCE: Final = 4  # more would only wait for the cores that hash the passwords
+_ADDRESSES: Final = 50_000  # each sale has its own network addresses, so that no throttle remembers the last one
+_PATIENCE_S: Final = 30.0  # for a request. It is far more than an election and the restart of a node take
+_PAID_WITHIN_S: Final = 90.0  # a worker that has lost its lease, or a failing provider, needs several attempts
+_RETRY_AFTER_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
+_POLL_EVERY_S: Final = 0.25  # twice for each sample of the page
+_POINTS_MAX: Final = 240  # of the stock's curve: a minute. After that, each second point is dropped
+_SOLD_OUT: Final = "insufficient_stock"
+_ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # these orders have given their pieces back
+
+
+class SaleOptions(Struct, frozen=True, kw_only=True):
+    """`seconds` is the time in which buyers ask for the whole stock."""
+
+    users_url: str
+    orders_url: str
+    pieces: int
+    seconds: float
+
+
+class FlashSale:
+    """One sale. `tell` is called with its progress, several times a second."""
+
+    def __init__(
+        self, store: kvstore.Client, session: aiohttp.ClientSession, options: SaleOptions, tell: Callable[[Sale], None]
+    ) -> None:
+        """`store` needs the rights of the user service, to create the account of staff."""
+        self._store = store
+        self._session = session
+        self._options = options
+        self._tell = tell
+        self._chance = Random()
+        self._sku = f"{SKU_PREFIX}{secrets.token_hex(4)}"
+        self._sale = Sale(self._sku, pieces=options.pieces, left=options.pieces)
+        self._buyers_tally = Tally()
+        self._acknowledged: dict[int, int] = {}  # the pieces of each order that a buyer was told of, by its id
+        self._created_at = ""  # of the product. None of its orders is older
+        self._began_s: float | None = None
+        self._staff_password = secrets.token_urlsafe(18)
+        self._staff = self._account(STAFF_EMAIL, self._staff_password, Tally())
+        self._accounts: list[Account] = []
+
+    async def run(self) -> Sale:
+        """Run the sale, and return it in the state `done` or `failed`."""
+        self._tell(self._sale)
+        try:
+            await self._prepare()
+            async with asyncio.TaskGroup() as group:
+                polling = group.create_task(self._keep_polling())
+                await self._sell()
+                self._change(state="paying")
+                await self._archive(self._sku)
+                await self._until_paid()
+                polling.cancel()
+            await self._check()
+        except* (DemoFailed, Broken, GaveUp, Problem, kvstore.KvError) as errors:
+            self._change(state="failed", failure=_first_reason(errors))
+        self._tell(self._sale)
+        return self._sale
+
+    def _change(self, **fields: Any) -> None:
+        self._sale = replace(self._sale, **fields)
+
+    def _account(self, email: str, password: str, tally: Tally) -> Account:
+        """`tally` counts its requests to the order service."""
+        users, orders = (
+            ServiceClient(self._session, [url], counted, self._chance, _PATIENCE_S, _RETRY_AFTER_S)
+            for url, counted in ((self._options.users_url, Tally()), (self._options.orders_url, tally))
+        )
+        return Account(self._chance.randrange(_ADDRESSES), email, password, users, orders, self._chance)
+
+    # --- preparing ----------------------------------------------------------------------------------------------------
+
+    async def _prepare(self) -> None:
+        password = secret("SHOPPERS_PASSWORD")  # the same in each sale, because the accounts stay
+        count = min(_ACCOUNTS_MAX, 1 + (self._options.pieces - 1) // _PIECES_FOR_AN_ACCOUNT)
+        self._accounts = [
+            self._account(f"flash-buyer{number}@example.com", password, self._buyers_tally) for number in range(count)
+        ]
+        at_once = asyncio.Semaphore(_SIGN_INS_AT_ONCE)
+
+        async def enter(number: int, account: Account) -> None:
+            async with at_once:
+                await account.sign_in_or_register(f"Buyer {number}", 30)
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._prepare_staff())
+            for number, account in enumerate(self._accounts):
+                group.create_task(enter(number, account))
+        product = await self._staff.ask("PUT", "/v1/products/{}", self._sku, body=PRODUCT)
+        self._created_at = product.body["created_at"]
+        delivery = {"delta": self._options.pieces, "reason": "flash sale"}
+        await self._staff.do("/v1/products/{}/stock", self._sku, key=uuid.uuid4().hex, body=delivery)
+
+    async def _prepare_staff(self) -> None:
+        """Sign in as staff, and archive the products of sales that were interrupted."""
+        await create_staff(self._store, STAFF_EMAIL, self._staff_password, "Flash Sale", 40, Role.STAFF, replace=True)
+        await self._staff.sign_in()
+        for product in await self._all("/v1/products", f"q={SKU_PREFIX}&is_active=true"):
+            if product["sku"].startswith(SKU_PREFIX):
+                await self._archive(product["sku"])
+
+    async def _archive(self, sku: str) -> None:
+        await self._staff.ask("PUT", "/v1/products/{}", sku, body={**PRODUCT, "is_active": False})
+
+    # --- selling ------------------------------------------------------------------------------------------------------
+
+    async def _sell(self) -> None:
+        pieces, wanted, self._began_s = self._options.pieces, 0, time.monotonic()
+        self._change(state="selling")
+        # At the end of the stock, a buyer takes one piece instead of several. Only a few do, but each wants less then.
+        demand = max(pieces * _DEMAND, pieces + _QUANTITY_MAX**2)
+        async with asyncio.TaskGroup() as group:
+            while wanted < demand:
+                await asyncio.sleep(self._began_s + self._options.seconds * wanted / pieces - time.monotonic())
+                quantity = self._chance.randint(1, _QUANTITY_MAX)
+                wanted += quantity
+                group.create_task(self._buy(self._sale.buyers, quantity))
+                self._change(buyers=self._sale.buyers + 1)
+
+    async def _buy(self, number: int, quantity: int) -> None:
+        """Order some pieces, and pay. If there are fewer, order one."""
+        body = {"lines": [{"sku": self._sku, "quantity": quantity}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
+        account = self._accounts[number % len(self._accounts)]
+        try:
+            placed = await account.do("/v1/orders", key=uuid.uuid4().hex, body=body, allowed=(_SOLD_OUT,))
+        except Refused:
+            if quantity > 1:
+                await self._buy(number, 1)
+            else:
+                self._change(turned_away=self._sale.turned_away + 1)
+        else:
+            self._acknowledged[placed.body["id"]] = quantity
+
+    async def _keep_polling(self) -> None:
+        while True:
+            await self._poll()
+            await asyncio.sleep(_POLL_EVERY_S)
+
+    async def _poll(self) -> None:
+        """Read the stock, and tell the progress."""
+        stock = (await self._staff.ask("GET", "/v1/products/{}/stock", self._sku)).body
+        left, curve = stock["on_hand"], self._sale.stock
+        sold = self._options.pieces - left
+        self._change(
+            left=left,
+            sold=sold,
+            paid=sold - stock["reserved"],
+            retries=sum(count for code, count in self._buyers_tally.problems().items() if code != _SOLD_OUT),
+            seconds=round(time.monotonic() - (self._began_s or time.monotonic()), 1),
+            stock=[*(curve if len(curve) < _POINTS_MAX else curve[::2]), (round(time.time(), 2), left)],
+        )
+        self._tell(self._sale)
+
+    # --- paying and checking ------------------------------------------------------------------------------------------
+
+    async def _until_paid(self) -> None:
+        deadline_s = time.monotonic() + _PAID_WITHIN_S
+        while True:
+            # The state alone does not tell: an order is confirmed a moment before its money is captured.
+            ours = [order for order in await self._orders() if order["id"] in self._acknowledged]
+            unpaid = sum(not order["captured"] and order["state"] not in _ENDED for order in ours)
+            if not unpaid:
+                return
+            if time.monotonic() > deadline_s:
+                raise DemoFailed(f"{unpaid} orders are not paid after {_PAID_WITHIN_S:g} s. Does a worker run?")
+            await asyncio.sleep(_POLL_EVERY_S)
+
+    async def _check(self) -> None:
+        self._change(state="checking")
+        await self._poll()
+        buyers = {account.user_id for account in self._accounts}
+        self._sale = checked(self._sale, await self._orders(), self._acknowledged, buyers)
+
+    async def _orders(self) -> list[Any]:
+        return await self._all("/v1/orders", f"sku={self._sku}&placed_from={self._created_at}")
+
+    async def _all(self, path: str, conditions: str) -> list[Any]:
+        """Return the items of all pages of a list."""
+        items, cursor = [], ""
+        while True:
+            page = (await self._staff.ask("GET", path, query=f"?{conditions}&limit=100{cursor}")).body
+            items += page["data"]
+            if not page["next_cursor"]:
+                return items
+            cursor = f"&starting_after={page['next_cursor']}"
+
+
+def checked(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buyers: set[int]) -> Sale:
+    """Return the sale with the numbers of its orders, in the state `done` or `failed`.
+
+    `orders` are all orders of the product, as the order service lists them. `acknowledged` has the pieces of each order
+    that a buyer was told of, by its id. `buyers` are the ids of the buyers' accounts."""
+
+    def pieces_of(order: Any, field: str = "quantity") -> int:
+        return sum(line[field] for line in order["lines"] if line["sku"] == sale.sku)
+
+    kept = [(one, pieces_of(one) - pieces_of(one, "cancelled")) for one in orders if one["state"] not in _ENDED]
+    sold, taken = sum(pieces for _, pieces in kept), sale.pieces - sale.left
+    paid = sum(pieces for one, pieces in kept if one["captured"])
+    found = {one["id"]: pieces_of(one) for one in orders if one["user_id"] in buyers}
+    failure = ""
+    if lost := acknowledged.items() - found.items():
+        failure = f"{len(lost)} orders that buyers were told of are missing, or have other pieces"
+    elif unknown := found.keys() - acknowledged.keys():
+        failure = f"there are {len(unknown)} orders that no buyer was told of"
+    elif sold != taken or sale.left < 0:
+        failure = f"the orders have {sold} pieces, and the stock went from {sale.pieces} to {sale.left}"
+    oversold = max(0, sold - min(taken, sale.pieces))
+    return replace(
+        sale, state="failed" if failure else "done", sold=sold, paid=paid, oversold=oversold, failure=failure
+    )
+
+
+def _first_reason(error: BaseException) -> str:
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    return error.detail if isinstance(error, Problem) else str(error)

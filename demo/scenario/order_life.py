@@ -1,0 +1,158 @@
+"""The second part of the demo: the life of an order, from a cart to a return.
+
+A worker and the sandbox payment provider do their part meanwhile. So each step waits for an event in the order's
+stream.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import uuid
+from contextlib import aclosing
+from typing import Any, Final
+
+from demo.page.local_cluster import DemoFailed
+from demo.scenario.report import Report
+from demo.shoppers.accounts import ADDRESS, Account
+
+# Usually a worker starts at once. But it may still be starting, or the store may be electing a leader.
+_DONE_WITHIN_S: Final = 30.0
+
+
+class OrderLife:
+    """An order of two pieces of a product: what the customer does, and what staff do."""
+
+    def __init__(self, report: Report, customer: Account, staff: Account, sku: str, price: int) -> None:
+        self._report = report
+        self._customer = customer
+        self._staff = staff
+        self._sku = sku
+        self._price = price
+        self._id = self._total = 0
+
+    async def run(self) -> None:
+        """Run all steps. Raises `DemoFailed`."""
+        await self._place()
+        await self._pay()
+        await self._ship()
+        await self._refund_part()
+        await self._give_back()
+        await self._tell_events()
+
+    async def _place(self) -> None:
+        with self._report.step("fill a cart") as step:
+            cart = await post(self._customer, "/v1/carts")
+            path = f"/v1/carts/{cart['id']}/lines/{self._sku}"
+            cart = (await self._customer.ask("PUT", path, body={"quantity": 2})).body
+            step.detail = f"2 × {self._sku}, {cart['total']} cents"
+        with self._report.step("order the cart") as step:
+            placement = {
+                "cart_id": cart["id"], "cart_version": cart["version"], "expected_total": cart["total"],
+                "ship_to": ADDRESS,
+            }  # fmt: skip
+            order = await post(self._customer, "/v1/orders", placement)
+            self._id, self._total = order["id"], order["total"]
+            step.detail = f"{order['number']}, {order['state']}"
+
+    async def _pay(self) -> None:
+        with self._report.step("pay the order") as step:
+            await self._by_customer("payments", {"token": "tok_ok"})
+            seen = await self._until_event("payment.captured")
+            order = await self._order(state="confirmed", payment_status="paid", captured=self._total)
+            step.detail = f"{_short(seen)}: {order['payment_status']}"
+
+    async def _ship(self) -> None:
+        lines = [{"sku": self._sku, "quantity": 2}]
+        with self._report.step("ship the order") as step:
+            shipment = await self._by_staff(
+                "shipments", {"lines": lines, "carrier": "Royal Mail", "tracking": "RM123456785GB"}
+            )
+            step.detail = f"{shipment['carrier']} {shipment['tracking']}"
+        with self._report.step("deliver the order") as step:
+            await self._by_staff(f"shipments/{shipment['number']}/deliver")
+            order = await self._order(state="completed", fulfilment_status="delivered")
+            step.detail = f"{order['fulfilment_status']}, {order['state']}"
+
+    async def _refund_part(self) -> None:
+        with self._report.step("refund a part for a late delivery") as step:
+            amount = self._price // 5
+            refund = {"amount": amount, "reason": "it came late"}
+            await self._by_staff("refunds", refund)
+            await self._until_event("refund.succeeded")
+            order = await self._order(payment_status="partially_refunded", refunded=amount)
+            step.detail = f"{order['refunded']} of {order['captured']} cents are refunded"
+
+    async def _give_back(self) -> None:
+        lines = [{"sku": self._sku, "quantity": 1}]
+        with self._report.step("return one of the two pieces") as step:
+            asked = await self._by_customer("returns", {"lines": lines, "reason": "too small"})
+            path = f"returns/{asked['number']}"
+            await self._by_staff(f"{path}/approve", {"note": "send it back"})
+            before = (await stock_of(self._staff, self._sku))["on_hand"]
+            await self._by_staff(f"{path}/receive", {"note": "as new", "restocked": lines})
+            on_hand = (await stock_of(self._staff, self._sku))["on_hand"]
+            if on_hand != before + 1:
+                raise DemoFailed(f"{self._sku} has {on_hand} on hand, not {before + 1}")
+            step.detail = f"requested, approved, received, restocked: {on_hand} on hand"
+        with self._report.step("refund the returned piece") as step:
+            await self._until_event("refund.succeeded", times=2)
+            order = await self._order(return_status="received", refunded=self._price // 5 + self._price)
+            step.detail = f"{order['refunded']} of {order['captured']} cents are refunded"
+
+    async def _tell_events(self) -> None:
+        page = (await self._customer.ask("GET", "/v1/orders/{}/events", self._id, query="?limit=100")).body
+        types = [event["type"] for event in reversed(page["data"])]
+        if page["has_more"] or [event["seq"] for event in page["data"]] != list(range(len(types), 0, -1)):
+            raise DemoFailed(f"the order's events do not have the numbers 1 to {len(types)}")
+        self._report.say("  [dim]all events of this order:[/]")
+        for begin in range(0, len(types), 4):
+            self._report.say("  [dim]" + " → ".join(types[begin : begin + 4]) + "[/]")
+
+    async def _until_event(self, wanted: str, times: int = 1) -> list[str]:
+        """Read the order's stream until the event `wanted` came `times` times. Returns the types of all events so
+        far."""
+        seen: list[str] = []
+        try:
+            async with (
+                asyncio.timeout(_DONE_WITHIN_S),
+                aclosing(await self._customer.events(self._id)) as events,
+            ):
+                async for event in events:
+                    seen.append(event.type)
+                    if event.type in ("order.needs_attention", "payment.failed"):
+                        raise DemoFailed(f"the order's events are {', '.join(seen)}")
+                    if seen.count(wanted) == times:
+                        return seen
+        except TimeoutError:
+            pass
+        missing = f"no event {wanted} within {_DONE_WITHIN_S:g} s, only {', '.join(seen)}"
+        raise DemoFailed(f"{missing}. Are the sandbox provider and a worker running?")
+
+    async def _order(self, **expected: Any) -> dict[str, Any]:
+        order: dict[str, Any] = (await self._customer.ask("GET", "/v1/orders/{}", self._id)).body
+        wrong = {name: order[name] for name, value in expected.items() if order[name] != value}
+        if wrong:
+            raise DemoFailed(f"the order has {wrong}, not {expected}")
+        return order
+
+    async def _by_customer(self, path: str, body: dict[str, Any]) -> Any:
+        return await post(self._customer, f"/v1/orders/{self._id}/{path}", body)
+
+    async def _by_staff(self, path: str, body: dict[str, Any] | None = None) -> Any:
+        order = f"/v1/orders/{self._id}"
+        seen = (await self._staff.ask("GET", f"{order}/overview")).body["version"]
+        return (await self._staff.do(f"{order}/{path}", key=uuid.uuid4().hex, body=body, seen=seen)).body
+
+
+async def post(account: Account, path: str, body: dict[str, Any] | None = None) -> Any:
+    """Send a command of the account's owner, and return the body of the answer."""
+    return (await account.do(path, key=uuid.uuid4().hex, body=body)).body
+
+
+async def stock_of(staff: Account, sku: str) -> Any:
+    return (await staff.ask("GET", "/v1/products/{}/stock", sku)).body
+
+
+def _short(types: list[str]) -> str:
+    """Return the payment's events without `payment.`, which all of them begin with."""
+    return ", ".join(type_.removeprefix("payment.") for type_ in types if type_.startswith("payment."))

@@ -1,0 +1,410 @@
+"""The steps of the demo.
+
+1. Register a customer, sign in, stock a product, place an order.
+2. Kill the store's leader. Meanwhile read the order, and place another one. Wait until the killed node is back.
+3. Show the life of an order from a cart to a return (`order_life.py`).
+4. If there are pages, load test products for them, and sell to a guest (`guest_sale.py`).
+5. Run the auditor over the records of both services.
+
+The demo can run again on the same data: each run registers a new customer, and gives the staff account a new random
+password.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import shlex
+import shutil
+import signal
+import sys
+import time
+import uuid
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from random import Random
+from typing import Final, TypeVar
+
+import aiohttp
+import msgspec
+from rich.markup import escape
+
+import kvstore
+from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
+from demo.scenario.guest_sale import invoice_of, sell_to_guest
+from demo.scenario.order_life import OrderLife, post, stock_of
+from demo.scenario.report import Report, Step
+from demo.seed.drawings import picture_for
+from demo.shoppers.accounts import Account
+from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
+from demo.shoppers.tally import Tally
+from services.admin.rights import EXAMPLES_PREFIX, PROGRAMS
+from services.shared.local_shop import EXAMPLES, LocalStore
+from services.shared.private_files import ADMIN
+from services.shared.store.owners import Service
+
+_READY_WITHIN_S: Final = 90.0  # enough for a first start on a busy machine
+_BACK_WITHIN_S: Final = 60.0  # `kvstore dev` starts a dead node again after 5 s. Then the node has to catch up
+_POLL_S: Final = 0.1
+_RETRY_WITHIN_S: Final = 15.0  # the store elects a new leader in about a second. A longer outage has another cause
+_RETRY_AFTER_S: Final = (0.02, 0.02)  # short, because the demo measures how soon an order can be placed again
+# Each run has its own network addresses. Otherwise, if the services trust proxies on this machine, the limit for
+# registrations would stop the demo after some runs.
+_ADDRESSES: Final = 50_000
+_TELL_AFTER_S: Final = 2.0  # then the demo prints what it is waiting for
+# A healthy wait is shorter than this. Its reasons, such as a refused connection, would only look like errors.
+_EXPLAIN_EVERY_S: Final = 30.0
+
+_PRODUCTS: Final = 96  # four pages of the shop
+
+STAFF_EMAIL: Final = "demo-staff@example.com"
+SKU: Final = "demo-cup"
+PRICE: Final = 1250
+T = TypeVar("T")
+
+
+async def run_demo(
+    users_url: str,
+    orders_url: str,
+    psp_url: str,
+    data_dir: str,
+    *,
+    redis: str = "",
+    pages_url: str = "",
+    console_url: str = "",
+    stay: bool,
+    as_json: bool,
+) -> int:
+    """Run the demo, and print its output. `redis` is the address for Redis clients, and the URLs after it are for
+    browsers. Each may be empty. Returns the exit code: 0 if all steps passed."""
+    report = Report(as_json)
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    steps = asyncio.ensure_future(_play(report, users_url, orders_url, psp_url, pages_url, data_dir))
+
+    def on_signal() -> None:
+        stop.set()
+        steps.cancel()
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(number, on_signal)
+    try:
+        staff_password = await steps
+        if redis:
+            report.say("[bold]Redis programs can use the store as well[/]")
+            report.plain(f"  {redis}    for example, `redis-cli -p {redis.rpartition(':')[2]} SET greeting hello`")
+            report.say()
+        if console_url:
+            report.say("[bold]The console shows the nodes and the records[/]")
+            report.plain(f"  {console_url}    sign in with the line in {data_dir}/access/{ADMIN}")
+            report.say()
+        report.statistics.passed = True
+    except asyncio.CancelledError:
+        report.statistics.failure = "interrupted"  # only for the JSON output: a person has just pressed Ctrl-C
+        return 130
+    except (DemoFailed, Broken, GaveUp, kvstore.KvError) as error:
+        report.fail("the demo failed", str(error) or type(error).__name__)
+        return 1
+    finally:
+        report.end()
+    if stay:
+        report.say("Everything keeps running. Press Ctrl-C to stop it.")
+    if pages_url:
+        report.say("For an empty shop of your own, stop this one, and follow docs/shop/start.md.")
+        report.say(f"For the back office, sign in as {STAFF_EMAIL} with the password {escape(staff_password)}")
+        report.say()
+        report.say(f"[bold]Open the shop, its back office and the demo:  {escape(pages_url)}[/]")
+    if stay:
+        await stop.wait()
+    return 0
+
+
+async def _play(report: Report, users_url: str, orders_url: str, psp_url: str, pages_url: str, data_dir: str) -> str:
+    """Run all steps. Return the password of the staff account."""
+
+    async def find() -> tuple[LocalStore, LocalStore]:
+        return dev_store(data_dir), dev_store(data_dir, of_users=True)
+
+    first, of_users = await _until(report, "the store", find, _READY_WITHIN_S)
+    async with kvstore.connect(first.url(ADMIN)) as store, aiohttp.ClientSession() as session:
+        scenario = _Scenario(report, session, LocalCluster(store, data_dir), first, of_users)
+        await scenario.wait_until_ready(users_url, orders_url, *filter(None, [pages_url]))
+        if pages_url:
+            report.say(f"\n[bold]The pages are open:  {escape(pages_url)}[/]    The demo now fills the shop.\n")
+        return await scenario.run(users_url, orders_url, psp_url, pages_url)
+
+
+class _Scenario:
+    """`cluster` runs the store of the order service. `of_users` is the same store, or another one."""
+
+    def __init__(
+        self,
+        report: Report,
+        session: aiohttp.ClientSession,
+        cluster: LocalCluster,
+        of_orders: LocalStore,
+        of_users: LocalStore,
+    ) -> None:
+        self._report = report
+        self._session = session
+        self._cluster = cluster
+        self._of_orders = of_orders
+        self._of_users = of_users
+
+    async def wait_until_ready(self, *urls: str) -> None:
+        """Wait for the stores and the services. If a store serves only clients with an access key, the services are
+        ready when they have theirs."""
+        report = self._report
+        programs = {self._of_orders: {*PROGRAMS[Service.ORDERS], "redis", EXAMPLES}}
+        programs.setdefault(self._of_users, set()).update(PROGRAMS[Service.USERS])
+        with report.step("wait for the store") as step:
+            cluster = await _until(report, "the store", self._cluster.ready, _READY_WITHIN_S)
+            step.detail = f"{len(cluster.nodes)} nodes, the leader is {(await self._cluster.leader()).name}"
+            step.detail += "; the user service has a cluster of its own" if len(programs) > 1 else ""
+            keys = [await _until(report, "the store", partial(_has_keys, one), _READY_WITHIN_S) for one in programs]
+        if all(keys):
+            with report.step("give each program an access key") as step:
+                for one, names in programs.items():
+                    await _run("access", *sorted(names), "--secrets", str(one.access), KVSTORE_URL=one.url(ADMIN))
+                step.detail = "each can only use the records of its own service"
+        with report.step("wait for the services"):
+            await _until(report, "the services", lambda: self._ready(*urls), _READY_WITHIN_S)
+
+    def _urls(self, orders_key: str, users_key: str) -> dict[str, str]:
+        """Return the variables that name both stores, with these access keys."""
+        return {"KVSTORE_URL": self._of_orders.url(orders_key), "KVSTORE_USERS_URL": self._of_users.url(users_key)}
+
+    async def run(self, users_url: str, orders_url: str, psp_url: str, pages_url: str) -> str:
+        """Run the steps. Return the password of the staff account."""
+        report, chance, tally = self._report, Random(), Tally()
+        users, orders = (
+            ServiceClient(self._session, [url], tally, chance, _RETRY_WITHIN_S, _RETRY_AFTER_S)
+            for url in (users_url, orders_url)
+        )
+        with report.step("create a staff account"):
+            staff_password = secrets.token_urlsafe(18)
+            await _run(
+                "create-staff", "--email", STAFF_EMAIL, "--name", "Demo Staff", "--role", "admin", "--replace",
+                KVSTORE_URL=self._of_users.url("users"), STAFF_PASSWORD=staff_password,
+            )  # fmt: skip
+        email, password = f"demo-{secrets.token_hex(4)}@example.com", secrets.token_urlsafe(12)
+        customer = Account(chance.randrange(_ADDRESSES), email, password, users, orders, chance)
+        staff = Account(chance.randrange(_ADDRESSES), STAFF_EMAIL, staff_password, users, orders, chance)
+        with report.step("register a customer") as step:
+            await customer.register("Demo Customer", 36)
+            step.detail = email
+        with report.step("sign in") as step:
+            await customer.sign_in()
+            account = (await users.send("GET", "/v1/users/me", token=await customer.account_token())).body
+            if account["email"] != email:
+                raise DemoFailed("the access token belongs to another user")
+            step.detail = f"and read the account: user {account['id']}"
+        await staff.sign_in()
+        with report.step("stock a product") as step:
+            await staff.ask("PUT", "/v1/products/{}", SKU, body={"name": "A cup", "price": PRICE, "currency": "EUR"})
+            await post(staff, f"/v1/products/{SKU}/stock", {"delta": 10, "reason": "demo delivery"})
+            before = await stock_of(staff, SKU)
+            step.detail = f"{SKU}: {before['on_hand']} on hand, {before['reserved']} reserved"
+        key, two_cups = uuid.uuid4().hex, {"lines": [{"sku": SKU, "quantity": 2}]}
+        with report.step("place an order") as step:
+            first = (await customer.do("/v1/orders", key=key, body=two_cups)).body
+            step.detail = f"{first['number']}, {first['state']}, {first['total']} cents"
+
+        await self._lose_the_leader(customer, first)
+
+        with report.step("send the first request again") as step:
+            again = await customer.do("/v1/orders", key=key, body=two_cups)
+            if not again.is_replayed or again.body != first:
+                raise DemoFailed("a request with the same Idempotency-Key got another answer")
+            step.detail = "same Idempotency-Key: the same answer, and no second order"
+        with report.step("check the stock") as step:
+            now = await stock_of(staff, SKU)
+            if now != {**before, "on_hand": before["on_hand"] - 3, "reserved": before["reserved"] + 3}:
+                raise DemoFailed(f"the stock was {before}. After orders for three cups it is {now}")
+            step.detail = f"{now['on_hand']} on hand, {now['reserved']} reserved: two orders with three cups"
+        await OrderLife(report, customer, staff, SKU, PRICE).run()
+        if pages_url:
+            with report.step("load test products") as step:
+                await _run("seed", f"--products={_PRODUCTS}", "--users=0", **self._urls("orders", "users"))
+                await _draw_cup(self._session, orders_url, await staff.token())
+                step.detail = f"{_PRODUCTS} products with pictures"
+            await self._sell_to_guest(orders, pages_url)
+        with report.step("audit both services") as step:
+            step.detail = await _audit(psp_url, self._urls("audit", "audit"))
+        self._tell_how_to_go_on(users_url, orders_url, email, password, first["id"])
+        return staff_password
+
+    async def _sell_to_guest(self, orders: ServiceClient, pages_url: str) -> None:
+        report = self._report
+        with report.step("sell to a guest") as step:
+            sale = await sell_to_guest(orders, SKU)
+            quote = sale.order.quote
+            step.detail = f"{sale.order.total} cents: tax {quote.tax}, shipping {quote.shipping_price}"
+            step.detail += f", coupon {quote.coupon} -{quote.discount}" if quote.coupon else ""
+        with suppress(Refused):  # a shop from an earlier run may write no invoices
+            await orders.send("GET", "/v1/invoicing", allowed=["not_found"])
+            with report.step("write the invoice") as step:
+                step.detail = await _until(report, "the invoice", partial(invoice_of, orders, sale), _BACK_WITHIN_S)
+        report.say("  [dim]the guest's link to the order and its invoice, and the mails:[/]")
+        report.plain(f"  {pages_url}/orders/{sale.order.id}?token={sale.token}")
+        report.plain(f"  {pages_url}/demo/mails")
+
+    async def _lose_the_leader(self, customer: Account, first: dict[str, object]) -> None:
+        report, statistics = self._report, self._report.statistics
+        with report.step("kill the store's leader") as step:
+            killed = await self._cluster.kill_leader()
+            killed_at = time.perf_counter()
+            statistics.killed = killed.name
+            step.detail = f"{killed.name}, process {killed.pid}, on purpose, with SIGKILL"
+
+        async def since(action: Awaitable[T]) -> tuple[T, float]:
+            return await action, (time.perf_counter() - killed_at) * 1000
+
+        # Both requests start at the same moment, so that each time is measured from the kill.
+        (read, statistics.kill_to_read_ms), (placed, statistics.kill_to_order_ms) = await asyncio.gather(
+            since(customer.ask("GET", "/v1/orders/{}", first["id"])),
+            since(customer.do("/v1/orders", key=uuid.uuid4().hex, body={"lines": [{"sku": SKU, "quantity": 1}]})),
+        )
+        if read.body != first:
+            raise DemoFailed(f"the order reads back as {read.body}, not as it was placed")
+        report.add(
+            Step("read the order without this node", 0.0, f"{first['number']}, {_times(read.attempts)}"),
+            statistics.kill_to_read_ms,
+        )
+        report.add(
+            Step(
+                "place another order", 0.0, f"{placed.body['number']}, {_times(placed.attempts)}; timed from the kill"
+            ),
+            statistics.kill_to_order_ms,
+        )
+        statistics.new_leader = (await self._cluster.leader()).name
+        back, applied = await _until(
+            report, f"{killed.name} to start again", lambda: self._cluster.caught_up(killed), _BACK_WITHIN_S
+        )
+        statistics.kill_to_back_ms = (time.perf_counter() - killed_at) * 1000
+        report.add(
+            Step(
+                "the killed node is back",
+                0.0,
+                f"{back.name}, process {back.pid}, caught up to entry {applied}; the leader is {statistics.new_leader}",
+            ),
+            statistics.kill_to_back_ms,
+        )
+
+    async def _ready(self, *urls: str) -> None:
+        """Raise `DemoFailed` if a service is not ready."""
+        for url in urls:
+            try:
+                async with self._session.get(f"{url}/readyz", timeout=aiohttp.ClientTimeout(2.0)) as answer:
+                    if answer.status != 200:
+                        raise DemoFailed(f"{url} says: {(await answer.json())['detail']}")
+            except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                raise DemoFailed(f"{url} does not answer: {error or type(error).__name__}") from None
+
+    def _tell_how_to_go_on(self, users_url: str, orders_url: str, email: str, password: str, order_id: int) -> None:
+        statistics, say, plain = self._report.statistics, self._report.say, self._report.plain
+        statistics.addresses = [f"{users_url}/docs", f"{orders_url}/docs"]
+        folder, programs = Path.cwd(), Path(sys.executable).parent
+        if programs.is_relative_to(folder):
+            programs = programs.relative_to(folder)
+        curl = r"curl -s -w '\n'"
+        signed_in = f'{curl} -H "Authorization: Bearer $TOKEN"'
+        new_key = "python3 -c 'import uuid; print(uuid.uuid4())'"
+        who = msgspec.json.encode({"email": email, "password": password}).decode()
+        statistics.commands = [
+            f"cd {shlex.quote(str(folder))}; export KVSTORE_URL={shlex.quote(self._of_orders.url(EXAMPLES))}",
+            f"{programs}/kvstore status",
+            f"{programs}/kvstore put {EXAMPLES_PREFIX.decode()}greeting hello",
+            f"{curl} {orders_url}/v1/products/{SKU}",
+            f"TOKEN=$(curl -s {users_url}/v1/sessions -H 'Content-Type: application/json' -d '{who}' | "
+            "python3 -c 'import json, sys; print(json.load(sys.stdin)[\"access_token\"])')",
+            f"{signed_in} {orders_url}/order/{order_id}",
+            f'{signed_in} {orders_url}/v1/orders -H "Idempotency-Key: $({new_key})" '
+            f'-H \'Content-Type: application/json\' -d \'{{"lines": [{{"sku": "{SKU}", "quantity": 1}}]}}\'',
+            f"{programs}/python -m services create-staff --email you@example.com",
+        ]
+        if shutil.which("curl") is None:  # a fresh Debian does not have it
+            statistics.commands = [command for command in statistics.commands if "curl" not in command]
+        say()
+        say("[bold]To read about both APIs and try them, open[/]")
+        for address, service in zip(statistics.addresses, ("users", "orders"), strict=True):
+            plain(f"  {address}    {service}")
+        say(f"  To sign in, use {escape(email)} with the password {escape(password)}")
+        say()
+        say("[bold]To try the store and the shop from another terminal, paste[/]")
+        for command in statistics.commands:
+            plain(command)
+        if self._of_orders.url(EXAMPLES) != self._of_orders.endpoints:
+            say()
+            say(f"That access key is only for records that begin with {EXAMPLES_PREFIX.decode()}, not for the shop's.")
+        say()
+
+
+async def _until(report: Report, what: str, attempt: Callable[[], Awaitable[T]], within_s: float) -> T:
+    """Wait for `what`: call `attempt` until it does not raise, and return its result. After `within_s`, raise
+    `DemoFailed` with the last reason."""
+    started = explained = time.monotonic()
+    has_told = False
+    while True:
+        try:
+            return await attempt()
+        except (DemoFailed, kvstore.KvError) as error:
+            now = time.monotonic()
+            if now - started > within_s:
+                raise DemoFailed(f"waited {within_s:g} s for {what}: {error}") from None
+            if now - explained > _EXPLAIN_EVERY_S:
+                explained = now
+                report.waiting(f"{what}: {error}")
+            elif not has_told and now - started > _TELL_AFTER_S:
+                has_told = True
+                report.waiting(what)
+        await asyncio.sleep(_POLL_S)
+
+
+async def _has_keys(local: LocalStore) -> bool:
+    """Return whether a store has access keys. Raises `KvError` while it cannot tell."""
+    async with kvstore.connect(local.url(ADMIN)) as store:
+        return bool(await store.access_list())
+
+
+async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str) -> None:
+    """Give the demo's product its picture. Raises `DemoFailed`."""
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream"}
+    try:
+        async with session.get(f"{orders_url}/v1/products/{SKU}", raise_for_status=True) as answer:
+            url = f"{orders_url}/v1/catalogue/products/{(await answer.json())['product_id']}/pictures"
+        async with session.post(url, data=picture_for("A cup"), headers=headers, raise_for_status=True):
+            pass
+    except aiohttp.ClientError as error:
+        raise DemoFailed(f"the picture of {SKU} was not stored: {error}") from None
+
+
+async def _audit(psp_url: str, stores: dict[str, str]) -> str:
+    """Run the auditor, and return a summary. Raises `DemoFailed` if it finds a violation."""
+    return (await _run("audit", "--psp-url", psp_url, **stores)).decode().splitlines()[-1].removesuffix(".")
+
+
+async def _run(command: str, *arguments: str, **variables: str) -> bytes:
+    """Run another command of `python -m services`, and return its output. Raises `DemoFailed`."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "services", command, *arguments,
+        env=os.environ | variables,  # not in the command line, because they may hold secrets
+        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    try:
+        out, err = await process.communicate()
+    except asyncio.CancelledError:
+        process.kill()
+        await process.wait()
+        raise
+    if process.returncode:
+        said = (out or err).decode()[:2000]
+        raise DemoFailed(f"`python -m services {command}` returned {process.returncode}: {said}")
+    return out
+
+
+def _times(attempts: int) -> str:
+    return "at the first attempt" if attempts == 1 else f"{attempts} attempts"

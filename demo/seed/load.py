@@ -1,0 +1,250 @@
+"""Writes the products and customers of a seed to the store. Each transaction writes many of them.
+
+The services' own functions make the records (`product_write`, `account_puts`). So they
+also have index entries, and entries in the audit log.
+
+Existing products and accounts stay as they are. A product is written together with its stock, and an account together
+with its addresses. So after an interrupted run, the next one adds what is missing. Pictures come in a second pass, for
+the products that have none.
+
+All accounts have the same password and the same hash. Hashing takes 25 ms on purpose, which would be a minute for 2,000
+accounts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import closing
+from itertools import islice
+from typing import Final, TypeVar
+
+from msgspec import Struct, convert
+from msgspec.structs import asdict, replace
+
+import kvstore
+from demo.seed import prices
+from demo.seed.assortment import CATEGORIES
+from demo.seed.drawings import Motif, draw, motif_of
+from demo.seed.people import SeedUser, user
+from demo.seed.products import SeedProduct, product
+from services.contracts import events
+from services.contracts.addresses import checked_address
+from services.contracts.shop import TextName
+from services.orders.api.invoices import InvoicingInput, checked_invoicing
+from services.orders.api.prices_and_coupons import CouponInput, PriceTablesInput, checked_coupon, checked_tables
+from services.orders.catalogue.categories import Categories
+from services.orders.catalogue.inputs import PictureInput, input_of, product_of
+from services.orders.catalogue.resizing import Picture, picture_of
+from services.orders.catalogue.writes import ProductWrite, StoredProduct, product_write
+from services.orders.records.invoices import SETTINGS_KEY
+from services.orders.records.prices import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
+from services.orders.records.products import Adjustment, decode_item, decode_product, item_key, product_key
+from services.orders.records.settings import StoredText, texts_of
+from services.shared.auth.tokens import Role
+from services.shared.problems import Problem
+from services.shared.store.audit_log import AuditLog
+from services.shared.store.ids import Ids, now_ms
+from services.shared.store.owners import Service
+from services.shared.store.personal_data import personal_data
+from services.shared.store.records import encode, read_keys, read_values
+from services.users.accounts.accounts import account_absent, account_puts
+from services.users.accounts.address_list import new_address
+from services.users.audit_log import OPERATOR, Action
+from services.users.authentication.passwords import Passwords, check_length
+from services.users.email_index import email_key, find_account
+from services.users.public_events import of_address
+from services.users.records import EVENTS, NOBODY, User, address_key, user_key
+
+_EXAMPLE: Final = "This text is an example. The owner of a shop writes their own in the back office, under Setup."
+_TEXTS: Final = {
+    TextName.TERMS: "This shop sells nothing. Its products are made up, no real money moves, and no parcel is sent.",
+    TextName.RETURNS: "To try a return, open an order that is shipped, and press Return goods.",
+    TextName.PRIVACY: "This shop stores what you type into its forms. Do not type real personal data.",
+    TextName.IMPRINT: "Example Shop GmbH, Musterstraße 1, 10115 Berlin. This company does not exist.",
+}
+
+# A product with nine variants takes at most 70 operations and compares, and an account with three addresses takes 18. A
+# transaction may have 1,024.
+_BATCH: Final = 14
+_AT_ONCE: Final = 4  # batches at a time, so that the store is never idle while the next one is prepared
+_ATTEMPTS_MAX: Final = 8  # an attempt fails only if somebody else writes one of the same records meanwhile
+
+T = TypeVar("T")
+Loaded = Callable[[int], None]
+"""Gets the number of records that were done since the last call, for the progress bar."""
+
+
+class Loading(Struct):
+    """How many records were created, and how many existed before."""
+
+    created: int = 0
+    existing: int = 0
+
+
+async def load_products(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
+    """Write the first `count` products of a seed, if they do not exist. Raises `Problem`, `KvError`."""
+    loading, ids, categories = Loading(), Ids(), Categories(store)
+    category_ids = {one.path: await categories.ensure(one.path, None) for one in CATEGORIES[:count]}
+
+    def write_of(each: SeedProduct) -> ProductWrite:
+        now, given = now_ms(), replace(each.product, category_ids=(category_ids[each.category],))
+        adjustments = [Adjustment(ids.next(), sku, delta, reason, NOBODY, now) for sku, delta, reason in each.stock]
+        return product_write(product_of(given, None, ids.next(), now, NOBODY), None, adjustments=adjustments)
+
+    async def write(batch: list[SeedProduct]) -> int:
+        present = await read_keys(store, [item_key(each.sku) for each in batch])
+        missing = [each for each, record in zip(batch, present, strict=True) if record is None]
+        return await _commit(store, [write_of(each) for each in missing])
+
+    await _load((product(seed, number) for number in range(1, count + 1)), write, loading, loaded)
+    return loading
+
+
+async def load_prices(store: kvstore.Client) -> None:
+    """Write the tables of tax and shipping and the coupons, and switch invoices on, if the shop has never had any of
+    them. Raises `KvError`."""
+    tables = StoredTables(**asdict(checked_tables(convert(prices.TABLES, PriceTablesInput))))
+    writes: list[kvstore.Operation] = [kvstore.Put(TABLES_KEY, encode(tables)), NEW_VERSION]
+    for code, coupon in prices.COUPONS.items():
+        writes.append(kvstore.Put(coupon_key(code), encode(checked_coupon(code, convert(coupon, CouponInput)))))
+    writes.append(kvstore.Put(SETTINGS_KEY, encode(checked_invoicing(convert(prices.INVOICING, InvoicingInput)))))
+    keys = (TABLES_KEY, SETTINGS_KEY, *map(coupon_key, prices.COUPONS))
+    await store.txn([kvstore.absent(key) for key in keys], writes)
+
+
+async def load_texts(store: kvstore.Client) -> None:
+    """Publish examples as the legal pages, if the shop has none of them in English. Raises `KvError`."""
+    texts = {texts_of(name) + b"en": StoredText(f"{text}\n\n{_EXAMPLE}") for name, text in _TEXTS.items()}
+    await store.txn([kvstore.absent(key) for key in texts], [kvstore.Put(key, encode(texts[key])) for key in texts])
+
+
+async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
+    """Give pictures to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
+    `KvError`."""
+    loading = Loading()
+    drawn: dict[Motif, asyncio.Task[Picture]] = {}  # some 700, of 10 KB each
+
+    async def picture(motif: Motif) -> Picture:
+        if motif not in drawn:
+            drawn[motif] = asyncio.create_task(asyncio.to_thread(lambda: picture_of(draw(motif))))
+        return await drawn[motif]
+
+    async def write_of(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
+        files = {sku: await picture(motif) for sku, motif in motifs.items()}
+        given, hashes = input_of(before.product), dict.fromkeys(one.hash for one in files.values())
+        variants = tuple(
+            replace(one, picture=files[one.sku].hash) if one.sku in files else one for one in given.variants
+        )
+        given = replace(given, pictures=tuple(map(PictureInput, hashes)), variants=variants)
+        return product_write(product_of(given, before.product, 0, now_ms(), NOBODY), before, files=[*files.values()])
+
+    async def write(batch: list[dict[str, Motif]]) -> int:
+        by_sku = {next(iter(motifs)): motifs for motifs in batch}
+        items = await read_values(store, map(item_key, by_sku), decode_item)
+        wanted = {item.product_id: by_sku[item.sku] for item in items}
+        records = filter(None, await read_keys(store, map(product_key, wanted)))
+        found = [StoredProduct(decode_product(record.value), record.mod_revision) for record in records]
+        return await _commit(
+            store, [await write_of(one, wanted[one.product.id]) for one in found if not one.product.pictures]
+        )
+
+    # Products with the same pictures come together. Otherwise each batch would send many more files to the store.
+    motifs = (wanted_pictures(seed, number) for number in range(1, count + 1))
+    await _load(iter(sorted(motifs, key=lambda own: list(own.values()))), write, loading, loaded)
+    return loading
+
+
+def wanted_pictures(seed: int, number: int) -> dict[str, Motif]:
+    """Return the motif of each variant of a product, by SKU. If their options say no colour, the products of a category
+    take turns with three colours. So neighbours differ, and there are few pictures to draw."""
+    given, (turn, which) = product(seed, number).product, divmod(number - 1, len(CATEGORIES))
+    noun = given.name.partition(f" {given.tags[0]} ")[2]  # a maker or a series may be called like a colour
+    return {one.sku: motif_of(", ".join((noun, *one.options)), which + 2 * (turn % 3)) for one in given.variants}
+
+
+async def load_users(store: kvstore.Client, seed: int, count: int, password: str, loaded: Loaded) -> Loading:
+    """Write the first `count` customers of a seed, if they do not exist. Raises `KvError`, and `Problem`, for example
+    if the password is too common."""
+    check_length(password)
+    loading, ids, address_ids = Loading(), Ids(), Ids()
+    audit = AuditLog(store, Service.USERS)
+    with closing(Passwords()) as passwords:
+        password_hash = await passwords.hash_new(password, "")
+
+    async def write(batch: list[SeedUser]) -> int:
+        indexes = [await email_key(store, each.account.email) for each in batch]
+        present = await read_keys(store, indexes)
+        missing = [each for each in zip(batch, indexes, present, strict=True) if each[2] is None]
+        compares: list[kvstore.Compare] = []
+        operations: list[kvstore.Operation] = []
+        for each, index, _ in missing:
+            given, now = each.account, now_ms()
+            account = User(
+                ids.next(), given.email, given.name, given.age, Role.CUSTOMER, password_hash, now,
+                password_changed_ms=now,
+            )  # fmt: skip
+            compares += account_absent(account, index)
+            operations += await account_puts(store, account, index)
+            operations += await audit.puts(Action.REGISTERED, OPERATOR, account.id)
+            for wanted in each.addresses:
+                address = new_address(address_ids.next(), checked_address(wanted), now)
+                value = await personal_data(store, Service.USERS).encode(address, account.id)
+                operations.append(kvstore.Put(address_key(account.id, address.id), value))
+                operations.append(EVENTS.append(of_address(events.ADDRESS_ADDED, account.id, address.id)))
+                details = {"address": str(address.id)}
+                operations += await audit.puts(Action.ADDRESS_ADDED, OPERATOR, account.id, details)
+        if missing and not (await store.txn(compares, operations)).succeeded:
+            return -1
+        return len(missing)
+
+    await _load((user(seed, number, password) for number in range(1, count + 1)), write, loading, loaded)
+    return loading
+
+
+async def can_sign_in(store: kvstore.Client, email: str, password: str) -> bool:
+    """Return whether the account with this email has this password. An account that existed before may have another."""
+    owner = await find_account(store, email)
+    record = await store.get(user_key(owner)) if owner is not None else None
+    if record is None:
+        return False
+    account = await personal_data(store, Service.USERS).decode(User, record.value)
+    with closing(Passwords()) as passwords:
+        return not account.is_blocked and await passwords.verify(account.password_hash, password)
+
+
+async def _commit(store: kvstore.Client, writes: list[ProductWrite]) -> int:
+    """Carry out the writes in one transaction. Return their number, or -1 if somebody else was faster."""
+    operations = [one for write in writes for one in write.operations]
+    # A transaction may write a key only once, and products share the files of pictures.
+    puts = {one.key: one for one in operations if isinstance(one, kvstore.Put)}
+    operations = [*puts.values(), *(one for one in operations if not isinstance(one, kvstore.Put))]
+    if writes and not (await store.txn([one for write in writes for one in write.compare], operations)).succeeded:
+        return -1
+    return len(writes)
+
+
+async def _load(
+    items: Iterator[T], write: Callable[[list[T]], Awaitable[int]], loading: Loading, loaded: Loaded
+) -> None:
+    """Call `write` with all items, in batches. It returns how many of a batch it created, or -1 if it must be called
+    again with the same batch."""
+
+    async def work() -> None:
+        while batch := list(islice(items, _BATCH)):
+            for _ in range(_ATTEMPTS_MAX):
+                created = await write(batch)
+                if created >= 0:
+                    break
+            else:
+                raise Problem("contended", "Somebody else writes the same records; run the command again")
+            loading.created += created
+            loading.existing += len(batch) - created
+            loaded(len(batch))
+
+    try:
+        async with asyncio.TaskGroup() as group:
+            for _ in range(_AT_ONCE):
+                group.create_task(work())
+    except BaseExceptionGroup as failures:
+        raise failures.exceptions[0] from None  # the other tasks were cancelled, or have the same error

@@ -1,0 +1,187 @@
+"""The accounts of simulated customers. Many customers share one account, because hashing a password is slow on purpose.
+
+Each account has its own network address, so that rate limits see many clients. It is sent in `X-Forwarded-For`. The
+services believe it if they run with `--trusted-proxy 127.0.0.1`. Access tokens are renewed long before they expire, to
+test refresh tokens as well. If the answer to a refresh is lost, the session may end. Then the account signs in again.
+While the user service is away, customers go on with the token that they have.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncGenerator
+from random import Random
+from typing import Any, Final
+
+from demo.shoppers.client import Answer, GaveUp, Refused, ServiceClient, StreamEvent
+
+# The delivery address of all customers.
+# In the tables of the test data, the first is at home, two have other tax rates, and the last is an export.
+ADDRESSES: Final = tuple(
+    {"name": "A Shopper", "line1": line1, "postal_code": postal_code, "city": city, "country": country}
+    for line1, postal_code, city, country in (
+        ("Gartenweg 12", "10115", "Berlin", "DE"),
+        ("12 rue des Lilas", "75001", "Paris", "FR"),
+        ("Storgatan 12", "114 55", "Stockholm", "SE"),
+        ("12 Bell Yard", "WC2A 2JR", "London", "GB"),
+    )
+)
+ADDRESS: Final = ADDRESSES[0]
+
+# A token is renewed at a random age between these two. It would be valid for 600 s.
+RENEW_AFTER_S: Final = (60.0, 240.0)
+# A token is not used in the last part of its life, because a request may be repeated for a while.
+_MARGIN_S: Final = 120.0
+# Sign-ins at a time. More would only wait for the cores that hash their passwords.
+_AT_ONCE_MAX: Final = 4
+_SESSION_OVER: Final = ("invalid_refresh_token", "refresh_token_reused")
+_SIGNED_OUT: Final = ("invalid_token", "token_expired")
+
+
+class Account:
+    """A user account, and the requests of its owner."""
+
+    def __init__(
+        self, number: int, email: str, password: str, users: ServiceClient, orders: ServiceClient, chance: Random
+    ) -> None:
+        """`number` gives the account its network address."""
+        self.email = email
+        self.user_id = 0
+        self.newest_before = 0
+        """The id of its newest order from before the simulation."""
+        self.carts_left = 0
+        """The number of carts that its customers left behind."""
+        self._password = password
+        self._users = users
+        self._orders = orders
+        self._chance = chance
+        # 198.18.0.0/15 is reserved for tests, so these addresses belong to nobody.
+        self._headers = {"X-Forwarded-For": f"198.18.{number // 250}.{number % 250 + 1}"}
+        self._access = self._account = ""
+        self._refresh = ""
+        self._renew_at = self._good_until = 0.0
+        self._renewing = asyncio.Lock()
+
+    async def register(self, name: str, age: int) -> None:
+        """Register the account, if it does not exist from an earlier simulation."""
+        body = {"email": self.email, "password": self._password, "name": name, "age": age}
+        with contextlib.suppress(Refused):  # the email is taken. The next sign-in checks that the account is ours
+            await self._users.send("POST", "/v1/users", body=body, headers=self._headers, allowed=("email_taken",))
+
+    async def sign_in(self, allowed: tuple[str, ...] = ()) -> None:
+        """Begin a new session. Raises `Refused` for the problems that are `allowed`."""
+        body = {"email": self.email, "password": self._password}
+        self._take(await self._users.send("POST", "/v1/sessions", body=body, headers=self._headers, allowed=allowed))
+
+    async def sign_in_or_register(self, name: str, age: int) -> None:
+        """Begin a new session. If the account does not exist, register it first. If it does, this costs only one
+        password hash, and does not count for the throttle of registrations."""
+        try:
+            await self.sign_in(allowed=("wrong_credentials",))
+        except Refused:
+            await self.register(name, age)
+            await self.sign_in()
+
+    async def token(self) -> str:
+        """Return an access token. Renews it if it is old. While it is still good, only one caller waits for that."""
+        now = time.monotonic()
+        if now < self._renew_at or (self._renewing.locked() and now < self._good_until):
+            return self._access
+        async with self._renewing:
+            try:
+                if time.monotonic() >= self._renew_at:
+                    await self._renew()
+            except GaveUp:
+                if time.monotonic() >= self._good_until:
+                    raise
+        return self._access
+
+    async def account_token(self) -> str:
+        """Return a token for the user service. Renews it if it is old."""
+        await self.token()
+        return self._account
+
+    async def _renew(self) -> None:
+        try:
+            answer = await self._users.send(
+                "POST", "/v1/sessions/refresh", body={"refresh_token": self._refresh}, headers=self._headers,
+                allowed=_SESSION_OVER,
+            )  # fmt: skip
+        except Refused:
+            self._good_until = 0.0
+            await self.sign_in()
+        else:
+            self._take(answer)
+
+    def _take(self, answer: Answer) -> None:
+        self._access, self._refresh = answer.body["access_token"], answer.body["refresh_token"]
+        self._account = answer.body["account_token"]
+        self.user_id = answer.body["user_id"]
+        self._renew_at = time.monotonic() + self._chance.uniform(*RENEW_AFTER_S)
+        self._good_until = time.monotonic() + answer.body["expires_in"] - _MARGIN_S
+
+    async def ask(
+        self, method: str, template: str, *parts: object, allowed: tuple[str, ...] = (), **more: Any
+    ) -> Answer:
+        """Send a request to the order service. Raises `Refused`, `GaveUp`, `Broken`."""
+        token = await self.token()
+        more["headers"] = self._headers | more.get("headers", {})
+        try:
+            return await self._orders.send(
+                method, template, *parts, token=token, allowed=(*allowed, *_SIGNED_OUT), **more
+            )
+        except Refused as refused:
+            if refused.code not in _SIGNED_OUT:
+                raise
+        if token == self._access:  # the session has ended, because the answer to a refresh came too late
+            self._renew_at = self._good_until = 0.0
+        return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **more)
+
+    async def do(
+        self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = (), seen: str = "*"
+    ) -> Answer:
+        """Send a command with POST. The service carries it out once, even if it has to be sent again. `seen` is the
+        version of the order that the command is for, or `*` for any."""
+        headers = {"If-Match": seen}
+        return await self.ask("POST", template, *parts, key=key, body=body, allowed=allowed, headers=headers)
+
+    async def events(self, order_id: int, after: int = 0) -> AsyncGenerator[StreamEvent, None]:
+        """Return the stream of an order's events after number `after`."""
+        path = "/v1/orders/{}/events/stream"
+        return self._orders.stream(path, order_id, token=await self.token(), after=after)
+
+
+class Guest(Account):
+    """A customer without an account, for one order. Each has its own email and network address."""
+
+    def __init__(self, like: Account, chance: Random) -> None:
+        """The guest talks to the same services as `like`."""
+        super().__init__(0, f"guest{chance.getrandbits(48)}@example.com", "", like._users, like._orders, chance)
+        self._headers = {"X-Forwarded-For": f"198.19.{chance.randrange(256)}.{chance.randrange(256)}"}
+
+    async def token(self) -> str:
+        """Return the token of the order, or an empty text before it is placed."""
+        return self._access
+
+    def take_order(self, body: Any) -> Any:
+        """Keep the token from the answer to `POST /v1/guest-orders`, and return the order."""
+        self._access, self.user_id = body["token"], body["order"]["user_id"]
+        return body["order"]
+
+
+async def open_accounts(accounts: list[Account]) -> None:
+    """Register all accounts, sign in, and find their newest orders."""
+    at_once = asyncio.Semaphore(_AT_ONCE_MAX)
+
+    async def one(number: int, account: Account) -> None:
+        async with at_once:
+            await account.register(f"Shopper {number}", 18 + number % 60)
+            await account.sign_in()
+        page = (await account.ask("GET", "/v1/orders", query="?limit=1")).body
+        account.newest_before = page["data"][0]["id"] if page["data"] else 0
+
+    async with asyncio.TaskGroup() as group:
+        for number, account in enumerate(accounts):
+            group.create_task(one(number, account))

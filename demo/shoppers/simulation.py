@@ -1,0 +1,186 @@
+"""Runs a simulation: prepares accounts and products, and starts customers and staff.
+
+There are `shoppers` customers at a time. When one leaves, the next one comes, at once or at a certain `rate`. When the
+time is over, nobody else comes, and present customers have `GRACE_S` to finish. Then staff handle the last returns, and
+all acknowledged orders are checked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from random import Random
+from typing import Final
+
+import aiohttp
+from msgspec import Struct
+
+from demo.shoppers.accounts import Account, open_accounts
+from demo.shoppers.client import ServiceClient
+from demo.shoppers.customer import Customer, Habits
+from demo.shoppers.ledger import Ledger
+from demo.shoppers.staff import ReturnsDesk, Staff, hot_skus
+from demo.shoppers.tally import Tally
+from services.shared.private_files import secret
+
+# Longer than a customer waits, and than the last request is repeated.
+GRACE_S: Final = 60.0
+
+
+class Options(Struct, frozen=True, kw_only=True):
+    """Options of a simulation. `rate` is the number of new visits in a second; 0 means no limit. `stock` is the number
+    of pieces of each product at the start. Staff check the stock every `restock_s`, and `packers` of them ship orders.
+    The last three are how long people pause, how long customers wait, and how long a request is repeated."""
+
+    users_urls: Sequence[str]
+    orders_urls: Sequence[str]
+    shoppers: int = 50
+    minutes: float = 1.0
+    rate: float = 0.0
+    seed: int = 1
+    accounts: int = 50
+    hot_products: int = 20
+    stock: int = 30
+    restock_s: float = 1.0
+    packers: int = 3
+    think_s: float = 0.2
+    patience_s: float = 15.0
+    answer_patience_s: float = 30.0
+
+
+class StaffCredentials(Struct, frozen=True):
+    email: str
+    password: str
+
+
+class Simulation:
+    """A simulation. Use it like this:
+
+        async with Simulation.open(options, staff) as simulation:
+            await simulation.run()
+            await simulation.read_back()
+
+    `tally` and `ledger` can be read at any time."""
+
+    def __init__(self, options: Options, credentials: StaffCredentials, session: aiohttp.ClientSession) -> None:
+        self.options = options
+        self.tally = Tally()
+        self.ledger = Ledger(self.tally)
+        self.visitors = 0
+        """The number of customers who are in the shop now."""
+        self._session = session
+        self.skus = hot_skus(options.hot_products)
+        self._desk = ReturnsDesk()
+        self._next_visit_at = 0.0
+        self._ends_at = 0.0
+        password = secret("SHOPPERS_PASSWORD")  # the same in each run, because the accounts stay
+        self.accounts = [
+            self._account(number, f"shopper{number}@example.com", password) for number in range(options.accounts)
+        ]
+        self.staff_account = self._account(options.accounts, credentials.email, credentials.password)
+        chance = Random(f"{options.seed} staff")
+        self._staff = Staff(self.staff_account, self.skus, self.ledger, self.tally, self._desk, chance)
+
+    @classmethod
+    @asynccontextmanager
+    async def open(cls, options: Options, credentials: StaffCredentials) -> AsyncIterator[Simulation]:
+        """Prepare a simulation. Raises `GaveUp` and `Broken` if the services do not work."""
+        # A customer needs at most a connection for a request, one for a second click, and one for a stream.
+        connector = aiohttp.TCPConnector(limit=4 * options.shoppers + 100)
+        async with aiohttp.ClientSession(connector=connector) as session:
+            simulation = cls(options, credentials, session)
+            await simulation.prepare()
+            yield simulation
+
+    async def prepare(self) -> None:
+        """Create the accounts and products. Raises `GaveUp`, `Broken`."""
+        await self.staff_account.sign_in()
+        await open_accounts(self.accounts)
+        await self._staff.open_shop(self.options.stock)
+
+    async def run(self, minutes: float | None = None) -> None:
+        """Run customers and staff for the given time, or until `close`. May be called again."""
+        self._ends_at = time.monotonic() + 60 * (self.options.minutes if minutes is None else minutes)
+        staff = [
+            asyncio.create_task(work)
+            for work in (
+                self._staff.run_stock(self.options.restock_s),
+                self._staff.run_attention(),
+                self._staff.run_returns(),
+                *(self._staff.run_parcels() for _ in range(self.options.packers)),
+            )
+        ]
+        shoppers = [asyncio.create_task(self._shopper(number)) for number in range(self.options.shoppers)]
+        try:
+            await self._until_done(shoppers, staff)
+        finally:
+            for task in (*shoppers, *staff):
+                task.cancel()
+            await asyncio.gather(*shoppers, *staff, return_exceptions=True)
+        await self._staff.finish_returns()
+
+    @property
+    def is_open(self) -> bool:
+        return time.monotonic() < self._ends_at
+
+    def close(self) -> None:
+        """Let no more customers come."""
+        self._ends_at = time.monotonic()
+
+    async def _until_done(self, shoppers: list[asyncio.Task[None]], staff: list[asyncio.Task[None]]) -> None:
+        """Wait until all customers are done. If a task raises, the simulation itself has a bug, and the error is
+        raised."""
+        waiting = set(shoppers)
+        while waiting and (left_s := self._ends_at + GRACE_S - time.monotonic()) > 0:
+            done, _ = await asyncio.wait(
+                (*waiting, *staff), timeout=min(left_s, GRACE_S), return_when=asyncio.FIRST_COMPLETED
+            )
+            for task in done:
+                task.result()
+            waiting -= done
+        self.tally.outcomes["(cut short)"] += len(waiting)
+
+    async def read_back(self) -> int:
+        """Check all acknowledged orders. Returns how many there are. Raises `GaveUp`, `Broken`."""
+        return await self.ledger.read_back(self.accounts)
+
+    async def _shopper(self, number: int) -> None:
+        chance = Random(f"{self.options.seed} shopper {number}")
+        account = self.accounts[number % len(self.accounts)]
+        habits = Habits(skus=self.skus, think_s=self.options.think_s, patience_s=self.options.patience_s)
+        await asyncio.sleep(chance.uniform(0.0, self.options.think_s))
+        while await self._turn():
+            self.visitors += 1
+            try:
+                customer = Customer(
+                    account,
+                    self.staff_account,
+                    self._session,
+                    habits,
+                    self.ledger,
+                    self.tally,
+                    self._desk,
+                    chance,
+                )
+                await customer.visit()
+            finally:
+                self.visitors -= 1
+
+    async def _turn(self) -> bool:
+        """Wait until the next visit may begin, if there is a rate. Returns False if the time of the simulation is
+        over."""
+        if self.options.rate:
+            now = time.monotonic()
+            mine = self._next_visit_at = max(now, self._next_visit_at) + 1 / self.options.rate
+            await asyncio.sleep(min(mine - now, max(0.0, self._ends_at - now)))
+        return self.is_open
+
+    def _account(self, number: int, email: str, password: str) -> Account:
+        chance = Random(f"{self.options.seed} account {number}")
+        users, orders = self._client(self.options.users_urls, chance), self._client(self.options.orders_urls, chance)
+        return Account(number, email, password, users, orders, chance)
+
+    def _client(self, urls: Sequence[str], chance: Random) -> ServiceClient:
+        return ServiceClient(self._session, urls, self.tally, chance, self.options.answer_patience_s)

@@ -1,0 +1,469 @@
+"""The simulated staff: they restock, change and import prices, ship orders, handle returns, and help with failed jobs.
+
+They find their work in the lists of orders, as real staff do. Returns come from the `ReturnsDesk`. Two members of staff
+never handle the same order at a time, but customers and workers may change it meanwhile.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from random import Random
+from typing import Any, Final
+from urllib.parse import urlencode
+
+from demo.seed.prices import INVOICING, REDUCED, TABLES
+from demo.shoppers.accounts import ADDRESS, Account
+from demo.shoppers.client import Broken, GaveUp, Refused
+from demo.shoppers.ledger import Ledger, OrderNote
+from demo.shoppers.tally import Tally
+from services.contracts import credit
+from services.contracts.orders import is_guest
+
+IDLE_S: Final = 0.5  # the pause before staff read a list again
+LOW_STOCK: Final = 3
+DELIVERY: Final = (8, 20)  # pieces in a delivery. These are too few, so that products sell out
+# Returns that wait for staff. Any more are dropped.
+RETURNS_MAX: Final = 10_000
+# These problems are expected, because a customer or a worker may have changed the order first.
+_OVERTAKEN: Final = (
+    "order_state",
+    "not_paid",
+    "order_held",
+    "amount_too_large",
+    "invalid_body",
+    "too_many_refunds",
+    "customer_erased",
+    "precondition_failed",
+)
+COUPON_TWICE: Final = "HOT-TWICE"  # for each customer
+COUPON_SCARCE: Final = "HOT-SCARCE"
+COUPONS: Final = ("HOT-ALWAYS", COUPON_TWICE, COUPON_SCARCE)
+_SCARCE_USES: Final = 5  # that staff add to it, so that customers often meet its limit
+_NO_ADDRESS: Final = "no_delivery_address"
+_SOLD_OUT: Final = "insufficient_stock"
+
+
+def hot_skus(count: int) -> tuple[str, ...]:
+    """Return the SKUs that customers buy. Of each five, the last two are the variants of one product. They have blanks
+    and signs, and differ only in their capitals."""
+    names = ("hot-{:02}", "hot-{:02}", "hot-{:02}", "hot {:02}/茶 5%", "HOT {:02}/茶 5%")
+    return tuple(names[at % 5].format(at + (at % 5 < 4)) for at in range(count))
+
+
+class ReturnsDesk:
+    """The returns that customers have handed in, and that staff have not handled yet."""
+
+    def __init__(self) -> None:
+        self._waiting: deque[tuple[OrderNote, int]] = deque()
+
+    def hand_in(self, note: OrderNote, number: int) -> None:
+        if len(self._waiting) < RETURNS_MAX:
+            self._waiting.append((note, number))
+
+    def next(self) -> tuple[OrderNote, int] | None:
+        return self._waiting.popleft() if self._waiting else None
+
+
+class Staff:
+    """All members of staff. They share one account."""
+
+    def __init__(
+        self,
+        account: Account,
+        skus: tuple[str, ...],
+        ledger: Ledger,
+        tally: Tally,
+        desk: ReturnsDesk,
+        chance: Random,
+    ) -> None:
+        self._account = account
+        self._skus = skus
+        self._ledger = ledger
+        self._tally = tally
+        self._desk = desk
+        self._chance = chance
+        self._in_hand: set[int] = set()
+        self._owns_tables = False  # tables that somebody else has entered are never changed
+
+    # --- products -----------------------------------------------------------------------------------------------------
+
+    async def open_shop(self, stock: int) -> None:
+        """Create coupons, and products with at least `stock` pieces of each. If the shop has no tables of tax and
+        shipping, give it those of the test data, and invoices. Raises `Broken`, `GaveUp`."""
+        if not (await self._account.ask("GET", "/v1/price-tables")).body["home"]:
+            await self._account.ask("PUT", "/v1/invoicing", body=INVOICING)
+            await self._account.ask("PUT", "/v1/price-tables", body=TABLES)
+            self._owns_tables = True
+        for code in COUPONS:
+            await self._put_coupon(code)
+        for number, sku in enumerate(self._skus):
+            await self._put_product(sku, number)
+            level = (await self._account.ask("GET", "/v1/products/{}/stock", sku)).body
+            if level["on_hand"] < stock:
+                await self._adjust(sku, stock - level["on_hand"], "opening stock")
+
+    async def run_stock(self, every_s: float) -> None:
+        """Restock products, remove broken pieces, and change some prices, coupons and tables, until cancelled."""
+        while True:
+            await asyncio.sleep(self._chance.expovariate(1.0) * every_s)
+            await self._tried(self._tend(self._chance.choice(self._skus)))
+
+    async def _tend(self, sku: str) -> None:
+        level = (await self._account.ask("GET", "/v1/products/{}/stock", sku)).body
+        if level["on_hand"] < LOW_STOCK:
+            await self._adjust(sku, self._chance.randint(*DELIVERY), "delivery")
+        elif self._happens(0.1):
+            await self._adjust(sku, -1, "broken")
+        if self._happens(0.05):
+            await self._put_product(sku, self._skus.index(sku))
+        if self._happens(0.1):
+            await self._import_price(sku)
+        if self._happens(0.1):
+            await self._put_coupon(self._chance.choice(COUPONS))
+        if self._owns_tables and self._happens(0.05):
+            await self._change_tables()
+
+    async def _import_price(self, sku: str) -> None:
+        """Import a price list, so that a worker writes a product while customers order it."""
+        file = f"SKU,Regular price\n{sku},{self._chance.choice(('9.90', '12.50'))}\n".encode()
+        more: dict[str, Any] = {"query": "?currency=EUR", "headers": {"Content-Type": "text/csv"}}
+        with suppress(Refused):
+            await self._account.ask("POST", "/v1/imports", body=file, allowed=("import_running",), **more)
+            self._tally.outcomes["(prices imported)"] += 1
+
+    async def _change_tables(self) -> None:
+        """Change all rates of tax and all shipping costs, and choose between gross and net prices."""
+        more_tax, more_costs = self._chance.choice((-1500, 0, 1000)), self._chance.choice((0, 1, 100))
+        body = TABLES | {
+            "prices": self._chance.choice(("gross", "net")),
+            "tax_rates": [row | {"rate": row["rate"] + more_tax} for row in TABLES["tax_rates"]],
+            "shipping_rates": [row | {"price": row["price"] + more_costs} for row in TABLES["shipping_rates"]],
+        }
+        await self._account.ask("PUT", "/v1/price-tables", body=body)
+        self._tally.outcomes["(tables changed)"] += 1
+
+    async def _put_coupon(self, code: str) -> None:
+        body: dict[str, Any] = {"percent": self._chance.choice((5, 15, 33))}
+        if code == COUPON_TWICE:
+            body = {"amount": 333, "currency": "EUR", "customer_limit": 2}
+        elif code == COUPON_SCARCE:
+            body["limit"] = _SCARCE_USES
+            with suppress(Refused):  # it does not exist yet
+                known = (await self._account.ask("GET", "/v1/coupons/{}", code, allowed=("not_found",))).body
+                body["limit"] = max(known["limit"], known["used"] + _SCARCE_USES)
+        await self._account.ask("PUT", "/v1/coupons/{}", code, body=body)
+
+    async def _put_product(self, sku: str, number: int) -> None:
+        if number % 5 >= 3:
+            first = number - number % 5 + 3
+            await self._put_variants(self._skus[first : first + 2], first)
+            return
+        body = {
+            "name": f"Hot {('kettle', 'cup', 'lamp', 'oak table')[number % 4]} {number + 1}",
+            "price": self._chance.choice((499, 990, 1250, 2000, 4999)),
+            "currency": "EUR",
+            "category": "hot",
+            "tax_class": REDUCED if number % 3 == 1 else "standard",
+            "weight_g": 300 * (number % 4 + 1),
+        }
+        await self._account.ask("PUT", "/v1/products/{}", sku, body=body)
+
+    async def _put_variants(self, skus: tuple[str, ...], number: int) -> None:
+        """Write a product with variants. The stock of each is counted or not by chance, also while orders are open."""
+        variants = [
+            {"sku": sku, "options": [size], "price": self._chance.choice((990, 1250)), "is_counted": self._happens(0.5)}
+            for sku, size in zip(skus, "SM", strict=False)
+        ]
+        handle = f"hot-jumper-{number + 1}"
+        body = {"name": f"Hot jumper {number + 1}", "handle": handle, "currency": "EUR", "options": ["Size"]}
+        try:
+            known = await self._account.ask("GET", "/v1/catalogue/handles/{}", handle, allowed=("not_found",))
+        except Refused:
+            with suppress(Refused):  # another simulation was faster
+                await self._do("/v1/catalogue/products", body=body | {"variants": variants}, allowed=("handle_taken",))
+        else:
+            await self._account.ask(
+                "PUT", "/v1/catalogue/products/{}", known.body["id"], body=body | {"variants": variants}
+            )
+
+    async def _adjust(self, sku: str, delta: int, reason: str) -> None:
+        body = {"delta": delta, "reason": reason}
+        await self._do("/v1/products/{}/stock", sku, body=body, allowed=("insufficient_stock",))
+
+    # --- orders -------------------------------------------------------------------------------------------------------
+
+    async def run_parcels(self) -> None:
+        """Go through the list of confirmed orders again and again: capture the money, ship, and deliver."""
+        while True:
+            await self._tried(self._through("?state=confirmed&limit=50", self._pack))
+            await self._tried(self._take_a_call())
+            await asyncio.sleep(IDLE_S)
+
+    async def run_attention(self) -> None:
+        """Mark orders that need attention as done, and run parked jobs again."""
+        while True:
+            await self._tried(self._through("?needs_attention=true&limit=50", self._attend))
+            await self._tried(self._retry_parked())
+            await asyncio.sleep(4 * IDLE_S)
+
+    async def run_returns(self) -> None:
+        """Handle returns as customers hand them in."""
+        while True:
+            handed_in = self._desk.next()
+            if handed_in is None:
+                await asyncio.sleep(IDLE_S)
+            else:
+                await self._tried(self._take_back(*handed_in))
+
+    async def finish_returns(self) -> None:
+        """Handle the remaining returns."""
+        while (handed_in := self._desk.next()) is not None:
+            await self._tried(self._take_back(*handed_in))
+
+    async def _through(self, query: str, deal_with: Callable[[Any], Awaitable[None]]) -> None:
+        """Call `deal_with` for every order of a list. Leaves out orders that somebody else is handling."""
+        cursor = ""
+        while True:
+            page = (await self._account.ask("GET", "/v1/orders", query=query + cursor)).body
+            for order in page["data"]:
+                if order["id"] in self._in_hand:
+                    continue
+                self._in_hand.add(order["id"])
+                try:
+                    await self._tried(deal_with(order))
+                finally:
+                    self._in_hand.discard(order["id"])
+            if not page["has_more"]:
+                return
+            cursor = f"&starting_after={page['next_cursor']}"
+
+    async def _take_a_call(self) -> None:
+        """Search for an order of the packing list by what its customer might say, and read its packing slip. Raises
+        `Broken` if the search does not find it."""
+        query = "?waits_for=shipment&oldest_first=true&limit=5"
+        listed = (await self._account.ask("GET", "/v1/staff-orders", query=query)).body["data"]
+        if not listed:
+            return
+        one = self._chance.choice(listed)
+        order, to = one["order"], (one["contact"] or {}).get("ship_to", {})
+        said = [order["number"][-6:], to.get(self._chance.choice(("name", "postal_code")), "")]
+        query = "?" + urlencode({"q": " ".join(said), "limit": 100})
+        found = (await self._account.ask("GET", "/v1/staff-orders", query=query)).body
+        is_found = any(other["order"]["id"] == order["id"] for other in found["data"])
+        if not is_found and found["is_complete"] and not found["has_more"]:
+            details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
+            if details["contact"] == one["contact"]:  # otherwise it has changed meanwhile
+                raise Broken(f"the search for staff does not find order {order['id']}")
+        await self._account.ask("GET", "/v1/packing-slips", query=f"?orders={order['id']}")
+
+    async def _pack(self, listed: Any) -> None:
+        overview = await self._overview(listed["id"])  # the list may be old
+        order = overview["order"]
+        if order["state"] != "confirmed":
+            return
+        paid = order["payment_status"]
+        if paid in ("authorised", "partially_paid"):
+            await self._capture(order["id"])
+        elif paid == "due_on_delivery" and order["fulfilment_status"] == "delivered":
+            await self._take_cash(order["id"])
+        elif paid == "none":
+            return
+        elif overview["shipping_hold"] == "refunded":
+            rests = ((one["sku"], one["quantity"] - one["shipped"] - one["cancelled"]) for one in order["lines"])
+            await self._give_up(order["id"], [{"sku": sku, "quantity": rest} for sku, rest in rests if rest])
+        elif order["fulfilment_status"] in ("none", "partial"):
+            await self._ship(order, overview["version"])
+        if order["fulfilment_status"] in ("shipped", "partial"):
+            await self._deliver(order["id"])
+
+    async def _capture(self, order_id: int) -> None:
+        for payment in (await self._account.ask("GET", "/v1/orders/{}/payments", order_id)).body:
+            if payment["state"] == "authorised":
+                await self._change(
+                    "payment", "/v1/orders/{}/payments/{}/capture", order_id, payment["attempt"], body={}
+                )
+
+    async def _take_cash(self, order_id: int) -> None:
+        for action in await self._actions(order_id, "mark_paid"):
+            path, body = "/v1/orders/{}/payments/{}/mark-paid", {"amount": action["amount"], "reference": "receipt 1"}
+            await self._change(
+                "payment", path, order_id, action["number"], body=body, allowed=(*_OVERTAKEN, "amount_not_due")
+            )
+
+    async def _actions(self, order_id: int, name: str) -> list[Any]:
+        return [action for action in (await self._overview(order_id))["actions"] if action["name"] == name]
+
+    async def _overview(self, order_id: int) -> Any:
+        return (await self._account.ask("GET", "/v1/orders/{}/overview", order_id)).body
+
+    async def _ship(self, order: Any, seen: str) -> None:
+        lines = []
+        for line in order["lines"]:
+            rest = line["quantity"] - line["shipped"] - line["cancelled"]
+            if rest and self._happens(0.8):
+                lines.append({"sku": line["sku"], "quantity": self._chance.randint(1, rest)})
+        if not lines:
+            return
+        if self._happens(0.03):
+            body = {"lines": lines[:1], "reason": "fell off the shelf"}
+            if self._happens(0.5):
+                body = {"lines": lines[:1], "restocked": lines[:1], "reason": "not wanted any more"}
+            # Pieces of a lost parcel cannot be restocked.
+            allowed: tuple[str, ...] = (*_OVERTAKEN, "not_in_order")
+            await self._do("/v1/orders/{}/cancel-lines", order["id"], body=body, allowed=allowed, seen=seen)
+            return
+        body = {"lines": lines, "carrier": "Post", "tracking": f"P{self._chance.getrandbits(32):08X}"}
+        if self._happens(0.2):
+            del body["tracking"]  # `_deliver` adds it
+        allowed = (*_OVERTAKEN, _NO_ADDRESS, _SOLD_OUT)
+        try:
+            await self._change(
+                "shipment", "/v1/orders/{}/shipments", order["id"], body=body, allowed=allowed, seen=seen
+            )
+        except Refused as refused:
+            if refused.code == _SOLD_OUT:  # there is nothing left to replace the goods of a lost parcel
+                await self._give_up(order["id"], lines)
+            elif refused.code == _NO_ADDRESS:
+                # Staff ask the customer, and ship the order the next time.
+                await self._do("/v1/orders/{}/ship-to", order["id"], body=ADDRESS)
+            else:
+                raise
+
+    async def _give_up(self, order_id: int, lines: list[dict[str, Any]]) -> None:
+        """Cancel goods that cannot be shipped. If these are all goods of the order, cancel the order."""
+        try:
+            body: dict[str, Any] = {"lines": lines, "reason": "lost and sold out"}
+            await self._do("/v1/orders/{}/cancel-lines", order_id, body=body)
+        except Refused:
+            body = {"reason": "lost and sold out"}
+            await self._do("/v1/orders/{}/cancel", order_id, body=body)
+
+    async def _deliver(self, order_id: int) -> None:
+        """Let most shipments arrive. Some come back, and some are lost, of which a few arrive later."""
+        for shipment in (await self._account.ask("GET", "/v1/orders/{}/shipments", order_id)).body:
+            if not (shipment["state"] == "shipped" or (shipment["state"] == "lost" and self._happens(0.3))):
+                continue
+            if not shipment["tracking"]:
+                path, label = "/v1/orders/{}/shipments/{}/tracking", {"carrier": "Post", "tracking": f"L{order_id}"}
+                await self._do(path, order_id, shipment["number"], body=label)
+            missing = {line["sku"]: line["quantity"] for line in shipment["missing"]}
+            left = [line for line in shipment["lines"] if line["quantity"] > missing.get(line["sku"], 0)]
+            ending = "deliver"
+            body: dict[str, Any] | None = None
+            if self._happens(0.05):
+                ending, body = "take-back", {"reason": "moved", "restocked": [{**left[0], "quantity": 1}]}
+            elif shipment["state"] == "shipped" and self._happens(0.05):
+                ending, body = "lose", {"reason": "nobody has seen it"}
+                if self._happens(0.3):
+                    body = {"reason": "the box was open", "lines": [{**left[0], "quantity": 1}]}
+            path = f"/v1/orders/{{}}/shipments/{{}}/{ending}"
+            await self._change("shipment", path, order_id, shipment["number"], body=body)
+        if self._happens(0.1):
+            await self._refund(order_id)
+        if self._happens(0.15):
+            await self._refund_to_credit(order_id)
+
+    async def _refund_to_credit(self, order_id: int) -> None:
+        """Refund a delivered order as store credit, if the shop has that. Customers pay later orders with it."""
+        order = (await self._account.ask("GET", "/v1/orders/{}", order_id)).body
+        if order["fulfilment_status"] != "delivered" or is_guest(order["user_id"]):
+            return
+        offered = (await self._account.ask("GET", "/v1/payment-methods", query="?amount=1000&currency=EUR")).body
+        if any(one["provider"] == credit.PROVIDER for one in offered):
+            body = {"reason": "it was the wrong colour", "to_credit": True}
+            await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body)
+            self._tally.outcomes["(refunds to store credit)"] += 1
+
+    async def _refund(self, order_id: int) -> None:
+        """Refund a piece, a part of a line's price, shipping costs, or goodwill."""
+        overview = await self._overview(order_id)
+        for action in overview["actions"]:
+            if action["name"] != "refund":
+                continue
+            amount = self._chance.randint(1, 300)
+            bodies: list[dict[str, Any]] = [{"amount": amount, "reason": "it came late"}]
+            if "shipping" in action:
+                bodies.append({"shipping": action["shipping"], "reason": "it came very late"})
+            for line in action.get("lines", ()):
+                bodies.append({"lines": [{"sku": line["sku"], "amount": amount}], "reason": "a scratch"})
+                if line["quantity"]:
+                    bodies.append({"lines": [{**line, "quantity": 1}], "reason": "it came broken"})
+            body = self._chance.choice(bodies)
+            await self._change("refund", "/v1/orders/{}/refunds", order_id, body=body, seen=overview["version"])
+
+    async def _attend(self, order: Any) -> None:
+        details = (await self._account.ask("GET", "/v1/orders/{}/details", order["id"])).body
+        if {"refund_by_hand", "refund_failed"} & set(details["attention_codes"]):
+            for action in await self._actions(order["id"], "settle_outside"):
+                path = "/v1/orders/{}/refunds/{}/settle-outside"
+                await self._change("refund", path, order["id"], action["number"], body={"note": "by transfer"})
+        overview = (await self._account.ask("GET", "/v1/orders/{}/overview", order["id"])).body
+        if overview["shipping_hold"] == "held":
+            await self._do("/v1/orders/{}/release", order["id"], seen=overview["version"])
+            self._tally.outcomes["(holds released)"] += 1
+        await self._do("/v1/orders/{}/attended", order["id"], allowed=())
+
+    async def _retry_parked(self) -> None:
+        for parked in (await self._account.ask("GET", "/v1/parked-jobs", query="?limit=20")).body["data"]:
+            self._tally.outcomes[f"(parked: {parked['code']})"] += 1
+            path = "/v1/parked-jobs/{}/{}/retry"
+            await self._do(path, parked["kind"], parked["subject"], allowed=("not_found",))
+
+    async def _take_back(self, note: OrderNote, number: int) -> None:
+        path = "/v1/orders/{}/returns/{}/"
+        if self._happens(0.15):
+            await self._change("return", path + "reject", note.id, number, body={"note": "it was worn"})
+            return
+        approved = await self._change("return", path + "approve", note.id, number, body={"note": "send it back"})
+        waits = approved["lines"]
+        if self._happens(0.2):  # only one piece arrives. The rest comes later or never
+            waits = [{**waits[0], "quantity": 1}]
+        receipt: dict[str, Any] = {"note": "checked", "received": waits, "restocked": waits}
+        if self._happens(0.3):
+            del receipt["restocked"]
+        if self._happens(0.1):
+            receipt["refund_amount"] = 0
+        if not self._happens(0.1):
+            known = note.known()
+            received = await self._change("return", path + "receive", note.id, number, body=receipt)
+            if received["refund"]:
+                self._ledger.saw(note, known, ("refund", received["refund"]), "pending")
+            if received["state"] == "received":
+                return
+        ending, body = ("close", {"note": "it never came"})
+        if self._happens(0.5):
+            ending, body = ("receive", {"note": "the rest"})
+        await self._change("return", path + ending, note.id, number, body=body)
+
+    # --- helpers ------------------------------------------------------------------------------------------------------
+
+    async def _change(self, kind: str, template: str, order_id: int, *parts: object, **more: Any) -> Any:
+        """Send a command about a part of an order, and tell the ledger the part's new state. Orders from before the
+        simulation are not in the ledger."""
+        note = self._ledger.orders.get(order_id)
+        known = note.known() if note is not None else None
+        part = await self._do(template, order_id, *parts, **more)
+        if note is not None and known is not None:
+            number = part["attempt" if kind == "payment" else "number"]
+            self._ledger.saw(note, known, (kind, number), part["state"])
+        return part
+
+    async def _do(
+        self, template: str, *parts: object, body: Any = None, allowed: tuple[str, ...] = _OVERTAKEN, seen: str = "*"
+    ) -> Any:
+        key = f"{self._chance.getrandbits(128):032x}"
+        return (await self._account.do(template, *parts, key=key, body=body, allowed=allowed, seen=seen)).body
+
+    async def _tried(self, work: Awaitable[None]) -> None:
+        """Do a piece of work. If it fails, count that and continue with other work. Errors of the services were counted
+        already."""
+        try:
+            await work
+        except (Refused, GaveUp, Broken) as error:
+            self._tally.outcomes[f"(staff: {type(error).__name__.lower()})"] += 1
+
+    def _happens(self, share: float) -> bool:
+        return self._chance.random() < share

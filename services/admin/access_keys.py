@@ -1,0 +1,86 @@
+"""`python -m services access`: gives each program of the shop an access key with the rights of `rights.py`.
+
+The command can run at any time. If a key exists, it gets the rights that it lacks, and keeps all others. So programs of
+the version before go on during an upgrade. With `drops_old`, it loses the rights that this version does not need.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Final
+
+import kvstore
+from services.admin.rights import NOT_IN_EVERY_SHOP, RIGHTS, Prefixes, Rights
+from services.shared.private_files import access_key
+from services.shared.store.audit_log import KEPT_S
+
+_OF_EVERY_SHOP: Final = tuple(name for name in RIGHTS if name not in NOT_IN_EVERY_SHOP)
+
+
+async def give_access(
+    endpoints: str, programs: Sequence[str], secrets_in: Path | None = None, *, drops_old: bool = False
+) -> list[str]:
+    """Create or update the access keys of these programs. Without any, take those of every shop. Return what was done,
+    with one line for each.
+
+    With `secrets_in`, a key has a secret, in a file of that directory. Otherwise a certificate with the name of the key
+    proves it. Raises `KvError`, also if the store has no access keys yet. If some keys are done already, the next call
+    goes on with the others."""
+    async with kvstore.connect(endpoints) as store:
+        present = {key.name: key for key in await store.access_list()}
+        if not present:
+            raise kvstore.StartupError(
+                "this store has no access keys yet, and the first one must be yours: `kvstore access add admin "
+                "--admin`, with --certificate if you have a certificate of this name. Then run this again",
+                code="admin_key_needed",
+            )
+        done = []
+        for name in programs or _OF_EVERY_SHOP:
+            key, secret = present.get(name), access_key(secrets_in, name) if secrets_in is not None else ""
+            if key is None:
+                await store.access_add(name, secret=secret, certificate=not secret, **RIGHTS[name].as_arguments())
+                proof = (
+                    f"its secret is in {secrets_in / name}" if secrets_in else "a certificate with this name proves it"
+                )
+                done.append(f"{name:<6}  new: {proof}")
+            elif secret and hashlib.sha256(secret.encode()).digest() not in [one.sha256 for one in key.secrets]:
+                raise kvstore.StartupError(
+                    f"the access key {name} exists, and {secrets_in}/{name} does not have its secret. Copy that file "
+                    f"from where the program works. Or remove the key (`kvstore access remove {name}`), and run this "
+                    "again"
+                )
+            else:
+                done.append(f"{name:<6}  {await _update(store, key, drops_old=drops_old)}")
+        return done
+
+
+async def _update(store: kvstore.Client, key: kvstore.AccessKey, *, drops_old: bool) -> str:
+    """Give an access key the rights that it needs. Return what was done."""
+    needed = RIGHTS[key.name]
+    held = Rights({b""}, {b""}) if key.admin else Rights(frozenset(key.read), frozenset(key.write))
+    missing, unneeded = _beyond(needed, held), _beyond(held, needed)
+    # The audit log is protected at once, because no version needs to change it.
+    is_open = not needed.append <= set(key.append) or (bool(needed.append) and key.retention_ms < KEPT_S * 1000)
+    if drops_old and unneeded:
+        await store.access_change(key.name, admin=False, **needed.as_arguments())
+    elif missing or (is_open and not key.admin):
+        both = Rights(held.read | needed.read, held.write | needed.write, needed.append | set(key.append))
+        await store.access_change(key.name, **both.as_arguments())
+    told = [f"may now {missing}"] if missing else []
+    if is_open and (drops_old or not key.admin):
+        told.append("may now only append to the audit log")
+    if unneeded:
+        told.append(f"may no longer {unneeded}" if drops_old else f"may still {unneeded}, until you use --drop-old")
+    return "; ".join(told) or "has its rights"
+
+
+def _beyond(some: Rights, others: Rights) -> str:
+    """Return in words those of some rights that are not within the others."""
+
+    def of(verb: str, prefixes: Prefixes, allowed: Iterable[bytes]) -> str:
+        left = [one.decode() or "everything" for one in sorted(prefixes) if not one.startswith(tuple(allowed))]
+        return f"{verb} {' '.join(left)}" if left else ""
+
+    return " and ".join(filter(None, (of("read", some.read, others.read), of("write", some.write, others.write))))

@@ -1,0 +1,118 @@
+"""Checks of the catalogue: items, handles and pictures must agree with the products, and the categories are a tree.
+
+The auditor has its own rules for the content of an item. One entry for each variant is in memory.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.admin.audit.findings import declare
+from services.admin.audit.view import RECORD_KEY, View
+from services.orders.records.products import (
+    CATEGORIES,
+    HANDLES,
+    ITEMS,
+    PICTURES,
+    PRODUCTS,
+    Category,
+    Item,
+    Product,
+    Variant,
+    category_key,
+    decode_category,
+    decode_item,
+    decode_product,
+    handle_key,
+    item_key,
+    picture_file_key,
+    picture_user_key,
+    product_key,
+)
+
+ITEM: Final = declare(
+    "product_item", "Each SKU belongs to one product, and is sold with the price and the terms that this product shows."
+)
+HANDLE: Final = declare("product_handle", "Each product is found by its handle, and each handle leads to its product.")
+PICTURE: Final = declare("product_picture", "The shop has the files of all pictures of products, and no others.")
+TREE: Final = declare("category_tree", "Each category leads up to the top, and no two at one place have the same name.")
+
+
+async def check_catalogue(view: View) -> tuple[int, set[str]]:
+    """Check all products and categories. Returns how many products there are, and the SKUs of all items."""
+    terms: dict[str, tuple[object, ...]] = {}
+    handles: dict[bytes, bytes] = {}
+    pictures: set[bytes] = set()
+    count = 0
+    async for record in view.scan(PRODUCTS):
+        if (product := view.decode(decode_product, record)) is None:
+            continue
+        count += 1
+        if record.key != product_key(product.id):
+            view.findings.add(RECORD_KEY, record.key, f"product {product.id}", "another key")
+        if handles.setdefault(handle_key(product.handle), b"%d" % product.id) != b"%d" % product.id:
+            view.findings.add(HANDLE, record.key, "a handle of its own", product.handle)
+        for picture in product.pictures:
+            pictures |= {picture_file_key(picture.hash, size) for size in ("small", "large")}
+            pictures.add(picture_user_key(picture.hash, product.id))
+        for variant in product.variants:
+            if variant.sku in terms:
+                view.findings.add(ITEM, record.key, "SKUs of its own", variant.sku)
+            terms[variant.sku] = _shown(product, variant)
+    skus = await _check_items(view, terms)
+    async for record in view.scan(HANDLES):
+        if (expected := handles.pop(record.key, None)) != record.value:
+            view.findings.add(HANDLE, record.key, expected or "no such handle", record.value)
+    for key, product_id in handles.items():
+        view.findings.add(HANDLE, key, product_id, "none")
+    held = {record.key async for record in view.scan(PICTURES, keys_only=True)}
+    for key in sorted(held ^ pictures):
+        view.findings.add(PICTURE, key, *(("none", "a record") if key in held else ("a record", "none")))
+    await _check_categories(view)
+    return count, skus
+
+
+def _shown(product: Product, variant: Variant) -> tuple[object, ...]:
+    own = (variant.price, variant.is_counted, variant.customer_limit, variant.tax_class, variant.weight_g)
+    return product.id, product.currency, product.is_active and variant.is_active, variant.needs_shipping, *own
+
+
+def _sold(item: Item) -> tuple[object, ...]:
+    own = (item.price, item.is_counted, item.customer_limit, item.tax_class, item.weight_g)
+    return item.product_id, item.currency, item.is_active, item.needs_shipping, *own
+
+
+async def _check_items(view: View, terms: dict[str, tuple[object, ...]]) -> set[str]:
+    skus = set()
+    async for record in view.scan(ITEMS):
+        if (item := view.decode(decode_item, record)) is None:
+            continue
+        skus.add(item.sku)
+        if record.key != item_key(item.sku):
+            view.findings.add(RECORD_KEY, record.key, item.sku, "another key")
+        if item.sku not in terms:
+            if item.is_active or not item.is_removed:
+                view.findings.add(ITEM, record.key, "a removed item", "one of no product")
+        elif item.is_removed or _sold(item) != terms[item.sku]:
+            view.findings.add(ITEM, record.key, terms[item.sku], "a removed item" if item.is_removed else _sold(item))
+    for sku in sorted(terms.keys() - skus):
+        view.findings.add(ITEM, item_key(sku), "an item", "none")
+    return skus
+
+
+async def _check_categories(view: View) -> None:
+    tree: dict[int, Category] = {}
+    places: set[tuple[int, str]] = set()
+    async for record in view.scan(CATEGORIES):
+        if (category := view.decode(decode_category, record)) is not None:
+            if (category.parent_id, category.name) in places:
+                view.findings.add(TREE, record.key, "a name of its own", category.name)
+            places.add((category.parent_id, category.name))
+            tree[category.id] = category
+    for category in tree.values():
+        seen, above = {category.id}, category.parent_id
+        while above in tree and above not in seen:
+            seen.add(above)
+            above = tree[above].parent_id
+        if above:
+            view.findings.add(TREE, category_key(category.id), "a way to the top", f"one that ends at {above}")

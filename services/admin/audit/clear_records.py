@@ -1,0 +1,61 @@
+"""Checks that no record has personal data in clear. The auditor needs no key for this."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from functools import partial
+from typing import Final
+
+from msgspec import Struct
+
+from services.admin.audit.findings import declare
+from services.admin.audit.view import View
+from services.orders.records.invoices import BUYERS, Buyer
+from services.orders.records.orders import ADDRESSES, NOTES, Note, ShipTo
+from services.orders.records.settings import OWNER_KEY, StoredOwner
+from services.orders.staff.index import BLOCKS, Block
+from services.shared.events.records import Subscription, subscriptions_of
+from services.shared.store.audit_log import EntryOrigin, origins_of
+from services.shared.store.owners import Service
+from services.shared.store.sealing import is_clear
+from services.users.authentication.signing_keys import SIGNING_KEYS, KeyRing
+from services.users.email_index import EMAILS
+from services.users.records import USERS, Address, EmailChange, KnownAddresses, MailedToken, SecondFactor, Session, User
+
+IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key has personal data that is not encrypted.")
+
+# All kinds of records with personal data, by the prefixes of their keys.
+RECORDS: Final[dict[bytes, type[Struct]]] = {
+    USERS: User,
+    b"users/address/": Address,
+    b"users/session/": Session,
+    b"users/known-address/": KnownAddresses,
+    b"users/mailed/": MailedToken,
+    b"users/email-change/": EmailChange,
+    b"users/former-email/": EmailChange,
+    b"users/second-factor/": SecondFactor,
+    b"users/enrolment/": SecondFactor,
+    SIGNING_KEYS: KeyRing,
+    ADDRESSES: ShipTo,
+    BUYERS: Buyer,
+    NOTES: Note,
+    BLOCKS: Block,
+    OWNER_KEY: StoredOwner,
+    **dict.fromkeys(map(origins_of, Service), EntryOrigin),
+    **dict.fromkeys(map(subscriptions_of, Service), Subscription),
+}
+_PSEUDONYM: Final = re.compile(rb"[0-9a-f]{32}")
+
+
+async def check_encrypted(views: Mapping[Service, View]) -> None:
+    """Report each record with personal data in clear, and each key of the email index that is not a pseudonym."""
+    for prefix, kind in RECORDS.items():
+        view = views[Service(prefix.partition(b"/")[0].decode())]
+        async for record in view.scan(prefix):
+            if view.decode(partial(is_clear, kind), record):
+                view.findings.add(IN_CLEAR, record.key, "encrypted fields", "clear text")
+    view = views[Service.USERS]
+    async for record in view.scan(EMAILS):
+        if not _PSEUDONYM.fullmatch(record.key.removeprefix(EMAILS)):  # the report must not repeat the email
+            view.findings.add(IN_CLEAR, EMAILS, "a pseudonym", f"clear text, written at revision {record.mod_revision}")

@@ -1,0 +1,116 @@
+"""The command `python -m services audit`: runs the auditor, and prints its report."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Sequence
+from contextlib import nullcontext
+from typing import Final
+
+import aiohttp
+import click
+import msgspec
+from rich.console import Console
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
+from rich.table import Column, Table
+from rich.text import Text
+
+import kvstore
+from services.admin.audit.findings import CODES
+from services.admin.audit.run import CannotAudit, Report, audit
+from services.orders.providers.loading import OpenProvider
+from services.orders.providers.provider import Books, Provider, ProviderUnknown
+from services.shared.http.connections import outgoing
+from services.shared.store.connecting import connect_service
+from services.shared.store.owners import Service
+
+CLEAN, VIOLATED, COULD_NOT = 0, 1, 2
+_CELL_CHARS: Final = 90  # longer texts in a column are wrapped
+_WIDTH_UNBOUNDED: Final = 100_000  # if the output is not a terminal, no text is cut
+
+
+async def run_audit(
+    endpoints: str, users_endpoints: str, providers: Sequence[OpenProvider], *, as_json: bool, declined_cards: int
+) -> int:
+    """Run the auditor, and print its report. `users_endpoints` is empty if both services have one store. Returns the
+    exit code: 0 no violation, 1 violations, 2 the audit failed."""
+    try:
+        async with (
+            connect_service(endpoints, Service.ORDERS, is_command=True) as store,
+            kvstore.connect(users_endpoints) if users_endpoints else nullcontext(store) as store_of_users,
+            aiohttp.ClientSession(connector=outgoing()) as session,
+        ):
+            await check_both_are_there(store, store_of_users)
+            books = [_books(open_provider(session)) for open_provider in providers]
+            console = Console(stderr=True)
+            columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
+            with Progress(*columns, console=console, transient=True, disable=not console.is_terminal) as bar:
+                shown = bar.add_task("Auditing", total=None)
+                report = await audit(
+                    store,
+                    books,
+                    lambda done, expected: bar.update(shown, completed=done, total=expected or None),
+                    store_of_users=store_of_users,
+                    declined_cards=declined_cards,
+                )
+    except (kvstore.KvError, CannotAudit, ProviderUnknown, ValueError) as error:
+        click.echo(f"Cannot audit: {error}", err=True)
+        return COULD_NOT
+    if as_json:
+        click.echo(msgspec.json.format(msgspec.json.encode(report)).decode())
+    else:
+        print_report(report)
+    return CLEAN if report.is_clean else VIOLATED
+
+
+async def check_both_are_there(of_orders: kvstore.Client, of_users: kvstore.Client) -> None:
+    """Raise `CannotAudit` if only one service has records. With a wrong URL, half of the shop would look clean."""
+    has_orders, has_users = [
+        bool((await store.range(prefix=service.prefix, limit=1, keys_only=True)).records)
+        for store, service in ((of_orders, Service.ORDERS), (of_users, Service.USERS))
+    ]
+    if has_orders != has_users or not (has_orders or of_users is of_orders):
+        raise CannotAudit(
+            f"the {'user' if has_orders else 'order'} service has no records in this store. If each service has its "
+            "own, give that of orders as --endpoints, and that of users as --users-endpoints"
+        )
+
+
+def print_checks() -> None:
+    """Print the code and the meaning of every check."""
+    _print_table(("code", "what must hold"), sorted(CODES.items()))
+
+
+def print_report(report: Report) -> None:
+    """Print the violations, and a summary."""
+    if report.violations:
+        rows = [(one.code, one.key, one.expected, one.found) for one in report.violations]
+        _print_table(("violation", "at", "expected", "found"), rows)
+        total = sum(report.counts.values())
+        if total > len(report.violations):
+            click.echo(f"The table above shows {len(report.violations)} of {total} violations. In all:")
+        _print_table(("violation", "times"), [(code, str(count)) for code, count in report.counts.items()])
+    checked = ", ".join(f"{count:,} {what}" for what, count in report.checked.items())
+    click.echo(f"Revision {report.revision:,} in {report.duration_s:.1f} s: {checked}.")
+    if report.books_unsettled:
+        click.echo(
+            f"{report.books_unsettled} charges could not be compared with the books, because they kept changing."
+        )
+    books = "with the provider's books" if report.with_books else "without the provider's books"
+    verdict = "no violation" if report.is_clean else f"{sum(report.counts.values())} VIOLATIONS"
+    click.echo(f"{report.checks} checks, {books}: {verdict}.")
+
+
+def _print_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> None:
+    shapes = (Column(name, overflow="fold", max_width=_CELL_CHARS) for name in columns)
+    table = Table(*shapes, box=None, pad_edge=False)
+    for row in rows:
+        # A record may contain control characters, which must not reach the terminal.
+        table.add_row(*(Text(cell if cell.isprintable() else ascii(cell)[1:-1]) for cell in row))
+    Console(width=None if sys.stdout.isatty() else _WIDTH_UNBOUNDED).print(table)
+
+
+def _books(provider: Provider) -> Books:
+    if not isinstance(provider, Books):
+        raise CannotAudit(f"the provider {provider.method.name} has no books to read: it does not implement `Books`")
+    return provider

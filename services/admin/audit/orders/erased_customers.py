@@ -1,0 +1,36 @@
+"""Checks that orders of erased customers keep no address for longer than needed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from services.admin.audit.findings import Difference
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.contracts.orders import is_guest
+from services.orders.privacy.erasure import FORGET_CUSTOMER
+from services.orders.rules.draft import FORGET_ORDER
+
+
+@ORDER_CHECKS("erased_address")
+def erased_address(case: Case) -> Iterator[Difference]:
+    """An order of an erased customer has a delivery address or readable texts only while it is unfinished or owes a
+    refund, and then there is a job that will delete them."""
+    order = case.order
+    if not (order.forget_by_ms and (case.has_address or order.text_key)):
+        return
+    kind, subject = (FORGET_ORDER, order.id) if is_guest(order.user_id) else (FORGET_CUSTOMER, order.user_id)
+    if not (order.is_under_way or (case.has_address and order.owes_refund)):
+        yield Difference(case.key, "no address and no texts", f"one of them, although the order is {order.state}")
+    elif not case.jobs.has(kind, str(subject)):
+        yield Difference(case.key, f"a job {kind}/{subject}", "none")
+
+
+@ORDER_CHECKS("erased_proof")
+def erased_proof(case: Case) -> Iterator[Difference]:
+    """An order has a hidden proof exactly if it names a date for it. Then there is a job that will delete the proof, or
+    an open dispute."""
+    order = case.order
+    if case.has_proof != bool(order.proof_until_ms):
+        yield Difference(case.key, "a proof and its date, or neither", "only one of them")
+    elif case.has_proof and not case.jobs.has(FORGET_ORDER, str(order.id)) and not order.disputes.open:
+        yield Difference(case.key, f"a job {FORGET_ORDER}/{order.id}", "none")

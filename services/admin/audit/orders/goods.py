@@ -1,0 +1,166 @@
+"""Checks of goods: the numbers in an order's lines must agree with its shipments, returns and events."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from services.admin.audit.findings import Difference
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, is_cancelled_unpaid
+from services.contracts.orders import LineItem
+from services.orders.records.orders import Shipment
+
+# How the stock of goods that are not shipped yet may be counted, by the order's state.
+HELD_AS: Final = {
+    "pending_payment": ("reserved",),
+    "confirmed": ("allocated",),
+    "completed": ("allocated",),
+    "cancelling": ("reserved", "allocated"),
+    "cancelled": ("none",),
+    "expired": ("none",),
+}
+
+# States of shipments that did not arrive.
+FAILED: Final = ("lost", "returned_to_sender")
+
+
+def summed(parts: Iterable[Iterable[LineItem]]) -> Counter[str]:
+    """Return the total quantity of each product."""
+    total: Counter[str] = Counter()
+    for lines in parts:
+        for one in lines:
+            total[one.sku] += one.quantity
+    return total
+
+
+def _compare_lines(case: Case, field: str, expected: Counter[str]) -> Iterator[Difference]:
+    """Compare a field of the order's lines with the expected quantities."""
+    found = Counter({line.sku: getattr(line, field) for line in case.order.lines})
+    for sku in sorted(found.keys() | expected.keys()):
+        if found[sku] != expected[sku]:
+            yield Difference(case.key, f"{expected[sku]} of {sku} {field}", found[sku])
+
+
+def _contents(shipments: list[Shipment]) -> Counter[str]:
+    """Return the goods in these shipments, without those that went missing."""
+    return summed(one.lines for one in shipments) - summed(one.missing for one in shipments)
+
+
+@ORDER_CHECKS("line_bounds")
+def line_bounds(case: Case) -> Iterator[Difference]:
+    """In each line, returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld, and returning + returned ≤
+    shipped. No number is negative."""
+    for line in case.order.lines:
+        back = line.returning + line.returned
+        numbers = (line.returning, line.returned, line.cancelled, line.unheld)
+        left = line.quantity - line.cancelled - line.unheld
+        if min(numbers) < 0 or back > line.shipped or not line.returned <= line.delivered <= line.shipped <= left:
+            found = f"{line.returned} (+ {line.returning}), {line.delivered}, {line.shipped}, {left} of {line.sku}"
+            yield Difference(case.key, "returned ≤ delivered ≤ shipped ≤ quantity − cancelled − unheld", found)
+
+
+@ORDER_CHECKS("line_shipped")
+def line_shipped(case: Case) -> Iterator[Difference]:
+    """The shipped quantity of a line is the sum of its shipments, without lost or missing goods. Only confirmed and
+    completed orders have shipments, unless all goods of cash on delivery came back or were written off."""
+    good = [one for one in case.shipments if one.state not in FAILED]
+    yield from _compare_lines(case, "shipped", _contents(good))
+    if good and case.order.state not in ("confirmed", "completed") and not is_cancelled_unpaid(case):
+        yield Difference(case.key, "no shipments", f"{len(good)}, although the order is {case.order.state}")
+
+
+@ORDER_CHECKS("line_unheld")
+def line_unheld(case: Case) -> Iterator[Difference]:
+    """Pieces of a line may wait without reserved stock (unheld) only if as many were lost with a shipment, or
+    written off with a cancelled order. Only cancelled pieces are written off."""
+    lost = summed(one.lines if one.state in FAILED else one.missing for one in case.shipments)
+    for line in case.order.lines:
+        is_ended = case.order.state in ("cancelling", "cancelled")
+        if not 0 <= line.written_off <= line.cancelled + (line.unheld if is_ended else 0):
+            yield Difference(case.key, f"only cancelled pieces of {line.sku} written off", line.written_off)
+        if line.unheld > lost[line.sku] + (line.written_off if is_ended else 0):
+            yield Difference(case.key, f"at most {lost[line.sku]} of {line.sku} unheld", line.unheld)
+
+
+@ORDER_CHECKS("shipment_restocked")
+def shipment_restocked(case: Case) -> Iterator[Difference]:
+    """A shipment never misses more goods than it had. Goods go back to stock only from a shipment that came back, and
+    never more than it contained."""
+    for one in case.shipments:
+        if not summed([one.missing]) <= summed([one.lines]):
+            yield Difference(case.part("shipment", one.number), f"at most {one.lines} missing", one.missing)
+        sent = _contents([one]) if one.state == "returned_to_sender" else Counter[str]()
+        back = summed([one.restocked])
+        if not back <= sent:
+            yield Difference(case.part("shipment", one.number), f"at most {dict(sent)}", dict(back))
+
+
+@ORDER_CHECKS("line_delivered")
+def line_delivered(case: Case) -> Iterator[Difference]:
+    """The delivered quantity of a line is the sum of its delivered shipments, without missing goods."""
+    yield from _compare_lines(case, "delivered", _contents([one for one in case.shipments if one.state == "delivered"]))
+
+
+@ORDER_CHECKS("line_returns")
+def line_returns(case: Case) -> Iterator[Difference]:
+    """The returned quantity of a line is what arrived with returns. The returning quantity is what open returns still
+    have to bring."""
+    arrived = summed(one.received for one in case.returns)
+    yield from _compare_lines(case, "returned", arrived)
+    is_open = [one for one in case.returns if one.state in ("requested", "approved", "partially_received")]
+    to_come = summed(one.lines for one in is_open) - summed(one.received for one in is_open)
+    yield from _compare_lines(case, "returning", to_come)
+
+
+@ORDER_CHECKS("line_cancelled")
+def line_cancelled(case: Case) -> Iterator[Difference]:
+    """The cancelled quantity of a line is the sum of the order's events about cancelled lines."""
+    told: Counter[str] = Counter()
+    for event in case.events:
+        if event.type == "order.lines_cancelled":
+            for one in event.data.get("lines", ()):
+                told[one["sku"]] += one["quantity"]
+    yield from _compare_lines(case, "cancelled", told)
+
+
+@ORDER_CHECKS("return_restocked")
+def return_restocked(case: Case) -> Iterator[Difference]:
+    """Goods go back to stock only after they arrived with a return, and never more than arrived."""
+    for one in case.returns:
+        came = summed([one.received])
+        back = summed([one.restocked])
+        if not back <= came:
+            yield Difference(case.part("return", one.number), f"at most {dict(came)}", dict(back))
+
+
+@ORDER_CHECKS("return_received")
+def return_received(case: Case) -> Iterator[Difference]:
+    """The received goods of a return agree with its state: all announced goods if it is received, a part of them if it
+    is partially received, less than all if it is closed, and otherwise none."""
+    for one in case.returns:
+        announced, came = summed([one.lines]), summed([one.received])
+        is_right = {
+            "received": came == announced,
+            "partially_received": Counter[str]() < came < announced,
+            "closed": came < announced,
+        }.get(one.state, not came)
+        if not is_right:
+            expected = f"{one.state}: pieces of {dict(announced)}"
+            yield Difference(case.part("return", one.number), expected, dict(came))
+
+
+@ORDER_CHECKS("order_complete")
+def order_complete(case: Case) -> Iterator[Difference]:
+    """In a completed order, all goods are delivered or cancelled."""
+    for line in case.order.lines:
+        if case.order.state == "completed" and line.delivered + line.cancelled != line.quantity:
+            yield Difference(case.key, f"{line.quantity} of {line.sku}", line.delivered + line.cancelled)
+
+
+@ORDER_CHECKS("held_stock")
+def held_stock(case: Case) -> Iterator[Difference]:
+    """The stock for an order is counted as reserved, as allocated or not at all, depending on the order's state."""
+    expected = HELD_AS[case.order.state]
+    if case.order.stock not in expected:
+        yield Difference(case.key, " or ".join(expected), case.order.stock)

@@ -1,0 +1,116 @@
+"""Checks that no work is forgotten. If something has to continue by itself, there must be a durable job for it.
+
+The job may also be parked: workers have given it up, and staff know about it. A job that a worker is running now
+still has its record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+
+import kvstore
+from services.admin.audit.findings import Difference, declare
+from services.admin.audit.orders.money import BY_HAND, waits
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
+from services.admin.audit.view import View
+from services.orders.job_handlers import PARK_REASONS
+from services.orders.payments.changes import CHANGES_JOB
+from services.orders.payments.reconciliation_rounds import BEGUN, RECONCILE_JOB, ROUNDS
+from services.shared.store.owners import Service
+from services.shared.work.jobs import queue_of
+
+UNFINISHED: Final = ("created", "authorising", "unknown", "requires_action", "capturing", "voiding")
+UNDECIDED: Final = ("authorising", "unknown", "requires_action", "voiding")
+_QUEUE: Final = queue_of(Service.ORDERS)
+JOBS: Final = _QUEUE.jobs_prefix
+PARKED: Final = _QUEUE.parked_prefix
+_decode_job = msgspec.json.Decoder(kvstore.Job).decode
+_decode_parked = msgspec.json.Decoder(kvstore.ParkedJob).decode
+
+PARKED_REASON: Final = declare(
+    "parked_reason", "Each parked job has a reason from the documented list, and none has the reason `internal`."
+)
+FORGOTTEN_RECONCILIATION: Final = declare(
+    "forgotten_reconciliation", "Workers compare payments with the provider in regular rounds. Each round has its job."
+)
+JOB_KEY: Final = declare("job_key", "The key of each durable job agrees with its kind, subject and time.")
+
+
+@ORDER_CHECKS("forgotten_expiry")
+def forgotten_expiry(case: Case) -> Iterator[Difference]:
+    """Each unpaid order has a job that will let it expire, or a payment that is still undecided. In that case the job
+    of the payment lets the order expire."""
+    if case.order.state != "pending_payment" or any(payment.state in UNDECIDED for payment in case.payments):
+        return
+    if not case.jobs.has("expire", str(case.order.id)):
+        yield Difference(case.key, f"a job expire/{case.order.id}", "none")
+
+
+@ORDER_CHECKS("forgotten_payment")
+def forgotten_payment(case: Case) -> Iterator[Difference]:
+    """Each unfinished payment has a job that continues it, or waits for another payment that has one."""
+    for payment in case.payments:
+        if waits(case, payment):
+            continue
+        subject = f"{case.order.id}-{payment.attempt}"
+        if payment.state in UNFINISHED and not case.jobs.has("payment", subject):
+            yield Difference(case.part("payment", payment.attempt), f"a job payment/{subject}", "none")
+
+
+@ORDER_CHECKS("forgotten_refund")
+def forgotten_refund(case: Case) -> Iterator[Difference]:
+    """Each pending refund has a job that continues it, unless staff have to send the money."""
+    by_hand = {payment.attempt for payment in case.payments if payment.flow in BY_HAND}
+    for refund in case.refunds:
+        subject = f"{case.order.id}-{refund.number}"
+        needs_job = refund.to_credit or refund.attempt not in by_hand
+        if refund.state == "pending" and needs_job and not case.jobs.has("refund", subject):
+            yield Difference(case.part("refund", refund.number), f"a job refund/{subject}", "none")
+
+
+@ORDER_CHECKS("forgotten_cancellation")
+def forgotten_cancellation(case: Case) -> Iterator[Difference]:
+    """Each order that is being cancelled has an unfinished payment or refund, or a failed refund that staff have to
+    settle."""
+    order = case.order
+    if order.state != "cancelling":
+        return
+    unfinished = [payment.attempt for payment in case.payments if payment.state in UNFINISHED]
+    failed = any(refund.state == "failed" for refund in case.refunds)
+    if not unfinished and not order.refunds_pending and not failed:
+        yield Difference(case.key, "an unfinished payment or refund", "none")
+
+
+async def check_rounds(view: View, jobs: DurableJobs) -> None:
+    """Check the jobs of the regular comparison with the provider, if a worker has ever begun it."""
+    begun = await view.get([BEGUN], keys_only=True)
+    for state in ROUNDS:
+        if begun != [None] and not jobs.has(RECONCILE_JOB, state):
+            view.findings.add(FORGOTTEN_RECONCILIATION, BEGUN, f"a job {RECONCILE_JOB}/{state}", "none")
+    async for record in view.scan(BEGUN + b"/"):
+        provider = record.key[len(BEGUN) + 1 :].decode(errors="replace")
+        if not jobs.has(CHANGES_JOB, provider):
+            view.findings.add(FORGOTTEN_RECONCILIATION, record.key, f"a job {CHANGES_JOB}/{provider}", "none")
+
+
+async def read_jobs(view: View) -> DurableJobs:
+    """Read and check all jobs."""
+    due: set[str] = set()
+    async for record in view.scan(JOBS):
+        job = view.decode(_decode_job, record)
+        if job is not None:
+            due.add(f"{job.kind}/{job.subject}")
+            expected = _QUEUE.key(job.kind, job.subject, job.due_ms).decode()
+            if record.key != expected.encode():
+                view.findings.add(JOB_KEY, record.key, expected, record.key.decode(errors="replace"))
+    parked: set[str] = set()
+    async for record in view.scan(PARKED):
+        entry = view.decode(_decode_parked, record)
+        if entry is not None:
+            parked.add(f"{entry.job.kind}/{entry.job.subject}")
+            if entry.code not in PARK_REASONS:
+                view.findings.add(PARKED_REASON, record.key, "a documented reason", f"{entry.code}: {entry.detail}")
+    return DurableJobs(frozenset(due), frozenset(parked))

@@ -1,0 +1,147 @@
+"""Checks of an order's number, and of the indexes of orders.
+
+A check of each order finds missing entries. `check_indexes` reads the indexes, and finds wrong entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from services.admin.audit.findings import Difference
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.view import READS_AT_ONCE, View, batched
+from services.orders.records.orders import Order, decode_order
+
+ATTENTION: Final = b"orders/order-attention/"
+OPEN_RETURNS: Final = b"orders/open-return/"
+STATES: Final = b"orders/order-state/"
+USERS: Final = b"orders/user-orders/"
+_LARGEST: Final = 2**53 - 1  # keys contain this minus the id, so that the newest order comes first
+
+# The parts of the index of open returns, with the states of the returns in each.
+_WAITS: Final = {"decision": ("requested",), "goods": ("approved", "partially_received")}
+
+# An order's number is written in Crockford's base 32. Its check digit is calculated in the finite field GF(32).
+_DIGITS: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
+_MODULUS: Final = 0b100101
+
+
+def inverted(number: int) -> str:
+    """Return the text for a number in a key. Larger numbers come first."""
+    return f"{_LARGEST - number:016d}"
+
+
+def state_index_key(order: Order) -> bytes:
+    return b"%b%b/%b" % (STATES, order.state.encode(), inverted(order.id).encode())
+
+
+def user_index_key(order: Order) -> bytes:
+    return f"orders/user-orders/{order.user_id}/{inverted(order.created_ms)}/{order.id}".encode()
+
+
+def attention_index_key(order: Order) -> bytes:
+    return ATTENTION + inverted(order.id).encode()
+
+
+def return_index_keys(order: Order) -> dict[bytes, tuple[str, ...]]:
+    """Return the keys that the order may have in the index of open returns, each with the states that it stands for."""
+    if not order.returns:
+        return {}
+    return {OPEN_RETURNS + f"{wait}/{inverted(order.id)}".encode(): states for wait, states in _WAITS.items()}
+
+
+def number_of(order_id: int) -> str:
+    """Return the number of an order: eleven digits in base 32 and a check digit. The check digit is the sum, in GF(32),
+    of each digit times α to the power of its place."""
+    values = [order_id // 32**place % 32 for place in range(10, -1, -1)]
+    check, power = 0, 1
+    for value in reversed(values):
+        power = _times_alpha(power)
+        check ^= _times(value, power)
+    text = "".join(_DIGITS[value] for value in [*values, check])
+    return f"{text[:4]}-{text[4:8]}-{text[8:]}"
+
+
+def _times_alpha(value: int) -> int:
+    value *= 2
+    return value ^ _MODULUS if value >= 32 else value
+
+
+def _times(one: int, other: int) -> int:
+    product = 0
+    for bit in range(5):
+        if one >> bit & 1:
+            product ^= other
+        other = _times_alpha(other)
+    return product
+
+
+@ORDER_CHECKS("order_number")
+def order_number(case: Case) -> Iterator[Difference]:
+    """The number of each order follows from its id. So no two orders have the same number."""
+    expected = number_of(case.order.id)
+    if case.order.number != expected:
+        yield Difference(case.key, expected, case.order.number)
+
+
+@ORDER_CHECKS("state_index")
+def state_index(case: Case) -> Iterator[Difference]:
+    """The index of states has an entry for each order under its state, and no other entries."""
+    if not case.in_state_index:
+        yield Difference(state_index_key(case.order), "an entry", "none")
+
+
+@ORDER_CHECKS("user_index")
+def user_index(case: Case) -> Iterator[Difference]:
+    """The index of users has an entry for each order under its user, and no other entries."""
+    if not case.in_user_index:
+        yield Difference(user_index_key(case.order), "an entry", "none")
+
+
+@ORDER_CHECKS("attention_index")
+def attention_index(case: Case) -> Iterator[Difference]:
+    """The index of orders that need attention has an entry with the reasons for each of them, and no other entries."""
+    needed = case.order.needs_attention or None
+    if case.attention != needed:
+        yield Difference(attention_index_key(case.order), needed or "no entry", case.attention or "no entry")
+
+
+@ORDER_CHECKS("return_index")
+def return_index(case: Case) -> Iterator[Difference]:
+    """The index of open returns has an entry for each order with a return that waits for a decision, or for goods, and
+    no other entries."""
+    for key, states in return_index_keys(case.order).items():
+        is_needed = any(one.state in states for one in case.returns)
+        if is_needed != (key in case.open_returns):
+            yield Difference(key, "an entry" if is_needed else "no entry", "none" if is_needed else "an entry")
+
+
+async def check_indexes(view: View) -> int:
+    """Check that each entry belongs to its order. Returns how many entries there are."""
+    entries = 0
+    codes = {STATES: "state_index", USERS: "user_index", ATTENTION: "attention_index", OPEN_RETURNS: "return_index"}
+    for prefix, code in codes.items():
+        async for batch in batched(view.scan(prefix, keys_only=True), READS_AT_ONCE):
+            entries += len(batch)
+            keys = [record.key for record in batch]
+            found = await view.get([b"orders/order/%d" % _order_id(key) for key in keys])
+            for key, record in zip(keys, found, strict=True):
+                if record is None:
+                    view.findings.add(code, key, "an entry of an order", "no such order")
+                    continue
+                order = view.decode(decode_order, record)
+                if order is not None and key not in (
+                    state_index_key(order), user_index_key(order), attention_index_key(order),
+                    *return_index_keys(order),
+                ):  # fmt: skip
+                    view.findings.add(code, key, "an entry that agrees with its order", f"the order is {order.state}")
+    return entries
+
+
+def _order_id(key: bytes) -> int:
+    """Return the order's id from a key of an index, or 0 if the key names no order."""
+    last = key.rpartition(b"/")[2]
+    if not last.isdigit():
+        return 0
+    return int(last) if key.startswith(USERS) else _LARGEST - int(last)

@@ -1,0 +1,169 @@
+"""Reads all orders with their parts, events and index entries, and checks each of them.
+
+Orders and parts are read by parallel scans, in the order of their keys. So only one batch of orders is in memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Any, Final
+
+import kvstore
+from services.admin.audit.findings import declare
+from services.admin.audit.orders import erased_customers, goods, history, missing_jobs, money, refunds
+from services.admin.audit.orders import responses as answers  # imported because they declare the checks of orders
+from services.admin.audit.orders.customers import CardTests, UnpaidCounts
+from services.admin.audit.orders.invoices import DocumentPass
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs
+from services.admin.audit.orders.order_indexes import (
+    attention_index_key,
+    return_index_keys,
+    state_index_key,
+    user_index_key,
+)
+from services.admin.audit.orders.prices import CouponUses
+from services.admin.audit.orders.stock import Promised
+from services.admin.audit.view import RECORD_KEY, Grouped, View, batched
+from services.contracts import credit
+from services.orders.checkout.carts import decode_cart
+from services.orders.records.invoices import DOCUMENTS
+from services.orders.records.orders import (
+    ADDRESSES,
+    PROOFS,
+    Order,
+    decode_event,
+    decode_order,
+    decode_payment,
+    decode_refund,
+    decode_return,
+    decode_shipment,
+    first_events,
+)
+
+ORDERS: Final = b"orders/order/"
+PARTS: Final[dict[str, tuple[bytes, Callable[[bytes], Any]]]] = {
+    "payment": (b"orders/payment/", decode_payment),
+    "refund": (b"orders/refund/", decode_refund),
+    "shipment": (b"orders/shipment/", decode_shipment),
+    "return": (b"orders/return/", decode_return),
+    "event": (b"orders/order-event/", decode_event),
+}
+ORPHAN: Final = declare(
+    "orphan", "Payments, refunds, shipments, returns, events, addresses and notes belong to an existing order."
+)
+# Orders in a batch. An order with the most lines and parts has a few MB, and a usual one a few KB.
+_BATCH: Final = 64
+
+
+class OrderPass:
+    """One run over all orders of a view. `counts` is the number of records of each kind. For each provider in
+    `with_books`, `charged` and `refunded` name the payments and refunds that must be on its books."""
+
+    def __init__(self, view: View, jobs: DurableJobs, with_books: Iterable[str], declined_cards: int) -> None:
+        self._view = view
+        self._jobs = jobs
+        self.promised = Promised()
+        self.coupon_uses = CouponUses()
+        self.unpaid_counts = UnpaidCounts()
+        self._card_tests = CardTests(view.findings, declined_cards)
+        self.documents = DocumentPass(view, jobs)
+        self.counts = dict.fromkeys(["order", *PARTS], 0)
+        self.charged: dict[str, set[str]] = {name: set() for name in with_books}
+        self.refunded: dict[str, set[str]] = {name: set() for name in self.charged}
+
+    async def run(self) -> None:
+        """Check all orders."""
+        groups = {kind: Grouped(self._view, prefix, self._orphan) for kind, (prefix, _) in PARTS.items()}
+        addresses = Grouped(self._view, ADDRESSES, self._orphan)
+        documents = Grouped(self._view, DOCUMENTS, self._orphan)
+        await self.documents.begin()
+        async for batch in batched(self._view.scan(ORDERS), _BATCH):
+            orders: list[tuple[bytes, Order, dict[str, list[Any]]]] = []
+            with_address: set[int] = set()
+            for record in batch:
+                name = record.key[len(ORDERS) :]
+                taken = {kind: await group.take(name) for kind, group in groups.items()}
+                address = await addresses.take(name)
+                its_documents = await documents.take(name)
+                order = self._view.decode(decode_order, record)
+                if order is None:
+                    continue
+                if name != b"%d" % order.id:
+                    self._view.findings.add(RECORD_KEY, record.key, f"orders/order/{order.id}", record.key.decode())
+                if address:
+                    with_address.add(order.id)
+                parts = {kind: self._decoded(kind, order.id, found) for kind, found in taken.items()}
+                orders.append((record.key, order, parts | {"document": its_documents}))
+            await self._check(orders, with_address)
+        for group in (*groups.values(), addresses, documents):
+            await group.finish()
+
+    def _orphan(self, record: kvstore.Record) -> None:
+        self._view.findings.add(ORPHAN, record.key, "an order with this id", "no such order")
+
+    def _decoded(self, kind: str, order_id: int, records: list[kvstore.Record]) -> list[Any]:
+        prefix, decoder = PARTS[kind]
+        found: list[Any] = []
+        for record in records:
+            part = self._view.decode(decoder, record)
+            if part is not None:
+                number = part.attempt if kind == "payment" else part.seq if kind == "event" else part.number
+                expected = b"%b%d/%06d" % (prefix, part.order_id, number)
+                if record.key != expected:
+                    self._view.findings.add(RECORD_KEY, record.key, expected.decode(), record.key.decode())
+                found.append(part)
+        return found
+
+    async def _check(self, orders: list[tuple[bytes, Order, dict[str, list[Any]]]], with_address: set[int]) -> None:
+        view = self._view
+        in_state_index = await view.get([state_index_key(order) for _, order, _ in orders], keys_only=True)
+        in_user_index = await view.get([user_index_key(order) for _, order, _ in orders], keys_only=True)
+        attention = await view.get([attention_index_key(order) for _, order, _ in orders])
+        of_returns = await view.get([key for _, order, _ in orders for key in return_index_keys(order)], keys_only=True)
+        open_returns = frozenset(record.key for record in of_returns if record is not None)
+        proofs = await view.get([b"%b%d" % (PROOFS, order.id) for _, order, _ in orders], keys_only=True)
+        carts = await view.get([b"orders/cart/%d" % order.cart_id for _, order, _ in orders])
+        for at, (key, order, parts) in enumerate(orders):
+            why, cart = attention[at], carts[at]
+            parts["event"][:0] = first_events(order)
+            case = Case(
+                key=key,
+                order=order,
+                payments=tuple(parts["payment"]),
+                refunds=tuple(parts["refund"]),
+                shipments=tuple(parts["shipment"]),
+                returns=tuple(parts["return"]),
+                events=tuple(parts["event"]),
+                jobs=self._jobs,
+                in_state_index=in_state_index[at] is not None,
+                in_user_index=in_user_index[at] is not None,
+                attention=why.value.decode(errors="replace") if why is not None else None,
+                cart=view.decode(decode_cart, cart) if cart is not None and order.cart_id else None,
+                has_address=order.id in with_address,
+                has_proof=proofs[at] is not None,
+                open_returns=open_returns.intersection(return_index_keys(order)),
+            )
+            ORDER_CHECKS.run(case, view.findings)
+            self.documents.add(case, parts["document"])
+            self._count(case)
+
+    def _count(self, case: Case) -> None:
+        self.promised.add(case)
+        self.coupon_uses.add(case)
+        self.unpaid_counts.add(case)
+        self._card_tests.add(case)
+        counts = self.counts
+        counts["order"] += 1
+        counts["payment"] += len(case.payments)
+        counts["refund"] += len(case.refunds)
+        counts["shipment"] += len(case.shipments)
+        counts["return"] += len(case.returns)
+        counts["event"] += len(case.events)
+        for payment in case.payments:
+            if payment.authorised and payment.provider in self.charged:
+                self.charged[payment.provider].add(f"{case.order.id}:{payment.attempt}")
+        providers = {payment.attempt: payment.provider for payment in case.payments}
+        for one in case.refunds:
+            provider = credit.PROVIDER if one.to_credit else providers.get(one.attempt, "")
+            if one.state == "succeeded" and one.origin == "shop" and provider in self.refunded:
+                self.refunded[provider].add(f"{case.order.id}:{one.number}")

@@ -1,0 +1,145 @@
+"""Checks of prices: the figures of each order, and the uses of each coupon.
+
+An order has what the calculation began with: unit prices, tax rates, the discount and the shipping costs. All other
+figures are calculated again here. The tables of that moment are not kept, so the rates themselves are not checked.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import dropwhile
+from typing import Final
+
+import msgspec
+
+from services.admin.audit.findings import Difference, declare
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.view import RECORD_KEY, View
+from services.orders.records.prices import decode_coupon, decode_tables
+
+COUPONS: Final = b"orders/prices/coupon/"
+USES: Final = b"orders/coupon-uses/"
+COUPON_USES: Final = declare(
+    "coupon_uses",
+    """The uses of a coupon, in all and of each customer, are the orders that have it, have not ended unpaid,
+    and were not cancelled by the shop. The coupon of an order exists.""",
+)
+COUPON_LIMIT: Final = declare("coupon_limit", "No coupon has more orders than it allows, in all or of one customer.")
+_WHOLE: Final = 100_000  # 100 %, as a tax rate
+
+
+def _shares(amount: int, weights: Sequence[int]) -> list[int]:
+    """Split an amount by largest remainder."""
+    exact = [divmod(amount * weight, sum(weights) or 1) for weight in weights]
+    ranked = sorted((-remainder, place) for place, (_, remainder) in enumerate(exact))
+    lucky = {place for _, place in ranked[: amount - sum(whole for whole, _ in exact)]}
+    return [whole + (place in lucky) for place, (whole, _) in enumerate(exact)]
+
+
+@ORDER_CHECKS("order_total")
+def order_total(case: Case) -> Iterator[Difference]:
+    """An order has exactly one line for each of its products. Its discounts, taxes, shipping costs and totals follow
+    from its unit prices and tax rates, by the rules of docs/shop/prices.md."""
+    order, quote, lines = case.order, case.order.quote, case.order.lines
+    skus = [line.sku for line in lines]
+    if not skus or len(skus) != len(set(skus)):
+        yield Difference(case.key, "one line for each product", skus)
+    listed = [line.quantity * line.unit_price for line in lines]
+    is_wrong = any(line.quantity < 1 or line.unit_price < 0 or not 0 <= line.rate <= _WHOLE for line in lines)
+    if is_wrong or quote.shipping_price < 0 or not 0 <= quote.discount <= (sum(listed) if quote.coupon else 0):
+        yield Difference(case.key, "no negative figure, and a discount only by a coupon and within the goods", quote)
+        return
+    discounts = _shares(quote.discount, listed)
+    left = [amount - discount for amount, discount in zip(listed, discounts, strict=True)]
+    rates = [0] if quote.is_export else sorted({line.rate for line in lines}, reverse=True)
+    groups = [[place for place, line in enumerate(lines) if line.rate == rate] for rate in rates]
+    bases = (
+        [amount * line.needs_shipping for amount, line in zip(amounts, lines, strict=True)]
+        for amounts in (left, listed, [line.quantity for line in lines])
+    )
+    basis = next(filter(any, bases), [0] * len(lines))
+    if quote.shipping_price and not any(basis):
+        yield Difference(case.key, "no shipping costs, because no line needs shipping", quote.shipping_price)
+        return
+    shares = _shares(quote.shipping_price, [sum(basis[place] for place in group) for group in groups])
+    is_gross = quote.prices == "gross"
+
+    def taxed(rate: int, amount: int, tax: int) -> tuple[int, int, int, int]:
+        net = amount - tax if is_gross else amount
+        return rate, net, tax, net + tax
+
+    shipping, by_rate = [], []
+    for rate, group, share in zip(rates, groups, shares, strict=True):
+        amounts, divisor = [*(left[place] for place in group), share], _WHOLE + rate * is_gross
+        whole, remainder = divmod(sum(amounts) * rate, divisor)
+        *taxes, on_shipping = _shares(whole + (2 * remainder >= divisor), amounts)
+        for place, tax in zip(group, taxes, strict=True):
+            line, expected = lines[place], (discounts[place], tax, taxed(rate, left[place], tax)[-1])
+            if (found := (line.discount, line.tax, line.total)) != expected:
+                yield Difference(case.key, f"discount, tax and total {expected} for {line.sku}", found)
+        shipping += [taxed(rate, share, on_shipping)] if share else []
+        by_rate.append(taxed(rate, sum(amounts), sum(taxes) + on_shipping))
+    for name, should_be, is_now in (
+        ("subtotal", sum(listed), quote.subtotal),
+        ("shipping", shipping, [*map(msgspec.structs.astuple, quote.shipping)]),
+        ("by_rate", by_rate, [*map(msgspec.structs.astuple, quote.by_rate)]),
+        ("tax", sum(tax for _, _, tax, _ in by_rate), quote.tax),
+        ("total", sum(gross for *_, gross in by_rate), order.total),
+    ):
+        if should_be != is_now:
+            yield Difference(case.key, f"{name} {should_be}", is_now)
+
+
+class CouponUses:
+    """The uses that follow from the orders, by `CODE` and by `CODE/user`. `limits` has the highest limit that a
+    customer's orders were placed with: the last of them was counted against one of these."""
+
+    def __init__(self) -> None:
+        self.counts: Counter[str] = Counter()
+        self.limits: Counter[str] = Counter()
+
+    def add(self, case: Case) -> None:
+        order = case.order
+        if code := order.quote.coupon:
+            holds = order.state != "expired" and (order.state != "cancelled" or _keeps_coupon(case))
+            self.counts[code] += holds
+            if order.coupon_limit and holds:
+                name = f"{code}/{order.user_id}"
+                self.counts[name] += 1
+                self.limits[name] = max(self.limits[name], order.coupon_limit)
+
+
+def _keeps_coupon(case: Case) -> bool:
+    """Return whether the customer has cancelled a paid order. Money may also arrive after the cancellation."""
+    before = dropwhile(lambda event: event.type != "order.cancelled", reversed(case.events))
+    was_paid = any(event.type in ("payment.captured", "payment.partially_captured") for event in before)
+    return was_paid and not case.order.is_cancelled_by_shop
+
+
+async def check_coupons(view: View, uses: CouponUses) -> int:
+    """Check all coupons, and that the tables can be read. Return how many coupons there are."""
+    if (tables := (await view.get([b"orders/prices/tables"]))[0]) is not None:
+        view.decode(decode_tables, tables)
+    limits, missing, coupons = dict(uses.limits), {name for name in uses.counts if "/" not in name}, 0
+    async for record in view.scan(COUPONS):
+        if (coupon := view.decode(decode_coupon, record)) is not None:
+            if record.key != COUPONS + coupon.code.encode():
+                view.findings.add(RECORD_KEY, record.key, coupon.code, record.key)
+            if coupon.limit and coupon.code in missing:
+                limits[coupon.code] = coupon.limit
+            missing.discard(coupon.code)
+            coupons += 1
+    for code in sorted(missing):
+        view.findings.add(COUPON_USES, COUPONS + code.encode(), "a coupon", "none")
+    for name, limit in limits.items():
+        if uses.counts[name] > limit:
+            view.findings.add(COUPON_LIMIT, USES + name.encode(), f"at most {limit} orders", uses.counts[name])
+    unseen = dict(+uses.counts)
+    async for record in view.scan(USES):
+        expected = unseen.pop(record.key[len(USES) :].decode(errors="replace"), 0)
+        if (found := view.number(record)) != expected:
+            view.findings.add(COUPON_USES, record.key, expected, found)
+    for name, expected in unseen.items():
+        view.findings.add(COUPON_USES, USES + name.encode(), expected, "no record")
+    return coupons

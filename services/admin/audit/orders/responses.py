@@ -1,0 +1,122 @@
+"""Checks of stored answers, and of carts.
+
+The services keep their answers for requests that are repeated. An answer must name an order, payment, refund, shipment
+or return that exists. A cart that was ordered and its order must name each other.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from services.admin.audit.findings import Difference, declare
+from services.admin.audit.orders.order_case import ORDER_CHECKS, Case
+from services.admin.audit.view import READS_AT_ONCE, RECORD_KEY, View, batched
+from services.contracts.carts import CartState
+from services.contracts.orders import is_guest
+from services.contracts.states import ENDED_EARLY
+from services.orders.checkout.carts import Cart, decode_cart
+from services.orders.records.orders import decode_order
+
+ANSWERS: Final = b"orders/idem/"
+CARTS: Final = b"orders/cart/"
+ANSWER: Final = declare(
+    "answered_order",
+    "If a stored answer names an order, payment, refund, shipment or return, that one exists. An order that was placed"
+    " belongs to the user who placed it.",
+)
+_PLACE: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|refund|shipment|return)s/(\d+))?")
+
+
+class _Answer(Struct, frozen=True):
+    """The fields of an idempotency record that the auditor needs."""
+
+    status: int
+    location: str
+
+
+_decode_answer = msgspec.json.Decoder(_Answer).decode
+
+
+async def check_answers(view: View) -> int:
+    """Check all stored answers. Returns how many there are."""
+    answers = 0
+    async for batch in batched(view.scan(ANSWERS), READS_AT_ONCE):
+        named: dict[bytes, tuple[bytes, bool]] = {}
+        for record in batch:
+            answer = view.decode(_decode_answer, record)
+            match = _PLACE.fullmatch(answer.location) if answer is not None else None
+            if match is None:
+                continue
+            order, kind, number = match.groups()
+            place = f"orders/order/{order}" if kind is None else f"orders/{kind}/{order}/{int(number):06d}"
+            named[record.key] = (place.encode(), kind is None)
+        answers += len(batch)
+        found = await view.get([key for key, _ in named.values()])
+        for (name, (key, is_order)), there in zip(named.items(), found, strict=True):
+            if there is None:
+                view.findings.add(ANSWER, name, key.decode(), "no such record")
+            elif is_order:
+                caller = name[len(ANSWERS) :].partition(b" ")[0].decode()
+                placed = view.decode(decode_order, there)
+                if placed is not None and caller != ("0" if is_guest(placed.user_id) else str(placed.user_id)):
+                    view.findings.add(ANSWER, name, f"an order of user {caller}", f"an order of user {placed.user_id}")
+    return answers
+
+
+def _has_freed_cart(case: Case) -> bool:
+    """Return whether the order has ended early. A late transfer may have reopened it since."""
+    return case.order.state in ENDED_EARLY or any(
+        one.type in ("order.expired", "order.cancelled") for one in case.events
+    )
+
+
+@ORDER_CHECKS("ordered_cart")
+def ordered_cart(case: Case) -> Iterator[Difference]:
+    """A cart that was ordered and its order name each other, and belong to the same user. After an order has expired or
+    was cancelled, its cart can be ordered again."""
+    cart, order = case.cart, case.order
+    if cart is None or _has_freed_cart(case):
+        return
+    if cart.state is not CartState.ORDERED or cart.order_id != order.id:
+        yield Difference(b"orders/cart/%d" % cart.id, f"ordered as {order.id}", f"{cart.state}, order {cart.order_id}")
+
+
+@ORDER_CHECKS("cart_lines")
+def cart_lines(case: Case) -> Iterator[Difference]:
+    """An order from a cart has the products and quantities of that cart."""
+    if case.cart is not None and (case.cart.order_id == case.order.id or not _has_freed_cart(case)):
+        expected = {line.sku: line.quantity for line in case.cart.lines}
+        found = {line.sku: line.quantity for line in case.order.lines}
+        if expected != found:
+            yield Difference(case.key, expected, found)
+
+
+async def check_carts(view: View) -> int:
+    """Check for each cart that its order names it. Returns how many carts there are."""
+    carts = 0
+    async for batch in batched(view.scan(CARTS), READS_AT_ONCE):
+        carts += len(batch)
+        ordered: list[Cart] = []
+        for record in batch:
+            cart = view.decode(decode_cart, record)
+            if cart is None:
+                continue
+            if record.key != b"orders/cart/%d" % cart.id:
+                view.findings.add(RECORD_KEY, record.key, f"orders/cart/{cart.id}", record.key.decode(errors="replace"))
+            if cart.state is CartState.ORDERED:
+                ordered.append(cart)
+            elif cart.order_id:
+                view.findings.add("ordered_cart", record.key, "no order", cart.order_id)
+        found = await view.get([b"orders/order/%d" % cart.order_id for cart in ordered])
+        for cart, order_record in zip(ordered, found, strict=True):
+            order = view.decode(decode_order, order_record) if order_record is not None else None
+            if order is None or (order.cart_id, order.user_id) != (cart.id, cart.user_id):
+                named = "no order" if order is None else f"an order of cart {order.cart_id} and user {order.user_id}"
+                expected = f"an order of this cart and user {cart.user_id}"
+                view.findings.add("ordered_cart", b"orders/cart/%d" % cart.id, expected, named)
+    return carts

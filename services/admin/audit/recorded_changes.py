@@ -1,0 +1,159 @@
+"""Checks that the audit log has each change of a price and of a role, and that only staff did the work of staff.
+
+An entry has the value before the change and the value after it. The next change begins with the value after it, and the
+last change ends with the present value. If that is not so, somebody has changed the value without an entry. This is
+checked by counting the values, and not in the order of the entries: the clocks of two processes differ.
+
+Two things are allowed:
+- Entries end after 180 days. So the change that follows an older entry may be missing.
+- Commands of the operator, such as `seed`, write no entries about prices. Their products have no `changed_by`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from services.admin.audit.findings import declare
+from services.admin.audit.view import READS_AT_ONCE, View, batches
+from services.orders.records.orders import decode_payment
+from services.orders.records.products import decode_product, product_key
+from services.shared.auth.tokens import Role
+from services.shared.store.audit_log import KEPT_S, AuditEntry, decode_entry, entries_of
+from services.shared.store.ids import now_ms
+from services.shared.store.owners import Service
+from services.users.records import USERS, outline_user
+
+PRICE: Final = declare(
+    "unrecorded_price", "The audit log has each change of a price, apart from those of the operator's commands."
+)
+ROLE: Final = declare("unrecorded_role", "The audit log has each change of a role, and each new account of staff.")
+FORGED: Final = declare(
+    "forged_role", "The order service has not taken anybody for staff who has always been a customer."
+)
+ADMINS_DECISION: Final = declare(
+    "admins_decision",
+    "Only admins have decided on the money of their own order, or refunded a bank transfer or cash as store credit.",
+)
+_DECISIONS: Final = (
+    "mark_paid", "accept_late_transfer", "refund_order", "settle_refund_outside", "mark_refund_failed", "cancel_lines",
+    "write_off_order", "lose_shipment", "take_back_shipment", "receive_return", "release_order",
+)  # fmt: skip
+
+
+class Present(NamedTuple):
+    """The present value, and whether its last change must have an entry."""
+
+    value: object
+    is_recorded: bool
+
+
+class Trail:
+    """The changes of one value. `_left` counts how often changes ended with a value, less how often others began with
+    it. `unrecorded` is the number of writes by the operator's commands, which may have changed the value."""
+
+    def __init__(self) -> None:
+        self._left: Counter[object] = Counter()
+        self._ends: set[object] = set()
+        self.unrecorded = 0
+
+    def add(self, before: object, after: object, *, is_old: bool) -> None:
+        self._left[before] -= 1
+        self._left[after] += not is_old
+        self._ends.add(after)
+
+    def leads_to(self, present: Present) -> bool:
+        """Return whether the changes follow each other, and the last one ends with the present value."""
+        unfinished = (self._left - Counter([present.value])).total()
+        unrecorded = self.unrecorded + (not present.is_recorded)
+        return unfinished <= unrecorded and (unrecorded > 0 or present.value in self._ends)
+
+
+async def check_recorded_changes(orders: View, users: View) -> int:
+    """Check all changes that the audit logs have. `users` must not be older than `orders`. Returns how many changes
+    there are."""
+    prices: defaultdict[int, defaultdict[str, Trail]] = defaultdict(lambda: defaultdict(Trail))  # by product and SKU
+    unrecorded: Counter[int] = Counter()
+    roles: defaultdict[str, Trail] = defaultdict(Trail)
+    staff: dict[int, bytes] = {}  # all who did the work of staff, each with one entry
+    decided: dict[int, bytes] = {}  # all who did what needs an admin, each with one entry
+    oldest_ms, count = now_ms() - int(KEPT_S * 1000), 0
+    async for record in orders.scan(entries_of(Service.ORDERS)):
+        if (entry := orders.decode(decode_entry, record)) is None:
+            continue
+        if entry.at_ms >= oldest_ms:
+            staff[entry.actor] = record.key
+            if await _needs_admin(orders, entry):
+                decided[entry.actor] = record.key
+        kind, _, name = entry.target.partition("/")
+        if kind != "products" or not name.isdecimal():
+            continue
+        unrecorded[int(name)] += entry.before.get("changed_by") == 0
+        for sku, after in entry.after.get("variants", {}).items():
+            if after is None or "price" in after:  # a variant that the product does not have has the price None
+                before = entry.before.get("variants", {}).get(sku)
+                was, now_is = ((fields or {}).get("price") for fields in (before, after))
+                prices[int(name)][sku].add(was, now_is, is_old=entry.at_ms < oldest_ms)
+                count += 1
+    async for record in users.scan(entries_of(Service.USERS)):
+        # Nearly all entries are about something else. So do not decode them.
+        if b'"role' not in record.value or (entry := users.decode(decode_entry, record)) is None:
+            continue
+        if entry.action == "role_changed":
+            change = entry.details.get("from"), entry.details.get("to")
+        elif entry.action == "registered" and "role" in entry.details:
+            change = Role.CUSTOMER.value, entry.details["role"]
+        else:
+            continue
+        if Role.ADMIN.value in change:
+            decided.pop(entry.subject, None)
+        roles[f"users/user/{entry.subject}"].add(*change, is_old=entry.at_ms < oldest_ms)
+        count += 1
+    await _compare_prices(orders, prices, unrecorded)
+    await _compare_roles(users, roles)
+    for user_id, key in decided.items():
+        (account,) = await users.get([b"%b%d" % (USERS, user_id)])
+        if account and (user := users.decode(outline_user, account)) and user.role is not Role.ADMIN:
+            orders.findings.add(ADMINS_DECISION, key, "the work of an admin", f"the work of user {user_id}")
+    async for record in users.scan(USERS):
+        if record.key.decode(errors="replace") in roles or (user := users.decode(outline_user, record)) is None:
+            continue
+        if user.role is not Role.CUSTOMER and user.created_ms >= oldest_ms:
+            users.findings.add(ROLE, record.key, "an entry that gives the role", f"{user.role.value} without one")
+        elif user.role is Role.CUSTOMER and user.id in staff:
+            users.findings.add(FORGED, staff[user.id], "the work of staff", f"the work of customer {user.id}")
+    return count
+
+
+async def _needs_admin(orders: View, entry: AuditEntry) -> bool:
+    """Return whether an entry tells of a decision on the actor's own order, or of credit for money marked by hand."""
+    if entry.action in _DECISIONS and entry.actor == entry.subject:
+        return True
+    if not any(name.startswith("refund ") and fields.get("to_credit") for name, fields in entry.after.items()):
+        return False
+    payments = orders.scan(b"orders/payment/%b/" % entry.target.removeprefix("orders/").encode())
+    return any([(one := orders.decode(decode_payment, record)) and one.reference async for record in payments])
+
+
+async def _compare_prices(view: View, trails: Mapping[int, Mapping[str, Trail]], unrecorded: Counter[int]) -> None:
+    """Compare the trails with the present prices. `unrecorded` counts the operator's writes of each product."""
+    for ids in batches(list(trails), READS_AT_ONCE):
+        for record in filter(None, await view.get([product_key(one) for one in ids])):
+            if (product := view.decode(decode_product, record)) is None:
+                continue
+            prices = {variant.sku: variant.price for variant in product.variants}
+            for sku, trail in trails[product.id].items():
+                trail.unrecorded = unrecorded[product.id]
+                if not trail.leads_to(Present(prices.get(sku), product.changed_by > 0)):
+                    found = f"{prices.get(sku)} for {sku} without one"
+                    view.findings.add(PRICE, record.key, "an entry for each change", found)
+
+
+async def _compare_roles(view: View, trails: Mapping[str, Trail]) -> None:
+    """Compare the trails with the present roles. Their names are the keys of the accounts, which may be erased."""
+    for names in batches(list(trails), READS_AT_ONCE):
+        for record in filter(None, await view.get([name.encode() for name in names])):
+            user = view.decode(outline_user, record)
+            if user is not None and not trails[record.key.decode()].leads_to(Present(user.role.value, True)):
+                view.findings.add(ROLE, record.key, "an entry for each change", f"{user.role.value} without one")

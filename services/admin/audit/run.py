@@ -1,0 +1,172 @@
+"""Runs all checks of the auditor, and makes the report.
+
+The auditor reads each service's store as it was at one revision. If a store compacts its history meanwhile and forgets
+that revision, the auditor starts again at a newer one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+import kvstore
+from services.admin.audit.audit_logs import check_log
+from services.admin.audit.between_services import acknowledged, check_between
+from services.admin.audit.books import BooksPass
+from services.admin.audit.catalogue import check_catalogue
+from services.admin.audit.clear_records import check_encrypted
+from services.admin.audit.credit import CreditBooks, check_ledger
+from services.admin.audit.findings import CODES, Findings, Violation
+from services.admin.audit.orders import missing_jobs, order_indexes, orders, stock
+from services.admin.audit.orders import responses as answers
+from services.admin.audit.orders.notes import check_notes
+from services.admin.audit.orders.orders import OrderPass
+from services.admin.audit.orders.prices import check_coupons
+from services.admin.audit.recorded_changes import check_recorded_changes
+from services.admin.audit.shop import check_shop
+from services.admin.audit.staff_index import check_staff_index
+from services.admin.audit.view import Progress, View
+from services.orders.payments.declines import DECLINED_CARDS
+from services.orders.providers.provider import Books
+from services.orders.records.invoices import DOCUMENTS, FAILED, SUMMARIES, WAITING
+from services.orders.records.movements import MOVEMENTS
+from services.orders.records.orders import ADDRESSES, NOTES
+from services.orders.records.products import CATEGORIES, HANDLES, ITEMS, PICTURES, PRODUCTS, STOCK
+from services.shared.store.audit_log import entries_of
+from services.shared.store.owners import Service
+
+# If a revision is forgotten three times, the store keeps too little history for its size.
+RUNS_MAX: Final = 3
+_SCANNED: Final = (
+    orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
+    order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
+    STOCK, PRODUCTS, ITEMS, HANDLES, PICTURES, CATEGORIES,
+    answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
+    entries_of(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, FAILED, MOVEMENTS,
+)  # fmt: skip
+
+
+class CannotAudit(Exception):
+    """The audit is not possible. The message says what to do."""
+
+
+class Report(Struct, frozen=True):
+    """The result of an audit. `revision` is that of the order service's store.
+
+    `checked` has the number of records of each kind. `counts` has the number of violations
+    of each code, and `violations` has the first ones of each in full. `books_unsettled` is the number of charges that
+    kept changing, and could not be compared."""
+
+    revision: int
+    is_clean: bool
+    checks: int
+    checked: dict[str, int]
+    counts: dict[str, int]
+    violations: list[Violation]
+    with_books: bool
+    books_unsettled: int
+    runs: int
+    duration_s: float
+
+
+async def audit(
+    store: kvstore.Client,
+    books: Books | Sequence[Books] = (),
+    progress: Progress | None = None,
+    *,
+    store_of_users: kvstore.Client | None = None,
+    declined_cards: int = DECLINED_CARDS,
+) -> Report:
+    """Check the records of both services and, if `books` are given, the books of providers. `store_of_users` is only
+    needed if the user service has its own. `declined_cards` is the limit that the order service has.
+    Raises `CannotAudit`, `ProviderUnknown` and `KvError`."""
+    begun_s = time.monotonic()
+    for number in range(1, RUNS_MAX + 1):
+        try:
+            report = await _run(
+                store,
+                store_of_users or store,
+                books if isinstance(books, Sequence) else [books],
+                progress,
+                declined_cards,
+            )
+        except kvstore.Refused as refusal:
+            if refusal.code != "revision_compacted":
+                raise
+        else:
+            duration_s = round(time.monotonic() - begun_s, 3)
+            return msgspec.structs.replace(report, runs=number, duration_s=duration_s)
+    raise CannotAudit(
+        f"the store forgot the audited revision {RUNS_MAX} times: keep more history (--history-age of the nodes)"
+    )
+
+
+async def _run(
+    store: kvstore.Client,
+    store_of_users: kvstore.Client,
+    books: Sequence[Books],
+    progress: Progress | None,
+    declined_cards: int,
+) -> Report:
+    findings = Findings()
+    sent = await acknowledged(store_of_users)  # `between_services.py` explains the order of these three reads
+    revision = (await store.range(b"orders/order/", limit=1)).revision
+    view = View(store, revision, findings, progress)
+    users = View(store_of_users, (await store_of_users.range(b"users/user/", limit=1)).revision, findings)
+    views = {Service.ORDERS: view, Service.USERS: users}
+    if progress is not None:
+        await view.expect(_SCANNED)
+    jobs = await missing_jobs.read_jobs(view)
+    await missing_jobs.check_rounds(view, jobs)
+    all_books = [*books, CreditBooks(View(store_of_users, 0, findings))]
+    over_orders = OrderPass(
+        view, jobs, [name for one in all_books for name in one.method.names_on_books], declined_cards
+    )
+    await over_orders.run()
+    checked = {f"{kind}s": count for kind, count in over_orders.counts.items()}
+    checked["notes"] = await check_notes(view, jobs)
+    checked["products"], skus = await check_catalogue(view)
+    await stock.check_stock(view, over_orders.promised, skus)
+    checked["coupons"] = await check_coupons(view, over_orders.coupon_uses)
+    await check_shop(view)
+    await over_orders.unpaid_counts.check(view)
+    checked["invoices and credit notes"] = await over_orders.documents.end()
+    checked["index entries"] = await order_indexes.check_indexes(view)
+    checked["index entries"] += await check_staff_index(view)
+    checked["stored answers"] = await answers.check_answers(view)
+    checked["carts"] = await answers.check_carts(view)
+    checked["changes of prices and roles"] = await check_recorded_changes(view, users)
+    checked["entries of audit logs"] = sum([await check_log(one, service) for service, one in views.items()])
+    checked |= await check_between(view, users, sent, jobs)
+    checked["accounts with credit"] = await check_ledger(users)
+    await check_encrypted(views)
+    checked["jobs due"], checked["jobs parked"] = len(jobs.due), len(jobs.parked)
+    unsettled = 0
+    for names, one in {one.method.names_on_books: one for one in all_books}.items():
+        charged = [payment for name in names for payment in over_orders.charged[name]]
+        refunded = [refund for name in names for refund in over_orders.refunded[name]]
+        over_books = BooksPass(store, one, findings, charged, refunded)
+        await over_books.run()
+        for what, count in (
+            ("charges on the books", over_books.charges),
+            ("refunds on the books", over_books.refunds),
+            ("charges of others", over_books.foreign),
+        ):
+            checked[what] = checked.get(what, 0) + count
+        unsettled += over_books.unsettled
+    return Report(
+        revision=revision,
+        is_clean=findings.total == 0,
+        checks=len(CODES),
+        checked=checked,
+        counts=dict(sorted(findings.counts.items())),
+        violations=findings.kept,
+        with_books=bool(books),
+        books_unsettled=unsettled,
+        runs=1,
+        duration_s=0.0,
+    )

@@ -1,0 +1,47 @@
+"""Checks the records of the shop's name, logo and legal texts, and of what its owner is told."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from services.admin.audit.findings import declare
+from services.admin.audit.view import View
+from services.contracts.shop import Alarm, logo_hash
+from services.orders.emails.owner import decode_unsent
+from services.orders.fulfilment.blocks import BLOCKED, decode_block
+from services.orders.payments.unknown_payments import UNKNOWN_PAYMENTS, decode_unknown
+from services.orders.records.restores import RESTORE_KEY, decode_restore
+from services.orders.records.settings import (
+    IDENTITY_KEY,
+    LOGO_KEY,
+    TEXTS,
+    UNSENT_KEY,
+    StoredShop,
+    alarm_key,
+    decode_alarm,
+    decode_shop,
+    decode_text,
+)
+
+LOGO: Final = declare("shop_logo", "The shop has the file of the logo that it names, and no other.")
+
+
+async def check_shop(view: View) -> None:
+    """Report records that cannot be read, and a logo that does not fit its hash."""
+    identity, logo = await view.get([IDENTITY_KEY, LOGO_KEY])
+    shop = StoredShop() if identity is None else view.decode(decode_shop, identity)
+    found = "" if logo is None else logo_hash(logo.value)
+    if shop is not None and shop.logo != found:
+        view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", found or "no logo")
+    async for record in view.scan(TEXTS):
+        view.decode(decode_text, record)
+    for record in filter(None, await view.get([alarm_key(alarm) for alarm in Alarm])):
+        view.decode(decode_alarm, record)
+    for record in filter(None, await view.get([UNSENT_KEY])):
+        view.decode(decode_unsent, record)
+    for record in filter(None, await view.get([RESTORE_KEY])):
+        view.decode(decode_restore, record)
+    async for record in view.scan(BLOCKED):
+        view.decode(decode_block, record)
+    async for record in view.scan(UNKNOWN_PAYMENTS):
+        view.decode(decode_unknown, record)

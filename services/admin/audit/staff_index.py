@@ -1,0 +1,79 @@
+"""Checks the index for staff (`services/orders/staff/index.py`). The auditor has no key, so it cannot read the lines.
+
+The index follows the log of events. So orders that later events name are not compared.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from services.admin.audit.findings import declare
+from services.admin.audit.view import READS_AT_ONCE, View, batched
+from services.orders.records.orders import Order, address_key, decode_order, decode_refund, part_prefix
+from services.orders.records.public_events import EVENT_LOG
+from services.orders.staff.index import BLOCKS, POSITION_KEY, Block, decode_position, is_held_by_refunds
+from services.shared.store.sealing import outline
+
+STAFF_INDEX: Final = declare(
+    "staff_index",
+    "The index for staff has one entry for each order. It has personal data only while the order has an address, and "
+    "says rightly whether the order waits for a capture, a shipment or a delivery.",
+)
+_BITS: Final = {"capture": 2, "shipment": 4, "delivery": 8, "personal data": 64}
+
+
+async def check_staff_index(view: View) -> int:
+    """Compare the entries with their orders. Return how many entries there are."""
+    (stored,) = await view.get([POSITION_KEY])
+    position = None if stored is None else view.decode(decode_position, stored)
+    if position is None or position.next_order:  # all entries are still to be made
+        return 0
+    changed: set[object] = set()
+    async for record in view.scan(EVENT_LOG.prefix, start=position.event.encode() + b"\0"):
+        changed.update(event.data.get("order_id") for event in EVENT_LOG.events_of(record))
+    marks = await _marks(view)
+    count = len(marks)
+    async for batch in batched(view.scan(b"orders/order/"), READS_AT_ONCE):
+        orders = [order for record in batch if (order := view.decode(decode_order, record)) is not None]
+        addresses = await view.get([address_key(order.id) for order in orders], keys_only=True)
+        for order, address in zip(orders, addresses, strict=True):
+            mark = marks.pop(order.id, None)
+            expected = _facts(order, has_address=address is not None)
+            if (order.refunds or order.disputes.taken) and "shipment" in expected:
+                refunds = [view.decode(decode_refund, one) async for one in view.scan(part_prefix("refund", order.id))]
+                if is_held_by_refunds(order, filter(None, refunds)):
+                    expected.remove("shipment")
+            found = "no entry" if mark is None else [name for name, bit in _BITS.items() if mark & bit]
+            if order.id not in changed and found != expected:
+                view.findings.add(STAFF_INDEX, BLOCKS, f"order {order.id} with {expected}", found)
+    for order_id in marks:
+        view.findings.add(STAFF_INDEX, BLOCKS, "entries of orders", f"no order {order_id}")
+    return count
+
+
+async def _marks(view: View) -> dict[int, int]:
+    marks: dict[int, int] = {}
+    last = 0
+    async for record in view.scan(BLOCKS):
+        block = view.decode(partial(outline, Block), record)
+        if block is None:
+            continue
+        lowest, ids = int(record.key[len(BLOCKS) :]), block.ids
+        if not ids or len(ids) != len(block.marks) or ids != sorted(set(ids)) or not last <= lowest <= ids[0]:
+            view.findings.add(STAFF_INDEX, record.key, "rising ids from the key on, each with a mark", "others")
+        marks.update(zip(ids, block.marks, strict=False))
+        last = max(ids, default=0) + 1
+    return marks
+
+
+def _facts(order: Order, *, has_address: bool) -> list[str]:
+    is_confirmed, is_short = order.state == "confirmed", order.captured < order.owed
+    has_goods = any(line.quantity > line.cancelled + line.shipped for line in order.lines)
+    facts = {
+        "capture": is_confirmed and is_short,
+        "shipment": is_confirmed and has_goods and not order.holds and (order.is_due_on_delivery or not is_short),
+        "delivery": any(line.shipped > line.delivered for line in order.lines),
+        "personal data": has_address,
+    }
+    return [name for name, holds in facts.items() if holds]

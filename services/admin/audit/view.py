@@ -1,0 +1,145 @@
+"""Reads the store as it was at one revision.
+
+Scans read page by page. So the auditor needs little memory, however large the store is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import Final, TypeVar
+
+import msgspec
+
+import kvstore
+from services.admin.audit.findings import Findings, declare
+from services.shared.store.records import read_ranges
+
+# Single keys that one request reads. With orders of some kilobytes, the records fit into a result of 1 MiB. If they do
+# not fit, `read_ranges` splits the request.
+READS_AT_ONCE: Final = 40
+PAGE_RECORDS: Final = 500
+
+UNREADABLE: Final = declare("unreadable", "Every record can be read, and has the type that its key says.")
+RECORD_KEY: Final = declare("record_key", "The key of each record agrees with its content.")
+
+T = TypeVar("T")
+# Reports the progress: how many records were read, and how many there are.
+Progress = Callable[[int, int], None]
+
+
+class View:
+    """The store at `revision`. If that is 0, each read sees the present state."""
+
+    def __init__(
+        self, store: kvstore.Client, revision: int, findings: Findings, progress: Progress | None = None
+    ) -> None:
+        self._store = store
+        self._progress = progress
+        self._done = self._expected = 0
+        self.revision = revision
+        self.findings = findings
+
+    async def expect(self, prefixes: Sequence[bytes]) -> None:
+        """Count the records that will be scanned, to report the progress."""
+        for prefix in prefixes:
+            counted = await self._store.range(prefix=prefix, revision=self.revision, count_only=True)
+            self._expected += counted.count
+
+    async def scan(
+        self, prefix: bytes, *, start: bytes = b"", keys_only: bool = False
+    ) -> AsyncIterator[kvstore.Record]:
+        """Yield all records under a prefix, in the order of their keys. Begin at the key `prefix + start`."""
+        scanning = self._store.scan(
+            prefix + start,
+            kvstore.prefix_end(prefix),
+            revision=self.revision,
+            keys_only=keys_only,
+            page_records=PAGE_RECORDS,
+        )
+        async for record in scanning:
+            self._done += 1
+            if self._progress is not None and self._done % PAGE_RECORDS == 0:
+                self._progress(self._done, self._expected)
+            yield record
+
+    async def get(self, keys: Sequence[bytes], *, keys_only: bool = False) -> list[kvstore.Record | None]:
+        """Return the record of each key, or None if there is none."""
+        found: list[kvstore.Record | None] = []
+        for some in batches(keys, READS_AT_ONCE):
+            ranges = [kvstore.Range(key, revision=self.revision, keys_only=keys_only) for key in some]
+            found += [records[0] if records else None for records in await self.read(ranges)]
+        return found
+
+    async def read(self, ranges: Sequence[kvstore.Range]) -> list[tuple[kvstore.Record, ...]]:
+        """Return the records of each range."""
+        return await read_ranges(self._store, ranges)
+
+    def decode(self, decoder: Callable[[bytes], T], record: kvstore.Record) -> T | None:
+        """Decode a record. If that fails, add a violation and return None."""
+        try:
+            return decoder(record.value)
+        except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
+            self.findings.add(UNREADABLE, record.key, "a record of this kind", error)
+            return None
+
+    def number(self, record: kvstore.Record) -> int:
+        """Read a record that is a number. If that fails, add a violation and return 0."""
+        try:
+            return int(record.value)
+        except ValueError:
+            self.findings.add(UNREADABLE, record.key, "a number", record.value[:40])
+            return 0
+
+
+class Grouped:
+    """Reads records with the keys `{prefix}{order}/{number}`, order by order. They come in the same sequence as the
+    orders, because `/` sorts before the digits. Records of an order that `take` did not ask for go to `orphan`."""
+
+    def __init__(self, view: View, prefix: bytes, orphan: Callable[[kvstore.Record], None]) -> None:
+        self._records = view.scan(prefix)
+        self._prefix = prefix
+        self._orphan = orphan
+        self._next: kvstore.Record | None = None
+        self._begun = False
+
+    async def take(self, order: bytes) -> list[kvstore.Record]:
+        """Return the records of an order. Call it in the sequence of the orders' keys."""
+        if not self._begun:
+            self._begun = True
+            await self._advance()
+        taken: list[kvstore.Record] = []
+        while self._next is not None and (owner := self._owner(self._next)) <= order:
+            if owner == order:
+                taken.append(self._next)
+            else:
+                self._orphan(self._next)
+            await self._advance()
+        return taken
+
+    async def finish(self) -> None:
+        """Pass all remaining records to `orphan`. Call it after the last order."""
+        await self.take(b"\xff")
+
+    def _owner(self, record: kvstore.Record) -> bytes:
+        return record.key[len(self._prefix) :].partition(b"/")[0]
+
+    async def _advance(self) -> None:
+        self._next = await anext(self._records, None)
+
+
+def batches(items: Sequence[T], size: int) -> Iterator[Sequence[T]]:
+    """Split a sequence into parts of at most `size` items."""
+    for at in range(0, len(items), size):
+        yield items[at : at + size]
+
+
+async def batched(items: AsyncIterator[T], size: int) -> AsyncIterator[list[T]]:
+    """Collect the items of an iterator into lists of at most `size` items."""
+    batch: list[T] = []
+    async for item in items:
+        batch.append(item)
+        if len(batch) == size:
+            yield batch
+            batch = []
+    if batch:
+        yield batch

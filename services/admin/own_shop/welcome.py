@@ -1,0 +1,71 @@
+"""The process of `make shop` that talks to the owner. It gives each program its access key, makes the first admin's
+account, and says when the shop answers."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import signal
+import sys
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+
+import kvstore
+from services.admin.access_keys import give_access
+from services.shared.auth.tokens import Role
+from services.shared.local_shop import FIRST, LocalStore
+from services.shared.private_files import ADMIN, new_file
+
+_READY_WITHIN_S: Final = 300.0  # enough to read some 100,000 products on a busy machine
+_POLL_S: Final = 0.1
+
+
+async def welcome(endpoints: str, email: str, first_admin: str, pages_url: str, *service_urls: str) -> None:
+    """Prepare the shop, and print where it is. With an `email`, make this admin, who also gets the emails to the
+    owner, and write the file `first_admin`."""
+    store = LocalStore(FIRST.directory, endpoints)
+    await _until("the store", partial(give_access, store.url(ADMIN), (), store.access))
+    async with aiohttp.ClientSession(raise_for_status=True, timeout=aiohttp.ClientTimeout(2.0)) as session:
+        for url in (*service_urls, pages_url):
+            await _until(url, partial(session.head, f"{url}/readyz"))
+    if email:
+        from services.orders.records.settings import StoredOwner, owner_write
+        from services.users.service import create_staff
+
+        password = secrets.token_urlsafe(12)
+        async with kvstore.connect(store.url("users")) as client:
+            # The account may exist: an earlier start may have ended before it showed the password.
+            await create_staff(client, email, password, "Owner", 0, Role.ADMIN, replace=True)
+        async with kvstore.connect(store.url("orders")) as client:
+            owner = StoredOwner(email, os.environ.get("SHOP_LANGUAGE", "en")[:2])
+            await client.txn(success=[await owner_write(client, owner)])
+        print(f"\nSign in as {email} with the password {password}")
+        print("It is shown only this once. You can change it under Account.", flush=True)
+        new_file(Path(first_admin)).close()
+    print(f"\nYour shop runs. Its back office is at {pages_url}/staff", flush=True)
+
+
+async def _until(what: str, attempt: Callable[[], Awaitable[object]]) -> None:
+    """Call `attempt` until it does not raise. After `_READY_WITHIN_S`, end the process with the last reason."""
+    until_s = time.monotonic() + _READY_WITHIN_S
+    while True:
+        try:
+            await attempt()
+        except (kvstore.KvError, aiohttp.ClientError, TimeoutError) as error:
+            if time.monotonic() > until_s:
+                sys.exit(f"Waited {_READY_WITHIN_S:g} s for {what}: {error}. See data/logs in your shop.")
+            await asyncio.sleep(_POLL_S)
+        else:
+            return
+
+
+if __name__ == "__main__":
+    signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl-C is the usual end, and needs no traceback
+    asyncio.run(welcome(*sys.argv[1:]))
+    signal.pause()  # if this process ended, all others would be stopped

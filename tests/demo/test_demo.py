@@ -1,0 +1,233 @@
+"""Runs the demo of `make run` twice on the same data, with the processes that `make run` starts."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import secrets
+import shutil
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from demo.page.local_cluster import DemoFailed, LocalCluster, _runs_kvstore
+from services.shared.local_shop import USERS_STORE, LocalStore
+from services.shared.private_files import ADMIN, access_key
+from services.shared.store.master_keys import MASTER_KEY
+from tests.support.length import length
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import ROOT, free_base_port, free_ports
+from tests.support.shop.processes import ServiceProcess, WorkerProcess
+
+KILL_TO_ORDER_MS_MAX = 3000  # the promise is a median of half of that, which a single run cannot prove
+
+
+@asynccontextmanager
+async def dev_cluster(path: Path, base_port: int, has_keys: bool, nodes: int = 3) -> AsyncIterator[LocalStore]:
+    """Run `kvstore dev` with its data in `path`, and stop it with SIGTERM."""
+    store = LocalStore(path, ",".join(f"127.0.0.1:{base_port + 10 + node}" for node in range(nodes)))
+    if has_keys:
+        access_key(store.access, ADMIN)
+    arguments = ("--admin-key", str(store.access / ADMIN)) if has_keys else ()
+    log_path = path.with_suffix(".log")
+    with log_path.open("ab") as log:
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", str(nodes), "--data-dir", str(path),
+            "--base-port", str(base_port), "--restart-after", "1", *arguments,
+            env=dict(os.environ), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log,
+        )  # fmt: skip
+    try:
+        yield store
+        process.terminate()
+        async with asyncio.timeout(PATIENCE_S):
+            assert await process.wait() == 0, log_path.read_text()[-3000:]
+    finally:
+        if process.returncode is None:
+            print(log_path.read_text()[-5000:], file=sys.stderr)
+            process.kill()
+            await process.wait()
+
+
+async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, object]:
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "services", "demo", "--json", "--users-url", users,
+        "--orders-url", orders, "--psp-url", psp, "--data-dir", str(path / "data"),
+        stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    out, err = await process.communicate()
+    assert process.returncode == 0, out.decode() + err.decode()
+    statistics: dict[str, object] = json.loads(out)
+    return statistics
+
+
+async def everything_printed_works(statistics: dict[str, object], users_store: str) -> None:
+    """The printed addresses answer, and the printed lines work in a shell outside the virtual environment."""
+    addresses, commands = statistics["addresses"], statistics["commands"]
+    assert isinstance(addresses, list)
+    assert isinstance(commands, list)
+    async with aiohttp.ClientSession() as session:
+        for address in [*addresses, *(address.removesuffix("/docs") for address in addresses)]:
+            async with session.get(address) as answer:
+                assert (answer.status, answer.content_type) == (200, "text/html"), address
+    *others, create_staff = commands
+    email = f"{secrets.token_hex(8)}@example.com"
+    create_staff = f"{create_staff.replace('you@example.com', email)} --endpoints '{users_store}'"
+    # Otherwise the command would expect the cluster of an earlier `make run` in this checkout.
+    create_staff = f"KVSTORE_CLUSTER_FILE=none {create_staff}"
+    script = "\n".join([*others, create_staff]).replace("curl -s", "curl -sSf")
+    shell = await asyncio.create_subprocess_exec(
+        "sh", "-e", "-c", script,
+        cwd="/", env={
+            "PATH": os.defpath, "STAFF_PASSWORD": secrets.token_hex(12),
+            **{name: os.environ[name] for name in MASTER_KEY.values()},
+        },
+        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    out, err = await shell.communicate()
+    assert (shell.returncode, err) == (0, b""), script
+    status, *answers, staff = re.split(rb"\n(?={|staff)", out.strip())
+    assert b"leader" in status
+    assert staff.endswith(email.encode())
+    if shutil.which("curl"):
+        product, order, placed = map(json.loads, answers)
+        assert product["sku"] == "demo-cup"
+        assert order["id"] != placed["id"]
+
+
+async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each service has its own store. The second time, each process needs an access key, as with `make run`. Then the
+    processes also see only what macOS has, if this machine has `ps` as macOS does. The short form has only the second
+    time."""
+    base_port = free_base_port()
+    (orders_port,) = free_ports(1)
+    data, killed = tmp_path / "data", []
+    for directory in (data, tmp_path / "users"):
+        directory.mkdir()
+    users_port = free_base_port(other_than=base_port)
+    for has_keys in length(short=(True,), long=(False, True)):
+        if has_keys and Path("/bin/ps").exists():
+            monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/fakes/macos"), prepend=":")
+        # Before the demo has created the keys in the store, no service is ready.
+        wait_for = "/livez" if has_keys else "/readyz"
+        async with (
+            dev_cluster(data, base_port, has_keys) as first,
+            dev_cluster(data / USERS_STORE, users_port, has_keys, nodes=1) as second,
+            ServiceProcess(
+                "users",
+                second.url("users"),
+                tmp_path / "users",
+                f"--orders-url=http://127.0.0.1:{orders_port}",
+                wait_for=wait_for,
+            ) as users,
+            ServiceProcess(
+                "sandbox-psp",
+                None,
+                tmp_path,
+                "--data-dir",
+                str(tmp_path / "psp"),
+                "--webhook-url",
+                f"http://127.0.0.1:{orders_port}/v1/webhooks/sandbox",
+            ) as psp,
+            ServiceProcess(
+                "orders",
+                first.url("orders"),
+                tmp_path,
+                f"--users-url={users.url}",
+                "--psp-url",
+                psp.url,
+                port=orders_port,
+                wait_for=wait_for,
+            ) as orders,
+            WorkerProcess(first.url("worker"), tmp_path, "--psp-url", psp.url) as worker,
+        ):
+            statistics = await demo(tmp_path, users.url, orders.url, psp.url)
+            assert statistics["passed"] is True
+            killed.append(statistics["killed"])
+            assert statistics["new_leader"] != statistics["killed"]
+            assert 0 < float(str(statistics["kill_to_order_ms"])) < KILL_TO_ORDER_MS_MAX
+            assert float(str(statistics["kill_to_back_ms"])) > 1000
+            steps = statistics["steps"]
+            assert isinstance(steps, list)
+            assert len(steps) == 22 + has_keys
+            await everything_printed_works(statistics, second.url("users"))
+            for process in (worker, orders, psp, users):
+                assert await process.stop() == 0
+    assert all(killed)
+
+
+def test_only_a_kvstore_process_is_recognised_as_one() -> None:
+    assert not _runs_kvstore(None)
+    assert not _runs_kvstore(os.getpid())
+    assert not _runs_kvstore(1)
+    assert not _runs_kvstore(2**22 + 1)  # higher than any process id
+
+
+@pytest.mark.parametrize("content", [None, "", "[]", '{"cluster_id":"x"}', '{"cluster_id":"x","nodes":[{"name":1}]}'])
+def test_an_invalid_cluster_file_is_an_error(tmp_path: Path, content: str | None) -> None:
+    if content is not None:
+        (tmp_path / "cluster.json").write_text(content)
+    with pytest.raises(DemoFailed):
+        LocalCluster(None, str(tmp_path)).read()  # type: ignore[arg-type]  # reading the file asks no store
+
+
+@asynccontextmanager
+async def running(path: Path, procfile: str, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    """Run the processes of `make run` with another Procfile."""
+    (path / "Procfile").write_text(procfile)
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "demo.scenario", *arguments,
+        cwd=path, env=os.environ | {"PYTHONPATH": str(ROOT)},
+        stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
+    )  # fmt: skip
+    try:
+        yield process
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.communicate()
+
+
+async def test_only_the_demo_writes_to_the_terminal_until_ctrl_c(tmp_path: Path) -> None:
+    store = "store: echo GET /; exec sleep 600"
+    demo = "demo: until test -s data/logs/store.log; do sleep 0.1; done; echo '✓ 1'; exec sleep 600"
+    async with running(tmp_path, f"{store}\n{demo}\n") as process:
+        assert process.stdout is not None
+        assert (await process.stdout.readline()).startswith(b"Starting")
+        assert await process.stdout.readline() == "✓ 1\n".encode()
+        assert (tmp_path / "data/logs/store.log").read_bytes() == b"GET /\n"
+        process.send_signal(signal.SIGINT)
+        rest = await process.stdout.read()  # the output ends when all processes have ended
+        assert await process.wait() == 0
+    assert rest.decode().strip() == "Stopped. `make run` continues with the same data. `rm -r data` deletes it."
+
+
+async def test_the_process_that_ends_first_is_named_with_the_end_of_its_log(tmp_path: Path) -> None:
+    procfile = "users: seq 20; echo 'Error: 127.0.0.1:8001 is in use'; exit 3\ndemo: exec sleep 600\n"
+    async with running(tmp_path, procfile) as process:
+        _, err = await process.communicate()
+        assert process.returncode == 3
+    said = err.decode()
+    assert "The process users ended by itself" in said
+    assert "data/logs/users.log" in said
+    assert "\n20\nError: 127.0.0.1:8001 is in use\n" in said
+    assert "\n10\n" not in said
+
+
+async def test_data_that_do_not_fit_are_refused_in_one_sentence(tmp_path: Path) -> None:
+    async def said(stores: int) -> str:
+        async with running(tmp_path, "demo: true\nusers-store: exec sleep 600\n", f"--stores={stores}") as process:
+            return (await process.communicate())[1].decode()
+
+    assert await said(2) == ""
+    (tmp_path / "data.old1").mkdir()
+    anew = "move it aside with `mv data data.old2`.\n"
+    assert await said(1) == f"./data has a shop with two stores: type `make run STORES=2`, or {anew}"
+    (tmp_path / "data/stores").unlink()
+    assert await said(2) == f"./data is from an earlier shop, whose records this one cannot read: {anew}"

@@ -1,0 +1,104 @@
+"""`python -m services access` gives each program an access key for its own records."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from pathlib import Path
+
+import click
+import pytest
+from click.testing import CliRunner
+
+import kvstore
+from services.admin.access_keys import give_access
+from services.admin.command import access, audit, seed
+from services.shared.local_shop import EXAMPLES, FIRST, OF_USERS
+from services.shared.private_files import ADMIN, access_key
+from services.users.command import rotate_master_key
+from tests.kvstore.server.access.test_access import ALL, SECRET, code_of, served
+from tests.support.imports import ROOT
+
+
+def test_a_command_finds_the_store_of_make_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def endpoints(*arguments: str) -> str:
+        return str(rotate_master_key.make_context("rotate-master-key", list(arguments)).params["endpoints"])
+
+    monkeypatch.chdir(tmp_path)
+    assert endpoints() == FIRST.endpoints
+    access_key(FIRST.access, ADMIN)
+    found = kvstore.connect(endpoints())._credentials
+    assert found is not None
+    assert (found.name, found.secret) == ("users", access_key(FIRST.access, "users"))
+    assert endpoints("--endpoints", "127.0.0.1:1") == "127.0.0.1:1"
+    monkeypatch.setenv("KVSTORE_URL", "127.0.0.1:2")
+    assert endpoints() == "127.0.0.1:2"
+    monkeypatch.setenv("KVSTORE_URL", FIRST.url(EXAMPLES))  # somebody has pasted the line that `make run` prints
+    assert endpoints() == FIRST.url("users")
+
+    def both(command: click.Command, *arguments: str) -> tuple[str, str]:
+        params = command.make_context(None, list(arguments)).params
+        return params["endpoints"], params["users_endpoints"]
+
+    assert (both(audit), both(seed)) == ((FIRST.url("audit"), ""), (FIRST.url("orders"), FIRST.url("users")))
+    access_key(OF_USERS.access, ADMIN)
+    assert (endpoints(), both(audit)) == (OF_USERS.url("users"), (FIRST.url("audit"), OF_USERS.url("audit")))
+    assert both(audit, "--endpoints", "127.0.0.1:1") == ("127.0.0.1:1", "")
+
+
+async def test_the_key_for_the_examples_touches_no_record_of_the_shop(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        await give_access(f"kvstore://ops:{SECRET}@{cluster.address}", [EXAMPLES], tmp_path)
+        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={tmp_path / EXAMPLES}") as mine:
+            readme = (ROOT / "README.md").read_text(encoding="utf-8")
+            for key in re.findall(r"kvstore put (\S+)", readme):
+                await mine.put(key.encode(), b"1")
+            for key in (b"orders/order/0", b"users/user/1"):
+                assert [await code_of(mine.get(key)), await code_of(mine.put(key, b""))] == ["access_denied"] * 2
+
+
+async def test_the_first_key_of_a_store_belongs_to_the_operator(tmp_path: Path) -> None:
+    async with served(tmp_path) as cluster:
+        with pytest.raises(kvstore.StartupError, match="kvstore access add admin --admin"):
+            await give_access(cluster.address, [])
+
+
+async def test_a_key_keeps_the_rights_of_the_version_before_until_the_end_of_an_upgrade(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        url, files = f"kvstore://ops:{SECRET}@{cluster.address}", tmp_path / "keys"
+        done = await give_access(url, ["orders", "worker"], files)
+        assert done == [f"{name:<6}  new: its secret is in {files / name}" for name in ("orders", "worker")]
+        assert {path.stat().st_mode & 0o777 for path in files.iterdir()} == {0o600}
+        assert await give_access(url, ["orders"], files) == ["orders  has its rights"]
+
+        await ops.access_change(
+            "orders", read=[b"orders/order/", b"old/"], write=[b"orders/order/", b"old/"], append=[]
+        )
+        async with kvstore.connect(f"kvstore://{cluster.address}?secret_file={files / 'orders'}") as orders:
+            [said] = await give_access(url, ["orders"])
+            assert said.startswith("orders  may now read orders/ ")
+            assert said.endswith("may still read old/ and write old/, until you use --drop-old")
+            assert await code_of(orders.delete_prefix(b"orders/audit/")) == "access_denied"
+            await orders.put(b"old/1", b"")
+            await orders.put(b"orders/cart/1", b"")
+            [said] = await give_access(url, ["orders"], drops_old=True)
+            assert said == "orders  may no longer read old/ and write old/"
+            assert await code_of(orders.put(b"old/1", b"")) == "access_denied"
+            await orders.put(b"orders/cart/1", b"")
+
+
+async def test_a_key_with_another_secret_stays_as_it_is(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster:
+        url = f"kvstore://ops:{SECRET}@{cluster.address}"
+        await give_access(url, ["worker"], tmp_path / "here")
+        with pytest.raises(kvstore.StartupError, match="kvstore access remove worker"):
+            await give_access(url, ["worker"], tmp_path / "elsewhere")
+        assert await give_access(url, ["worker"], tmp_path / "here") == ["worker  has its rights"]
+
+
+async def test_the_cluster_of_one_service_has_no_key_of_the_other(tmp_path: Path) -> None:
+    async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
+        arguments = ["--service", "users", "--endpoints", f"kvstore://ops:{SECRET}@{cluster.address}"]
+        result = await asyncio.to_thread(CliRunner().invoke, access, arguments)
+        assert result.exit_code == 0, result.output
+        assert {key.name for key in await ops.access_list()} == {"ops", "users", "audit", "backup"}

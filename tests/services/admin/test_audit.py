@@ -1,0 +1,193 @@
+"""The auditor finds nothing in a correct store, and finds every damage."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+
+import kvstore
+from services.__main__ import main
+from services.admin.audit import run
+from services.admin.audit.command import COULD_NOT, check_both_are_there, print_report
+from services.admin.audit.findings import CODES, KEPT_OF_CODE_MAX, Violation
+from services.admin.audit.run import CannotAudit, Report, audit
+from services.orders.providers.provider import Charge, ChargeEntry
+from services.shared.auth.tokens import Role
+from services.users import orders_service
+from tests.services.users.test_erasure import erase
+from tests.support.shop.busy_shop import FixedBooks, Snapshot, take_snapshot
+from tests.support.shop.damages import DAMAGES, Damage, Damaged
+from tests.support.shop.shop import Shop
+
+
+@pytest.fixture(scope="module")
+def snapshot() -> Snapshot:
+    return take_snapshot()
+
+
+@pytest.fixture
+async def damaged(store: kvstore.Client, snapshot: Snapshot) -> Damaged:
+    await snapshot.restore(store)
+    return Damaged(store, snapshot)
+
+
+def told(report: Report) -> str:
+    return "\n".join(f"{one.code} at {one.key}: {one.expected} / {one.found}" for one in report.violations)
+
+
+async def test_a_busy_store_is_clean(damaged: Damaged) -> None:
+    report = await damaged.audit()
+    assert report.is_clean, told(report)
+    assert report.checked["orders"] == len(damaged.orders)
+    assert report.checked["charges on the books"] == len(damaged.charges) >= 9
+    assert report.checked["refunds on the books"] == len(damaged.refunds) >= 4
+    assert report.checked["payments"] > report.checked["charges on the books"]  # one payment has not been sent yet
+    assert report.books_unsettled == 0
+
+
+@pytest.mark.parametrize(("code", "make"), DAMAGES, ids=[f"{code}-{make.__name__}" for code, make in DAMAGES])
+async def test_the_auditor_names_each_damage(damaged: Damaged, code: str, make: Damage) -> None:
+    key = await make(damaged)
+    report = await damaged.audit()
+    assert (code, key) in {(one.code, one.key) for one in report.violations}, told(report)
+    assert not report.is_clean
+
+
+def test_there_is_a_damage_for_each_check() -> None:
+    assert {code for code, _ in DAMAGES} == set(CODES)
+
+
+# --- the run itself ---------------------------------------------------------------------------------------------------
+
+
+async def test_the_printed_violations_are_bounded_but_all_are_counted(damaged: Damaged) -> None:
+    for number in range(KEPT_OF_CODE_MAX + 10):
+        await damaged.put(f"orders/order-state/confirmed/{number:016d}", b"")
+    report = await damaged.audit()
+    assert report.counts == {"state_index": KEPT_OF_CODE_MAX + 10}
+    assert len(report.violations) == KEPT_OF_CODE_MAX
+
+
+async def test_the_auditor_reads_the_store_at_one_revision(damaged: Damaged, monkeypatch: pytest.MonkeyPatch) -> None:
+    """When the auditor reads the orders, they have already been deleted from the store."""
+    read_jobs = run.missing_jobs.read_jobs
+
+    async def read_late(view: Any) -> Any:
+        work = await read_jobs(view)
+        for prefix in ("orders/order/", "orders/payment/", "orders/stock/"):
+            await damaged.delete_all(prefix)
+        return work
+
+    monkeypatch.setattr(run.missing_jobs, "read_jobs", read_late)
+    report = await audit(damaged.store)
+    assert report.is_clean, told(report)
+    assert report.checked["orders"] == len(damaged.orders)
+
+
+@pytest.mark.parametrize("times", [1, run.RUNS_MAX])
+async def test_after_a_compaction_the_auditor_uses_a_newer_revision(
+    damaged: Damaged, monkeypatch: pytest.MonkeyPatch, times: int
+) -> None:
+    read_jobs, runs = run.missing_jobs.read_jobs, 0
+
+    async def compact_then_read(view: Any) -> Any:
+        nonlocal runs
+        runs += 1
+        if runs <= times:
+            newest = (await damaged.store.put(b"other", b"")).revision
+            await damaged.store.compact(newest)
+        return await read_jobs(view)
+
+    monkeypatch.setattr(run.missing_jobs, "read_jobs", compact_then_read)
+    if times == run.RUNS_MAX:
+        with pytest.raises(CannotAudit, match="history"):
+            await audit(damaged.store)
+    else:
+        report = await audit(damaged.store)
+        assert (report.is_clean, report.runs) == (True, times + 1)
+
+
+async def test_an_order_that_differs_from_the_books_is_read_again(damaged: Damaged) -> None:
+    """The books may be newer than the order that the auditor has read. If they agree at the second look,
+    there is no violation."""
+    payment, order = damaged.part("payment", "in parts"), damaged.order("in parts")
+
+    class Ahead(FixedBooks):
+        looks = 0
+
+        async def charges(self, after: str = "") -> list[ChargeEntry]:
+            self.looks += 1
+            if self.looks == 2:  # when the first page is read again
+                await damaged.set(payment, captured=2000)
+                await damaged.set(order, captured=2000)
+                self._charges[at] = after_capture
+            return await super().charges(after)
+
+    at = damaged.charge_of("in parts")
+    entry = damaged.charges[at]
+    after_capture = ChargeEntry(entry.key, msgspec.structs.replace(entry.charge, captured=2000))
+    report = await audit(damaged.store, Ahead(damaged.charges, damaged.refunds, page=100))
+    assert (report.is_clean, report.books_unsettled) == (True, 0), told(report)
+
+
+async def test_charges_of_other_programs_are_ignored(damaged: Damaged) -> None:
+    damaged.charges.append(ChargeEntry("invoice 7", Charge("ch_7", "EUR", 100, 100, 0)))
+    report = await damaged.audit()
+    assert (report.is_clean, report.checked["charges of others"]) == (True, 1)
+
+
+async def test_over_two_stores_an_event_may_be_on_its_way_but_not_lost(
+    split_shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = split_shop
+
+    async def found() -> tuple[dict[str, int], int]:
+        report = await audit(shop.store, store_of_users=shop.store_of_users)
+        return report.counts, report.checked["events on their way"]
+
+    sam, ada, bob = await shop.register(Role.STAFF), await shop.register(), await shop.register()
+    await shop.stock(sam, "cup", 5)
+    assert (await erase(shop, ada)).status == 200
+    await shop.told_orders()
+    assert await found() == ({}, 0)
+
+    await shop.orders.close()
+    monkeypatch.setattr(orders_service, "WAIT_S", 0.0)
+    assert (await erase(shop, bob)).status == 200  # it also ends his session
+    assert await found() == ({}, 2)
+    await shop.store.delete(b"orders/erased-user/%d" % ada.id)
+    assert await found() == ({"erasure_lost": 1}, 2)
+    await shop.store.delete(b"orders/user-events")  # as after a restore: orders will ask for all events again
+    assert await found() == ({}, 3)
+    await shop.store_of_users.delete_prefix(b"users/events/")
+    assert await found() == ({"erasure_lost": 2, "sign_out_lost": 1}, 0)
+
+    for of_orders, of_users in ((shop.store, shop.store), (shop.store_of_users, shop.store)):
+        with pytest.raises(CannotAudit, match="--users-endpoints"):
+            await check_both_are_there(of_orders, of_users)
+
+
+def test_without_a_store_the_audit_fails(tmp_path: Path) -> None:
+    result = CliRunner().invoke(main, ["audit", "--endpoints", "nowhere"])
+    assert result.exit_code == COULD_NOT
+    assert "Cannot audit" in result.stderr
+
+
+def test_the_command_lists_the_checks() -> None:
+    result = CliRunner().invoke(main, ["audit", "--list-checks"])
+    assert result.exit_code == 0
+    for code in CODES:
+        assert code in result.stdout
+
+
+def test_data_of_a_record_cannot_control_the_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+    found = Violation("record_key", "orders/order/\x1b[2J", "one", "two\x9b31m")
+    report = Report(1, False, 1, {}, {"record_key": 1}, [found], False, 0, 1, 0.0)
+    print_report(report)
+    out = capsys.readouterr().out
+    assert "orders/order/\\x1b[2J" in out
+    assert not {"\x1b", "\x9b"} & set(out)

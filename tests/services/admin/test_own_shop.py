@@ -1,0 +1,243 @@
+"""A new owner follows docs/shop/start.md in a browser without JavaScript: from an empty shop to a shipped order."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pyotp
+import pytest
+from aiosmtpd.controller import Controller
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
+
+import kvstore
+from services.admin.own_shop.__main__ import check_payments, read_settings
+from tests.services.pages.journeys import Person
+from tests.services.pages.test_in_chromium import RUN_AXE
+from tests.support.browser import NO_CHROMIUM, QUIET, WIDE, chromium
+from tests.support.patience import PATIENCE_S, block_until
+from tests.support.rig.cluster import ROOT, free_base_port, free_ports
+from tests.support.shop.mail_server import MailServer
+
+GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
+NAMED = {" ".join(words.split()) for words in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}
+OWNER = "owner@example.com"
+
+
+class Reader(Person):
+    """Somebody who uses only the buttons and links that the guide names. `seen` has the pages, by their kind."""
+
+    def __init__(self, page: Page, seen: dict[str, str]) -> None:
+        super().__init__(page, has_script=False)
+        self.seen = seen
+
+    def press(self, name: str | re.Pattern[str]) -> None:
+        assert not isinstance(name, str) or name in NAMED
+        self.look()
+        super().press(name)
+
+    def unfold(self, name: str) -> Locator:
+        assert name in NAMED
+        return super().unfold(name)
+
+    def save(self, opens: str, values: dict[str, str], button: str = "Save") -> None:
+        """Open a form, fill it in, and send it."""
+        assert button in NAMED
+        form = self.unfold(opens)
+        self.type(values, form)
+        with self.page.expect_navigation():
+            self._use(form.locator("button", has_text=button), "Enter")
+
+    def _use(self, control: Locator, key: str) -> None:
+        control.press(key)  # a click would first wait for two frames
+
+    def look(self) -> None:
+        """Keep the newest state of this kind of page for axe."""
+        self.seen[re.sub(r"\d+|[#?].*|(?<=/setup/).*", "", self.page.url)] = self.page.content()
+
+
+@contextmanager
+def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
+    """Run what `make shop` runs. Yield what it has printed when it is ready."""
+    options = ["--email", OWNER, "--port", str(port), "--store-port", str(store_port)]
+    output = path / "terminal.txt"
+    with output.open("wb") as terminal:
+        process = subprocess.Popen(
+            [sys.executable, "-m", "services.admin.own_shop", *options],
+            cwd=path, env=os.environ | {"PYTHONPATH": str(ROOT)}, stdin=subprocess.DEVNULL, stdout=terminal,
+            stderr=terminal,
+        )  # fmt: skip
+    try:
+        block_until(lambda: process.poll() is not None or "Your shop runs" in output.read_text())
+        assert process.poll() is None, output.read_text()
+        yield output.read_text()
+    finally:
+        process.send_signal(signal.SIGINT)
+        process.wait(PATIENCE_S)
+    assert process.returncode == 0, output.read_text()
+
+
+def block_of(kind: str) -> str:
+    """Return all lines of the guide that stand in blocks of this kind."""
+    return "".join(re.findall(rf"```{kind}\n(.*?)```", GUIDE, re.DOTALL))
+
+
+@pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
+def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) -> None:
+    """The settings are there from the start, which saves a second start."""
+    port, mails, (mail_port,) = free_base_port(), MailServer(), free_ports(1)
+    url, seen = f"http://127.0.0.1:{port}", dict[str, str]()
+    settings = block_of("sh").replace("USER:PASSWORD@mail.example", f"127.0.0.1:{mail_port}")
+    (tmp_path / "my-shop").mkdir()
+    (tmp_path / "my-shop" / "settings.env").write_text(settings.replace("http://127.0.0.1:8000", url))
+    (tmp_path / "products.csv").write_text(block_of("text"))
+    expect.set_options(timeout=PATIENCE_S * 1000)
+    with ExitStack() as stack:
+        (server := Controller(mails, "127.0.0.1", mail_port, ready_timeout=PATIENCE_S)).start()
+        stack.callback(server.stop)
+        said = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
+        playwright = stack.enter_context(sync_playwright())
+        browser = stack.enter_context(playwright.chromium.launch(executable_path=chromium(), args=QUIET))
+        owner, customer = (Reader(window(browser, url, java_script_enabled=False), seen) for _ in range(2))
+
+        sign_in(owner, re.findall(r"with the password (\S+)", said)[0])
+        set_up(owner, tmp_path / "products.csv")
+        buy(customer, mails)
+        ship(owner)
+        customer.sees("#waits", "on its way with DHL")
+        customer.press(re.compile("Invoice 000001"))
+        customer.look()
+        invoice = customer.page.locator("#document")
+        for words in ("Tea & Linen", "DE123456789", "Gartenweg 12", "SHIRT M", "19 %", "€46.90"):
+            expect(invoice).to_contain_text(words)
+        expect(customer.page.locator(".brand img")).not_to_have_js_property("naturalWidth", 0)
+        block_until(lambda: any("DHL" in str(mail) for _, mail in mails.mails))
+        block_until(lambda: any(to == [OWNER] and "order" in mail["Subject"].lower() for to, mail in mails.mails))
+        assert "A test mail from Tea & Linen" in [mail["Subject"] for _, mail in mails.mails]
+        assert list(faults_in(window(browser, url), seen)) == []
+
+
+def window(browser: Browser, url: str, **options: bool) -> Page:
+    context = browser.new_context(base_url=url, viewport=WIDE, locale="en-GB", reduced_motion="reduce", **options)
+    context.set_default_timeout(PATIENCE_S * 1000)
+    return context.new_page()
+
+
+def sign_in(owner: Reader, password: str) -> None:
+    owner.page.goto("/staff")
+    owner.type({"Email": OWNER, "Password": password})
+    owner.press("Sign in")
+    owner.type({"Password": password})
+    owner.press("Set it up")
+    owner.type({"Code from your app": pyotp.TOTP(owner.page.locator("#secret").inner_text().replace(" ", "")).now()})
+    owner.press("Turn it on")
+    assert owner.page.locator("#next-steps .button").all_inner_texts() == [
+        "Name and logo", "Products", "Shipping costs", "Tax rates", "Seller's details", "Mail", "Legal pages",
+    ]  # fmt: skip
+
+
+def set_up(owner: Reader, products: Path) -> None:
+    page = owner.page
+    owner.press("Setup")
+    owner.type({"Name of the shop": "Tea & Linen"})
+    page.get_by_label("Logo").set_input_files(ROOT / "docs" / "cup.webp")
+    owner.press("Save")
+
+    owner.press("Import a file")
+    page.get_by_label("CSV file").set_input_files(products)
+    page.get_by_label("Currency of the prices").select_option("EUR")
+    owner.press("Import")
+    expect(page.get_by_role("heading", name="The import is done")).to_be_visible()
+
+    owner.press("Tax and shipping")
+    page.get_by_label("The shop's own country").select_option("DE")
+    owner.press("Save")
+    owner.save("Add shipping costs", {"Price": "4.90"})
+    owner.save("Add a tax rate", {"Rate in percent": "19"})
+
+    owner.press("Invoices")
+    page.get_by_label("Country").select_option("DE", force=True)
+    address = {"Street": "Am Markt 1", "Postal code": "10115", "City": "Berlin"}
+    owner.save("Seller's details", {**address, "VAT id": "DE123456789"})
+
+    owner.press("Setup")
+    owner.type({"Email": OWNER})
+    owner.press("Send a test mail")
+    for title in ("Terms of sale", "Returns policy", "Privacy policy", "Legal notice"):
+        owner.press(title)
+        owner.type({"Text": f"Our text: {title}"})
+        owner.press("Publish")
+    expect(page.locator("#all-done")).to_have_text("All steps are done.")
+
+
+def buy(customer: Reader, mails: MailServer) -> None:
+    customer.page.goto("/")
+    customer.press(re.compile("Linen shirt"))
+    customer.press(re.compile(r"^\s*M\s*$"))
+    customer.press("Add to cart")
+    customer.press("Go to checkout")
+    address = {"Full name": "Ada", "Street": "Gartenweg 12", "Postal code": "10115", "City": "Berlin"}
+    customer.type({"Email": "ada@example.com", **address})
+    customer.press(re.compile("Order and pay €46.90"))
+    block_until(lambda: any(to == ["ada@example.com"] for to, _ in mails.mails))
+    text = next(mail for to, mail in mails.mails if to == ["ada@example.com"]).get_body(("plain",))
+    assert text is not None
+    assert re.search(r"confirm it by \d{4}-", text.get_content())
+    customer.page.goto(re.findall(r"http\S+", text.get_content())[0])
+    customer.press("Confirm my order")
+    customer.sees("main", "IBAN DE00")
+
+
+def ship(owner: Reader) -> None:
+    owner.press("Orders")
+    owner.look()
+    owner.page.locator("main a[href^='/staff/orders/']").first.click()
+    owner.save("The money has come", {"Number of the bank statement": "1"}, "Mark as paid")
+    owner.sees("#waits", "packed and shipped")
+    owner.save("Ship", {"Carrier": "DHL", "Tracking number": "4711"}, "Ship the parcel")
+    owner.look()
+
+
+def faults_in(page: Page, seen: dict[str, str]) -> Iterator[str]:
+    """Yield what axe finds in the pages, with all their forms open. It needs JavaScript, so it gets copies of them."""
+    page.goto("/terms")
+    page.evaluate(Axe().axe_script)
+    for address, html in seen.items():
+        page.evaluate(
+            """(html) => {
+              const copy = new DOMParser().parseFromString(html, "text/html");
+              copy.querySelectorAll("details").forEach((one) => one.open = true);
+              document.title = copy.title;
+              document.body.replaceChildren(...copy.body.childNodes);
+            }""",
+            html,
+        )
+        yield from (f"{address}: {found}" for found in page.evaluate(RUN_AXE, {}))
+
+
+def test_a_mistake_in_the_settings_is_named_without_its_secret(tmp_path: Path) -> None:
+    path = tmp_path / "settings.env"
+    assert read_settings(path) == {}
+    assert path.stat().st_mode & 0o077 == 0
+    path.write_text(re.sub(r"#(?=[A-Z_]+=)", "", path.read_text()))
+    assert read_settings(path)["MAIL_URL"].endswith("from=Lamps <shop@lamps.example>")
+    path.write_text("MAIL_URL=smtp://ada:two secret@mail.example")
+    with pytest.raises(kvstore.StartupError, match="at or after MAIL_URL") as raised:
+        read_settings(path)
+    assert "secret" not in str(raised.value)
+
+
+def test_a_shop_with_a_public_address_takes_no_test_cards() -> None:
+    public = {"SHOP_URL": "https://lamps.example"}
+    for providers in ("", "bank_transfer sandbox"):
+        with pytest.raises(kvstore.StartupError, match="for nothing"):
+            check_payments({**public, "PAYMENT_PROVIDERS": providers})
+    for variables in ({}, {"SHOP_URL": "http://localhost:8000"}, {**public, "PAYMENT_PROVIDERS": "bank_transfer"}):
+        check_payments(variables)
