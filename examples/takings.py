@@ -3,8 +3,8 @@
     EVENTS_TOKEN=kvsub_… python examples/takings.py http://127.0.0.1:8002 8010
     curl localhost:8010
 
-An admin makes the token (docs/shop/events.md). The sums are in the folder takings.data. One transaction changes them and
-moves the cursor. So you can kill this program at any moment: it goes on where it was.
+An admin makes the token (docs/shop/events.md). The sums are in the folder takings.data. One transaction changes them
+and moves the cursor. So you can kill this program at any moment: it goes on where it was.
 """
 
 from __future__ import annotations

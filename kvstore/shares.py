@@ -34,7 +34,8 @@ _TIME_PARTS = 4
 BURST_S = 0.8
 # The longest wait. Clients give up after about 5 s, and the request that has waited needs time as well.
 DEBT_S_MAX = 3.0
-# No step holds a loop for longer (`tests.campaigns.costs`). If one seems to, the process was stopped, and no caller is at fault.
+# No step holds a loop for longer (`tests.campaigns.costs`). If one seems to, the process was stopped, and no caller is
+# at fault.
 STEP_S_MAX = 0.1
 # A client that sends one request after the other is heard of within this time.
 LOOK_S = 0.01

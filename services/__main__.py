@@ -15,10 +15,10 @@ _COMMANDS: Final = {
     **{service: (service, "main") for service in ("users", "orders", "pages")},
     "worker": ("orders", "worker"),
     **{name: ("users", name) for name in ("create-staff", "rotate-keys")},
-    **{name: ("tools", name) for name in ("access", "audit", "check-provider", "reconcile-credit")},
-    "import": ("tools", "import_products"),
-    "export": ("tools", "export_products"),
-    **{name: ("tools", name) for name in ("demo", "flash-sale", "sandbox-psp", "seed", "shoppers")},
+    **{name: ("admin", name) for name in ("access", "audit", "check-provider", "reconcile-credit")},
+    "import": ("admin", "import_products"),
+    "export": ("admin", "export_products"),
+    **{name: ("admin", name) for name in ("demo", "flash-sale", "sandbox-psp", "seed", "shoppers")},
 }
 
 

@@ -35,7 +35,7 @@ os.environ.update(SECRETS)
 use_short_segments()
 # No test needs a public authority. Each process that imports aiohttp would take a tenth of a second to read them all.
 # httpx refuses an empty file.
-os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "fakes" / "nobody.crt")
+os.environ["SSL_CERT_FILE"] = str(Path(__file__).parent / "support/fakes/nobody.crt")
 # To draw one traceback with rich, with the variables of all its frames, takes a quarter of a second.
 structlog.dev.ConsoleRenderer.get_active().exception_formatter = structlog.dev.plain_traceback
 # These helpers contain assertions, and pytest must show the compared values.
@@ -103,7 +103,8 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Pki:
 def tls_cluster(
     request: pytest.FixtureRequest, pki: Pki, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ClusterProcesses]:
-    """A running cluster that needs TLS. It has one node, or as many as `python -m tests.campaigns.security` wants to attack."""
+    """A running cluster that needs TLS. It has one node, or as many as `python -m tests.campaigns.security` wants to
+    attack."""
     from tests.campaigns.security.effort import effort_of
     from tests.support.rig.cluster import ClusterProcesses
 

@@ -83,13 +83,13 @@ _ADVICE = {
 
 # The names of the commands in each module.
 MODULES = {
-    "nodes": ("serve", "join", "dev"),
+    "nodes.commands": ("serve", "join", "dev"),
     "cluster": ("status", "health", "leave", "transfer-leader", "member"),
-    "data": ("get", "put", "add", "del", "range", "txn"),
-    "history": ("watch", "compact"),
-    "leases": ("lease",),
-    "locks": ("lock",),
-    "certs": ("certs",),
+    "data.records": ("get", "put", "add", "del", "range", "txn"),
+    "data.history": ("watch", "compact"),
+    "data.leases": ("lease",),
+    "data.locks": ("lock",),
+    "certs.commands": ("certs",),
     "access": ("access",),
     "redis": ("redis",),
     "console": ("console",),

@@ -28,8 +28,8 @@ from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, DoneResult, LeaseResult
 
 # The store counts a lease in log time. That may be faster than the clock here by this factor: it runs at most 1 %
-# faster than the leader's clock (`server/writes/log_clock.py`). In addition, the leader's clock may be 0.5 % fast, and the
-# clock here 0.5 % slow. (Real clocks differ by 0.01 %.)
+# faster than the leader's clock (`server/writes/log_clock.py`). In addition, the leader's clock may be 0.5 % fast, and
+# the clock here 0.5 % slow. (Real clocks differ by 0.01 %.)
 LOG_TIME_RATE = 1.021
 # Keep-alives in one time to live. The last of them still has a third of it.
 KEEPS_PER_TTL = 3

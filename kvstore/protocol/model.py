@@ -85,8 +85,9 @@ REVOKED_NAME_BYTES_MAX = 64
 BACKUP_PROBLEM_LENGTH_MAX = 500  # a few sentences
 # Redis commands in one request. Programs often send thousands of commands as one transaction.
 COMMANDS_MAX = 10_000
-# A block that is too large for a request is uploaded in pieces (`kvstore/redis/internal/uploads.py`). Watched keys count as
-# arguments. A node holds all of it in memory while it runs. More commands or arguments would be too much work anyway.
+# A block that is too large for a request is uploaded in pieces (`kvstore/redis/internal/uploads.py`). Watched keys
+# count as arguments. A node holds all of it in memory while it runs. More commands or arguments would be too much work
+# anyway.
 BLOCK_BYTES_MAX = 32 * 1024 * 1024
 BLOCK_COMMANDS_MAX = 100_000
 BLOCK_ARGUMENTS_MAX = 1_000_000

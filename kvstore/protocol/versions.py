@@ -30,7 +30,8 @@ So members can be upgraded one after the other, in any order. As long as one old
 | | each access key has the time of its last change |
 | | the commit of a script checks the keys that the script has listed (`_LISTED`) |
 
-Since version 7, nodes also sign their handshakes. That begins when all members have shown a key (`raft/membership/proofs.py`).
+Since version 7, nodes also sign their handshakes. That begins when all members have shown a key
+(`raft/membership/proofs.py`).
 
 To add a version, write its line here, raise `VERSION`, and name the requests that need it in `_SINCE`. A change of a
 decision inside `apply` needs a version, but no line in `_SINCE`: every replica applies an entry by the rules of the

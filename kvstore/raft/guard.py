@@ -1,8 +1,8 @@
 """Checks every Raft message before the engine sees it, and decides what this node may promise in reply.
 
-pysyncobj elects, replicates and commits, but it trusts every message. `docs/develop/raft.md` lists the resulting faults by
-number. The guard stands in between. It takes a message and the time, and returns actions, which the node carries out in
-order. It is pure: it reads the engine and the log, and changes neither.
+pysyncobj elects, replicates and commits, but it trusts every message. `docs/develop/raft.md` lists the resulting faults
+by number. The guard stands in between. It takes a message and the time, and returns actions, which the node carries out
+in order. It is pure: it reads the engine and the log, and changes neither.
 
 The rules:
 

@@ -8,8 +8,8 @@ One request runs through these modules:
 1. `run.py` takes the commands of a request, one after the other.
 2. `registry.py` knows each command: its function, how many arguments it takes, and which of them are keys.
 3. The function is in the module of its type: `strings.py`, `hashes.py`, `lists.py`, `sets.py`, `sorted_sets.py`,
-   `streams/entries.py`, or in `keys.py` if it works on keys of every type. `bits.py` and `hyperloglogs.py` build on strings,
-   and `geo.py` on sorted sets.
+   `streams/entries.py`, or in `keys.py` if it works on keys of every type. `bits.py` and `hyperloglogs.py` build on
+   strings, and `geo.py` on sorted sets.
 4. The function reads and changes keys through `database.py`. A key with many members is a `table.py`.
    `counts.py` finds ranks in a large one.
 5. `view.py` is the interface to the records below.

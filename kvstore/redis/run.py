@@ -19,8 +19,7 @@ from kvstore.redis.commands import (  # noqa: F401  # they add commands
     sorted_sets,
     strings,
 )
-from kvstore.redis.commands.streams import entries as streams
-from kvstore.redis.commands.streams import stream_groups, stream_info, stream_reads  # noqa: F401  # they add commands
+from kvstore.redis.commands.streams import entries, stream_groups, stream_info, stream_reads  # noqa: F401  # as above
 from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
 from kvstore.redis.internal import copies, expiry, waiting  # noqa: F401  # they add commands
 from kvstore.redis.registry import ARG_US, COMMANDS, FEW_ARGS, SHORT_ARGS_MAX, Args, Command, counted

@@ -1,9 +1,10 @@
 """The identity of a node: its name and its cluster, as the data directory records them.
 
 The server has two files there. `LOCK` is locked while a process uses the directory. `META` has the format, the name of
-the node and its cluster. It is written when the cluster is born (`raft/membership/bootstrap.py`), or at the end of the first start of
-a node that joins. `KEY`, `wal/` and `state/` belong to consensus. If there is a `META`, there must also be a log: this
-node may have acknowledged what was in it. If there is no `META`, there must be no data: nobody knows whose it is.
+the node and its cluster. It is written when the cluster is born (`raft/membership/bootstrap.py`), or at the end of the
+first start of a node that joins. `KEY`, `wal/` and `state/` belong to consensus. If there is a `META`, there must also
+be a log: this node may have acknowledged what was in it. If there is no `META`, there must be no data: nobody knows
+whose it is.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ answer is a `Failure`.
 
 **Start**: lock the directory, open consensus (which opens log and state), open the listeners. Only then claim the
 directory for this node and cluster, and answer requests. So a first start that fails leaves nothing that would stop the
-next one. A founder of a new cluster opens its listeners first, and waits for the birth (`raft/membership/bootstrap.py`). Meanwhile it
-tells clients and probes what it waits for.
+next one. A founder of a new cluster opens its listeners first, and waits for the birth
+(`raft/membership/bootstrap.py`). Meanwhile it tells clients and probes what it waits for.
 
 **Stop**: stop reading, hand over leadership, answer all requests under way, close the listeners, stop consensus. Each
 step has a time limit.

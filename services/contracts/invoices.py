@@ -1,4 +1,5 @@
-"""Invoices and credit notes, as the order service stores them and answers with them. docs/shop/invoices.md has the rules."""
+"""Invoices and credit notes, as the order service stores them and answers with them. docs/shop/invoices.md has the
+rules."""
 
 from __future__ import annotations
 

@@ -40,7 +40,8 @@ def provider_options(command: F) -> F:
         "providers",
         envvar="PAYMENT_PROVIDERS",
         multiple=True,
-        help="A payment provider: its name (see docs/shop/payments.md), or module:function that returns your own. Repeat it"
+        help="A payment provider: its name (see docs/shop/payments.md), or module:function that returns your own."
+        " Repeat it"
         " for several. The service and its workers need the same ones. Default: sandbox.",
     )(command)
 

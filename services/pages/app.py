@@ -15,7 +15,7 @@ import kvstore
 from demo.page.controls import Controls
 from demo.page.page import DemoPage
 from services.contracts.shop import FRESH_S, KnownShop
-from services.pages import invoices as documents
+from services.pages import invoices
 from services.pages.routing import Router
 from services.pages.shop import account, cart, checkout, orders, product, products, second_factor, sign_in, terms
 from services.pages.staff import audit, categories, customers, imports, overview, packing, prices, restore, setup
@@ -55,7 +55,7 @@ _PARTS = (
     categories,
     imports,
     prices,
-    documents,
+    invoices,
     customers,
     audit,
 )

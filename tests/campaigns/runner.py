@@ -1,4 +1,5 @@
-"""The runner of the campaigns on real processes: `tests/campaigns/chaos`, `tests/campaigns/chaos_shop`, `tests/campaigns/hardships`, `tests/campaigns/drill`.
+"""The runner of the campaigns on real processes: `tests/campaigns/chaos`, `tests/campaigns/chaos_shop`,
+`tests/campaigns/hardships`, `tests/campaigns/drill`.
 
 A campaign is a package with such a class. Its `__main__.py` calls `sys.exit(Storm.parse(Options).main())`.
 

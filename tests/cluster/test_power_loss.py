@@ -1,9 +1,9 @@
 """All nodes lose power at once, and every acknowledged write is still there when the power is back.
 
-Written data stays in the memory of a node's process until `fdatasync` returns (`tests/support/fakes/power_loss.py`). So a
-SIGKILL discards exactly the unsynced data. RocksDB's files are not part of this: its state may be ahead of the log, and
-the node must mend that. All rounds use the same data, and the writers never stop. When the power fails, the real client
-sends pending writes again in their session, and they must not take effect twice.
+Written data stays in the memory of a node's process until `fdatasync` returns (`tests/support/fakes/power_loss.py`). So
+a SIGKILL discards exactly the unsynced data. RocksDB's files are not part of this: its state may be ahead of the log,
+and the node must mend that. All rounds use the same data, and the writers never stop. When the power fails, the real
+client sends pending writes again in their session, and they must not take effect twice.
 
 There are two controls on disks that acknowledge a sync and do nothing. The same check must find lost writes there.
 

@@ -182,7 +182,7 @@ async def running(path: Path, procfile: str, *arguments: str) -> AsyncIterator[a
     """Run the processes of `make run` with another Procfile."""
     (path / "Procfile").write_text(procfile)
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "demo.scenario", *arguments,
+        sys.executable, "-m", "demo.run", *arguments,
         cwd=path, env=os.environ | {"PYTHONPATH": str(ROOT)},
         stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip

@@ -41,8 +41,8 @@ SERVICES = {
     "users": BASE,
     "orders": BASE,
     "pages": BASE,
-    "tools": BASE | {"users", "orders", "pages"},
-    "__main__": BASE | {"users", "orders", "pages", "tools"},
+    "admin": BASE | {"users", "orders", "pages"},
+    "__main__": BASE | {"users", "orders", "pages", "admin"},
 }
 
 OUTSIDE_WORLD = {
@@ -119,7 +119,7 @@ def test_a_service_loads_no_other_one(service: str) -> None:
     """The test of the layers reads all import statements. This one runs the command and loads each module. It also
     looks for the name of another service in a text, by which code could import it later."""
     own = [name for name in modules(f"services/{service}") if not name.endswith("__main__")]
-    others = tuple(f"services.{name}" for name in ("users", "orders", "pages", "tools") if name != service)
+    others = tuple(f"services.{name}" for name in ("users", "orders", "pages", "admin") if name != service)
     program = f"""
 import contextlib, importlib, runpy, sys
 for module, arguments in (("services.{service}", []), ("services", ["{service}"])):

@@ -47,7 +47,7 @@ assert resource.getrlimit(resource.RLIMIT_NOFILE)[0] > 256
 
 
 def test_a_store_is_durable_with_what_macos_has(tmp_path: Path) -> None:
-    environment = os.environ | {"PYTHONPATH": f"{ROOT}/tests/fakes/macos:{ROOT}"}
+    environment = os.environ | {"PYTHONPATH": f"{ROOT}/tests/support/fakes/macos:{ROOT}"}
     command = [sys.executable, "-c", PROGRAM]
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, timeout=3 * PATIENCE_S)
     assert (done.returncode, done.stderr.decode()) == (0, "")

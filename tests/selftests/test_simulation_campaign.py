@@ -377,8 +377,8 @@ def test_the_replay_command_names_every_option_that_is_not_the_default() -> None
     special = Options(seed=8, nodes=3, duration_s=2.5, mutant="m", without=("kill", "power loss"))
     said = replay_command(special)
     assert (
-        said
-        == "python -m tests.campaigns.simulation --seed 8 --nodes 3 --duration 2.5 --mutant m --without 'kill,power loss'"
+        said == "python -m tests.campaigns.simulation --seed 8 --nodes 3 --duration 2.5"
+        " --mutant m --without 'kill,power loss'"
     )
 
 

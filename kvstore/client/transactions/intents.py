@@ -1,8 +1,8 @@
 """The attempts of one `run_transaction`, and the turns that it takes between them. Also the turns of scripts.
 
 The first attempt asks nobody. After a conflict, the client tells the leader what the failed commit read and wrote, and
-waits for its turn. During the turn, other writes of those keys wait, so the next attempt commits. `server/writes/intents.py` has
-the rules, and what a turn cannot prevent.
+waits for its turn. During the turn, other writes of those keys wait, so the next attempt commits.
+`server/writes/intents.py` has the rules, and what a turn cannot prevent.
 
 If the leader is too old to know turns, or if a turn did not help, the client also waits for a random time. After an
 attempt that took longer than a turn may last, it does only that: a turn would hold up other writers in vain.

@@ -1,4 +1,5 @@
-"""Tells a gateway which Redis records have changed, so that it can keep a mirror of some (`redis/gateway/scripts/mirror.py`)."""
+"""Tells a gateway which Redis records have changed, so that it can keep a mirror of some
+(`redis/gateway/scripts/mirror.py`)."""
 
 from __future__ import annotations
 

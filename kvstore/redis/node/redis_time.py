@@ -1,7 +1,7 @@
 """Redis time: the time by which Redis keys expire, and which `TIME` and the ids of streams show.
 
-Log time (`server/writes/log_clock.py`) stands still during an outage. Redis time follows the real time instead. Each log entry
-brings the bounds of the real time that the clocks of a majority confirm (`raft/clocks.py`). The rules:
+Log time (`server/writes/log_clock.py`) stands still during an outage. Redis time follows the real time instead. Each
+log entry brings the bounds of the real time that the clocks of a majority confirm (`raft/clocks.py`). The rules:
 
 - Redis time leaps forward to the lower bound, and never goes back.
 - Otherwise it advances with the leader's monotonic clock, 1 % slower. So keys still expire if most clocks are behind.

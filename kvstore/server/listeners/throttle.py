@@ -25,7 +25,8 @@ HOLD_S = 2.0
 # lives, about four times a second (`client/transport/frames.py`).
 SIGNS_PER_S = 10
 # As many bytes as a connection may have in flight. With the cost of keeping a request, this is room for about 30,000
-# small ones. Our client never has so much under way (`client/transport/call.py`, `client/transport/session.py`), so they are all read.
+# small ones. Our client never has so much under way (`client/transport/call.py`, `client/transport/session.py`), so
+# they are all read.
 HELD_BYTES_MAX = 8 * 1024 * 1024
 _HELD_OVERHEAD_BYTES = 256
 # The shortest time between two turns, so that thousands of requests a second go in groups. And the longest one: a

@@ -155,8 +155,8 @@ class Batcher:
     def submit(
         self, write: codec.Write, reply: Reply, actor: int = NOBODY, caller: int = ADMINS, operations: int = 1
     ) -> None:
-        """Take a write that was checked before. `actor` is who sent it (`state/access/keys.py`), and `caller` is whose line
-        it joins (`Access.account`). `operations` is from `operations_in`. O(1)."""
+        """Take a write that was checked before. `actor` is who sent it (`state/access/keys.py`), and `caller` is whose
+        line it joins (`Access.account`). `operations` is from `operations_in`. O(1)."""
         if self._stopping is not None:
             reply(self._failure(write.id, self._stopping))
             return

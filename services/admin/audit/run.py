@@ -21,8 +21,7 @@ from services.admin.audit.catalogue import check_catalogue
 from services.admin.audit.clear_records import check_encrypted
 from services.admin.audit.credit import CreditBooks, check_ledger
 from services.admin.audit.findings import CODES, Findings, Violation
-from services.admin.audit.orders import missing_jobs, order_indexes, orders, stock
-from services.admin.audit.orders import responses as answers
+from services.admin.audit.orders import missing_jobs, order_indexes, orders, responses, stock
 from services.admin.audit.orders.notes import check_notes
 from services.admin.audit.orders.orders import OrderPass
 from services.admin.audit.orders.prices import check_coupons
@@ -45,7 +44,7 @@ _SCANNED: Final = (
     orders.ORDERS, ADDRESSES, NOTES, *(prefix for prefix, _ in orders.PARTS.values()),
     order_indexes.STATES, order_indexes.USERS, order_indexes.ATTENTION, order_indexes.OPEN_RETURNS,
     STOCK, PRODUCTS, ITEMS, HANDLES, PICTURES, CATEGORIES,
-    answers.ANSWERS, answers.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
+    responses.ANSWERS, responses.CARTS, missing_jobs.JOBS, missing_jobs.PARKED,
     entries_of(Service.ORDERS), DOCUMENTS, SUMMARIES, WAITING, FAILED, MOVEMENTS,
 )  # fmt: skip
 
@@ -137,8 +136,8 @@ async def _run(
     checked["invoices and credit notes"] = await over_orders.documents.end()
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["index entries"] += await check_staff_index(view)
-    checked["stored answers"] = await answers.check_answers(view)
-    checked["carts"] = await answers.check_carts(view)
+    checked["stored answers"] = await responses.check_answers(view)
+    checked["carts"] = await responses.check_carts(view)
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)
     checked["entries of audit logs"] = sum([await check_log(one, service) for service, one in views.items()])
     checked |= await check_between(view, users, sent, jobs)

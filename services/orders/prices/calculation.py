@@ -1,4 +1,5 @@
-"""The one calculation of prices. It is pure, and uses only integers. The numbers are the rules of docs/shop/prices.md."""
+"""The one calculation of prices. It is pure, and uses only integers. The numbers are the rules of
+docs/shop/prices.md."""
 
 from __future__ import annotations
 

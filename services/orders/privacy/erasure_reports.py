@@ -2,8 +2,8 @@
 
 1. The transaction that removes the contact also writes `orders/unreported-erasure/{order}` (`Draft.forget_contact`).
 2. Each process sends these ids to the user service, and then deletes the keys. An id may be sent twice.
-3. The user service adds them to its list outside of the store (`services/users/erasure/erased_list.py`), and writes the event
-   `contact.erased`. After a restore of either store, or of both, we get this event again (`user_events.py`).
+3. The user service adds them to its list outside of the store (`services/users/erasure/erased_list.py`), and writes the
+   event `contact.erased`. After a restore of either store, or of both, we get this event again (`user_events.py`).
 """
 
 from __future__ import annotations

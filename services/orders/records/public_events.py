@@ -53,7 +53,8 @@ def stock_of_order(order_id: int, changes: dict[str, list[int]]) -> Happened:
 
 
 def shop_news(order_id: int, names: list[str]) -> list[Happened]:
-    """Return the shop's new notices of an order (`rules/notifications.py`), to be appended after the events of their cause."""
+    """Return the shop's new notices of an order (`rules/notifications.py`), to be appended after the events of their
+    cause."""
     return [(_SHOP_NEWS, "", {"of": (order_id, names)})] if names else []
 
 

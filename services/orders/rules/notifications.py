@@ -1,8 +1,8 @@
 """Decides who is told of a change of an order.
 
-There is one rule. An order has *notices* for its customer and for the shop: each turn of theirs (`waiting_for.py`), and each
-outcome that concerns them. A change tells of the notices that the order did not have before. So no other rule has to
-think of emails. If an email is late, and the order has lost its notice by then, it is not sent.
+There is one rule. An order has *notices* for its customer and for the shop: each turn of theirs (`waiting_for.py`), and
+each outcome that concerns them. A change tells of the notices that the order did not have before. So no other rule has
+to think of emails. If an email is late, and the order has lost its notice by then, it is not sent.
 
 The change's transaction writes a job for each email to the customer, so none is lost. The shop's notices go into the
 log of events, from which `emails/owner.py` makes summaries. The customer's notices never depend on attention codes or

@@ -1,4 +1,5 @@
-"""Says what an order waits for, and whose turn it is. The pages show this, and `notifications.py` tells of each change."""
+"""Says what an order waits for, and whose turn it is. The pages show this, and `notifications.py` tells of each
+change."""
 
 from __future__ import annotations
 

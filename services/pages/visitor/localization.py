@@ -25,7 +25,7 @@ from services.contracts.addresses import COUNTRIES, PostalAddress, address_lines
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import rate_text
 
-CATALOGUES: Final = Path(__file__).parent / "locale"
+CATALOGUES: Final = Path(__file__).parents[1] / "locale"
 LANGUAGES: Final = ("en", *sorted(path.stem for path in CATALOGUES.glob("*.po")))
 _TAG: Final = re.compile(r"\s*([A-Za-z]{2,3}(?:-[A-Za-z0-9]{2,4}){0,2})\s*(?:;\s*q=([01](?:\.[0-9]{0,3})?))?\s*")
 _HEADER_CHARS_MAX: Final = 200  # enough for a dozen languages

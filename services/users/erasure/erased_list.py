@@ -2,8 +2,8 @@
 back.
 
 The list is a file on each machine with the user service. It has only ids: of users, of the orders of guests whom an
-admin has erased, and of all orders that have lost their contact (`services/orders/privacy/erasure_reports.py`). A process adds
-its own erasures before it responds, and copies those of other processes from the store every `EVERY_S`.
+admin has erased, and of all orders that have lost their contact (`services/orders/privacy/erasure_reports.py`). A
+process adds its own erasures before it responds, and copies those of other processes from the store every `EVERY_S`.
 
 After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
 user service with a list ends all sessions, erases the accounts in the list again, and then unlocks the keys. If the

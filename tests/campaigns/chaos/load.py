@@ -1,9 +1,9 @@
 """The clients of a campaign: workers that run workloads, and the prober that measures unavailability.
 
 One workload, the ledger, lasts for the whole campaign: at the end, every acknowledged write must be there. The others
-(tests/support/workloads) come in epochs of half a minute. Each epoch has its own keys, and its histories are checked when it is
-over. So a violation is found soon, and memory stays bounded. A worker changes to the next epoch between two steps. An
-epoch is over when the last worker has left it.
+(tests/support/workloads) come in epochs of half a minute. Each epoch has its own keys, and its histories are checked
+when it is over. So a violation is found soon, and memory stays bounded. A worker changes to the next epoch between two
+steps. An epoch is over when the last worker has left it.
 
 Workers pause a little between two steps, so that the machine is busy, but not overloaded. On an overloaded machine, all
 figures would measure its scheduler.

@@ -1,6 +1,7 @@
 """The `kvstore` command with small limits, and without the protection that the variable `WITHOUT` names.
 
-`python -m tests.campaigns.chaos --without NAME` runs all nodes and commands in this way, and must then find a violation.
+`python -m tests.campaigns.chaos --without NAME` runs all nodes and commands in this way, and must then find a
+violation.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The whole shop under faults for some minutes: `make verify NAME=chaos-shop`, or `python -m tests.campaigns.chaos_shop --help`.
+"""The whole shop under faults for some minutes: `make verify NAME=chaos-shop`, or
+`python -m tests.campaigns.chaos_shop --help`.
 
 Each service has a cluster of three nodes. There are two order services, one user service, two workers, a mail server,
 a fake of Stripe and the sandbox provider. The last three fail by chance. Simulated shoppers try to buy

@@ -1,4 +1,5 @@
-"""A team runs the shop for a few minutes as docs/operate/deploy.md says, while customers buy: `make verify NAME=deploy-drill`.
+"""A team runs the shop for a few minutes as docs/operate/deploy.md says, while customers buy:
+`make verify NAME=deploy-drill`.
 
 Machines with addresses of their own have a cluster for each service, and two of them the shop. Every port uses TLS,
 every client has an access key, and nothing is started with `--insecure`. Customers and the payment provider know one

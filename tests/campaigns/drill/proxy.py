@@ -3,9 +3,9 @@
     python -m tests.campaigns.drill.proxy ADDRESS PORT/HEALTH=HOST,HOST …
 
 Passes each connection on to the same port of one of the hosts, in turn. The proxy sees only encrypted bytes, because
-TLS ends at the hosts. It asks the port HEALTH of each host every second whether it is ready, as docs/operate/deploy.md says. If
-a host is not, the others get its new connections. If a host does not even answer, its open connections end, so that
-clients try again.
+TLS ends at the hosts. It asks the port HEALTH of each host every second whether it is ready, as docs/operate/deploy.md
+says. If a host is not, the others get its new connections. If a host does not even answer, its open connections end, so
+that clients try again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Takes one order after the other, like a small shop: `python -m tests.campaigns.hardships.program ENDPOINTS NAMES_FILE`.
+"""Takes one order after the other, like a small shop:
+`python -m tests.campaigns.hardships.program ENDPOINTS NAMES_FILE`.
 
 Prints a line for each order that the store has acknowledged: the order's number, and the time on the system's monotonic
 clock in seconds. Errors on the way go to standard error.

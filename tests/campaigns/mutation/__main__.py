@@ -1,4 +1,5 @@
-"""The `python -m tests.campaigns.mutation` command: puts small faults into the code, and lists those that no test notices."""
+"""The `python -m tests.campaigns.mutation` command: puts small faults into the code, and lists those that no test
+notices."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Runs the tests of fakeredis on the gateway: `python -m tests.campaigns.redis_suites.fakeredis_suite test_set_commands`.
+"""Runs the tests of fakeredis on the gateway: `python -m
+tests.campaigns.redis_suites.fakeredis_suite test_set_commands`.
 
 fakeredis imitates a Redis server. Its tests can also run on a real one, and here the gateway takes its place. pip
 fetches the tests into `build/redis-suite`. Nothing of them is in this repository.

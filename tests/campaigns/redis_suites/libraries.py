@@ -1,4 +1,5 @@
-"""Runs programs that use Redis on the gateway: `python -m tests.campaigns.redis_suites.libraries --kill-every 10 rq celery`.
+"""Runs programs that use Redis on the gateway: `python -m
+tests.campaigns.redis_suites.libraries --kill-every 10 rq celery`.
 
 Each of them is an ordinary use of one library, in a process of its own (`flows/`). With `--kill-every`, the leader dies
 again and again, and each program runs until it has seen that. It must go on as if nothing had happened.

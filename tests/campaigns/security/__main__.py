@@ -1,4 +1,5 @@
-"""`python -m tests.campaigns.security`: attacks three running nodes and the services, as docs/operate/security.md lists it.
+"""`python -m tests.campaigns.security`: attacks three running nodes and the services, as docs/operate/security.md lists
+it.
 
     python -m tests.campaigns.security                        all attacks
     python -m tests.campaigns.security eavesdrop late-mail    only these

@@ -1,4 +1,5 @@
-"""The attacks, and the tests that try them. docs/operate/security.md says what each attacker wants, and what stops them.
+"""The attacks, and the tests that try them. docs/operate/security.md says what each attacker wants, and what stops
+them.
 
 To add an attack, write a test. Then add its name here, and a row to a table of the page.
 """
@@ -20,24 +21,26 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # on the network
     "eavesdrop": (
         "security/test_running_nodes.py::test_a_copy_of_all_bytes_is_of_no_use",
-        "kvstore/system/test_tls.py::test_bytes_arrive_unchanged_and_unreadable_on_the_wire",
+        "kvstore/system/tls/test_tls.py::test_bytes_arrive_unchanged_and_unreadable_on_the_wire",
     ),
-    "tamper": ("kvstore/system/test_tls.py::test_bytes_that_were_changed_on_their_way_end_the_connection",),
+    "tamper": ("kvstore/system/tls/test_tls.py::test_bytes_that_were_changed_on_their_way_end_the_connection",),
     "stranger": (
         "security/test_running_nodes.py::test_strangers_learn_nothing",
-        "kvstore/server/test_certificate.py::test_all_others_are_told_at_once_what_is_wrong",
+        "kvstore/server/listeners/test_certificate.py::test_all_others_are_told_at_once_what_is_wrong",
     ),
     "false-node": ("kvstore/raft/wire/test_transport_certificates.py::test_a_node_cannot_pretend_to_be_another",),
     "wrong-purpose": (
-        "kvstore/system/test_trust.py::test_only_the_certificate_of_a_client_opens_the_port_for_clients",
-        "kvstore/system/test_trust.py::test_a_client_does_not_take_a_server_for_a_node",
-        "kvstore/system/test_trust.py::test_an_address_in_the_certificate_of_a_node_is_not_the_name_of_a_node",
+        "kvstore/system/tls/test_trust.py::test_only_the_certificate_of_a_client_opens_the_port_for_clients",
+        "kvstore/system/tls/test_trust.py::test_a_client_does_not_take_a_server_for_a_node",
+        "kvstore/system/tls/test_trust.py::test_an_address_in_the_certificate_of_a_node_is_not_the_name_of_a_node",
     ),
-    "false-sender": ("kvstore/server/test_relay.py::test_nobody_gets_around_the_access_keys_at_the_port_for_nodes",),
+    "false-sender": (
+        "kvstore/server/listeners/test_relay.py::test_nobody_gets_around_the_access_keys_at_the_port_for_nodes",
+    ),
     "flood": (
         "security/test_running_nodes.py::test_a_flood_of_connections_keeps_nobody_out",
-        "kvstore/system/test_tls.py::test_handshakes_that_never_end",
-        "kvstore/server/test_native.py::test_connections_without_a_greeting_make_room_for_clients",
+        "kvstore/system/tls/test_tls.py::test_handshakes_that_never_end",
+        "kvstore/server/listeners/test_native.py::test_connections_without_a_greeting_make_room_for_clients",
         "kvstore/raft/wire/test_transport.py::test_the_number_of_connected_strangers_is_bounded",
         "kvstore/raft/wire/test_transport.py::test_silent_connections_make_room_for_a_member",
         "security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
@@ -45,10 +48,10 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "used-up-pools": (
         "kvstore/test_shares.py",
-        "kvstore/server/test_relay.py::test_an_access_key_has_a_share_of_the_stream",
+        "kvstore/server/listeners/test_relay.py::test_an_access_key_has_a_share_of_the_stream",
     ),
     "costly-key": ("kvstore/test_time_shares.py",),
-    "endless-script": ("kvstore/redis/gateway/test_sandbox.py",),
+    "endless-script": ("kvstore/redis/gateway/scripts/test_sandbox.py",),
     "greedy-redis-client": (
         "kvstore/redis/gateway/test_shares.py::test_a_stranger_gets_next_to_no_memory",
         "kvstore/redis/gateway/test_shares.py::test_a_command_of_many_large_arguments_is_refused_early",
@@ -61,60 +64,60 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/redis/gateway/test_shares.py::test_other_text_under_the_name_of_a_script_does_not_run",
     ),
     "curious-redis-client": ("kvstore/redis/gateway/test_declared_rights.py",),
-    "filled-log": ("kvstore/server/test_screening.py",),
-    "slow-clients": ("services/shared/web/test_slow_clients.py",),
+    "filled-log": ("kvstore/server/writes/test_screening.py",),
+    "slow-clients": ("services/shared/http/test_slow_clients.py",),
     "hidden-request": (
-        "services/shared/web/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",
+        "services/shared/http/test_hostile_requests.py::test_a_request_that_a_proxy_may_read_in_another_way_ends_its_connection",
     ),
     "costly-requests": (
-        "services/shared/web/test_bodies.py::test_a_field_name_that_looks_like_an_error_text_costs_no_time",
-        "services/shared/web/test_bodies.py::test_no_pattern_of_the_api_needs_long_for_any_text",
-        "services/shared/web/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
+        "services/shared/http/test_bodies.py::test_a_field_name_that_looks_like_an_error_text_costs_no_time",
+        "services/shared/http/test_bodies.py::test_no_pattern_of_the_api_needs_long_for_any_text",
+        "services/shared/http/test_hostile_requests.py::test_a_strange_content_type_costs_no_time",
         "services/users/test_users.py::test_no_password_makes_its_estimate_costly",
         "kvstore/protocol/test_codec.py::test_a_large_frame_that_comes_byte_by_byte_costs_no_time",
     ),
-    "unknown-keys": ("services/shared/web/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
+    "unknown-keys": ("services/shared/http/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
     "endless-work": ("kvstore/test_work.py", "costs/test_slice.py"),
     "own-root": (
         "kvstore/redis/gateway/test_rights.py::test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice",
         "kvstore/redis/gateway/test_rights.py::test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another",
     ),
     "many-addresses": (
-        "services/shared/web/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",
-        "services/shared/web/test_clients.py::test_the_address_of_a_client",
-        "services/shared/web/test_clients.py::test_a_rate_limit_counts_the_network_of_an_ipv6_client",
+        "services/shared/http/test_clients.py::test_no_proxy_is_believed_unless_the_operator_names_it",
+        "services/shared/http/test_clients.py::test_the_address_of_a_client",
+        "services/shared/http/test_clients.py::test_a_rate_limit_counts_the_network_of_an_ipv6_client",
     ),
     "console": ("kvstore/console/test_app.py", "kvstore/console/test_pages.py"),
     "metrics": (
-        "services/shared/web/test_web.py::test_clients_get_no_metrics",
+        "services/shared/http/test_web.py::test_clients_get_no_metrics",
         "services/test_service_process.py::test_metrics_need_a_port_of_their_own",
     ),
     "open-port": (
         "services/test_service_process.py::test_a_public_address_needs_insecure",
-        "services/shared/web/test_https.py::test_https_everywhere_and_http_only_on_loopback",
+        "services/shared/http/test_https.py::test_https_everywhere_and_http_only_on_loopback",
     ),
     # a node that is not a voter
     "no-member": (
         "security/test_running_nodes.py::test_the_certificate_of_a_node_does_not_make_a_member",
-        "kvstore/raft/test_admission.py::test_a_node_that_was_never_admitted_gets_no_connection",
-        "kvstore/raft/test_admission.py::test_a_handshake_for_one_node_is_worthless_at_another",
+        "kvstore/raft/membership/test_admission.py::test_a_node_that_was_never_admitted_gets_no_connection",
+        "kvstore/raft/membership/test_admission.py::test_a_handshake_for_one_node_is_worthless_at_another",
     ),
     "removed-member": (
-        "kvstore/raft/test_admission.py::test_a_removed_member_gets_no_connection",
-        "kvstore/raft/test_admission.py::test_the_open_connections_of_a_member_end_with_its_removal",
+        "kvstore/raft/membership/test_admission.py::test_a_removed_member_gets_no_connection",
+        "kvstore/raft/membership/test_admission.py::test_the_open_connections_of_a_member_end_with_its_removal",
     ),
-    "learner-leads": ("kvstore/raft/test_admission.py::test_a_learner_cannot_lead",),
+    "learner-leads": ("kvstore/raft/membership/test_admission.py::test_a_learner_cannot_lead",),
     "last-term": (
-        "kvstore/raft/test_admission.py::test_no_message_of_a_voter_uses_up_the_terms",
-        "kvstore/raft/test_admission.py::test_no_snapshot_uses_up_the_terms_or_the_indexes",
+        "kvstore/raft/membership/test_admission.py::test_no_message_of_a_voter_uses_up_the_terms",
+        "kvstore/raft/membership/test_admission.py::test_no_snapshot_uses_up_the_terms_or_the_indexes",
     ),
     # a disk or a backup
     "other-users": ("kvstore/system/test_private.py", "kvstore/cli/test_certs.py::test_nobody_else_can_read_a_key"),
     "forged-token": (
-        "services/shared/web/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
-        "services/shared/web/test_tokens.py::test_a_key_is_published_before_it_signs_and_signs_for_a_day",
-        "services/shared/web/test_tokens.py::test_public_keys_make_no_tokens",
-        "services/shared/web/test_tokens.py::test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_backup",
+        "services/shared/http/test_tokens.py::test_a_stolen_key_makes_only_tokens_like_ours",
+        "services/shared/http/test_tokens.py::test_a_key_is_published_before_it_signs_and_signs_for_a_day",
+        "services/shared/http/test_tokens.py::test_public_keys_make_no_tokens",
+        "services/shared/http/test_tokens.py::test_a_restored_shop_takes_nothing_that_is_signed_with_a_key_from_the_backup",
     ),
     "stored-secrets": (
         "services/users/test_users.py::test_only_the_argon2id_hash_of_a_password_is_stored",
@@ -139,7 +142,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_throttle.py::test_simultaneous_attempts_do_not_get_around_the_throttle",
     ),
     "copied-cookie": (
-        "services/pages/test_second_factor.py::test_a_copied_cookie_ends_with_the_password",
+        "services/pages/staff/test_second_factor.py::test_a_copied_cookie_ends_with_the_password",
         "services/users/test_recovery.py::test_a_password_change_ends_all_sessions_and_begins_a_new_one",
     ),
     "staff-password": (
@@ -161,35 +164,35 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "known-secret": ("services/shared/test_secrets.py",),
     "ended-secret": (
-        "kvstore/server/test_access.py::test_watches_and_connections_end_with_their_right",
-        "kvstore/server/test_access.py::test_a_secret_is_replaced_while_its_programs_go_on",
-        "kvstore/state/test_access.py::test_a_removed_key_is_unknown_and_its_number_never_comes_back",
+        "kvstore/server/access/test_access.py::test_watches_and_connections_end_with_their_right",
+        "kvstore/server/access/test_access.py::test_a_secret_is_replaced_while_its_programs_go_on",
+        "kvstore/state/access/test_access.py::test_a_removed_key_is_unknown_and_its_number_never_comes_back",
     ),
     "revoked-certificate": (
-        "kvstore/system/test_trust.py::test_revoked_certificates_end_at_once_and_stay_revoked",
-        "kvstore/system/test_trust.py::test_older_certificates_are_revoked_and_nobody_locks_themselves_out",
-        "kvstore/system/test_trust.py::test_a_revoked_node_is_cut_off_in_both_directions",
-        "kvstore/server/test_relay.py::test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on",
+        "kvstore/system/tls/test_trust.py::test_revoked_certificates_end_at_once_and_stay_revoked",
+        "kvstore/system/tls/test_trust.py::test_older_certificates_are_revoked_and_nobody_locks_themselves_out",
+        "kvstore/system/tls/test_trust.py::test_a_revoked_node_is_cut_off_in_both_directions",
+        "kvstore/server/listeners/test_relay.py::test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on",
     ),
     "restored-key": (
-        "kvstore/client/test_restored_access.py::test_a_restore_to_before_a_break_in_keeps_the_thief_out",
-        "kvstore/client/test_restored_access.py::test_removals_count_after_a_gap_and_after_a_damaged_file",
+        "kvstore/backup/test_restored_access.py::test_a_restore_to_before_a_break_in_keeps_the_thief_out",
+        "kvstore/backup/test_restored_access.py::test_removals_count_after_a_gap_and_after_a_damaged_file",
     ),
     "old-connection": (
-        "kvstore/system/test_trust.py::test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed",
-        "kvstore/system/test_trust.py::test_a_client_leaves_a_node_whose_ca_it_trusts_no_more",
-        "kvstore/system/test_trust.py::test_a_connection_ends_when_its_certificate_or_ca_expires",
-        "kvstore/system/test_trust.py::test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed",
+        "kvstore/system/tls/test_trust.py::test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed",
+        "kvstore/system/tls/test_trust.py::test_a_client_leaves_a_node_whose_ca_it_trusts_no_more",
+        "kvstore/system/tls/test_trust.py::test_a_connection_ends_when_its_certificate_or_ca_expires",
+        "kvstore/system/tls/test_trust.py::test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed",
     ),
     "old-subscriber": ("kvstore/redis/gateway/test_ended_rights.py",),
     "replaced-file": (
         "services/shared/test_renewed_secrets.py",
-        "kvstore/server/test_access.py::test_a_client_takes_up_the_new_secret_in_its_file",
+        "kvstore/server/access/test_access.py::test_a_client_takes_up_the_new_secret_in_its_file",
     ),
     "shown-secret": (
-        "kvstore/client/test_url.py::test_an_error_does_not_repeat_a_secret",
-        "kvstore/client/test_url.py::test_a_malformed_access_key_is_refused_without_its_secret",
-        "services/shared/web/test_web.py::test_an_unexpected_error_reveals_nothing_to_the_client",
+        "kvstore/client/transport/test_url.py::test_an_error_does_not_repeat_a_secret",
+        "kvstore/client/transport/test_url.py::test_a_malformed_access_key_is_refused_without_its_secret",
+        "services/shared/http/test_web.py::test_an_unexpected_error_reveals_nothing_to_the_client",
     ),
     # staff
     "former-staff": (
@@ -204,11 +207,11 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "unpaid-stock": ("services/orders/checkout/test_budget.py",),
     "unpaid-mails": (
-        "services/orders/emails/test_mail_budget.py::test_the_shop_sends_only_its_budget_but_always_receipts",
-        "services/orders/emails/test_mail_budget.py::test_days_and_further_emails_begin_when_the_mailbox_is_proved",
+        "services/orders/emails/test_email_budget.py::test_the_shop_sends_only_its_budget_but_always_receipts",
+        "services/orders/emails/test_email_budget.py::test_days_and_further_emails_begin_when_the_mailbox_is_proved",
     ),
     "mail-flood": (
-        "services/orders/emails/test_mail_budget.py::test_a_stranger_cannot_flood_a_mailbox",
+        "services/orders/emails/test_email_budget.py::test_a_stranger_cannot_flood_a_mailbox",
         "services/shared/emails/test_mail.py::test_a_mail_arrives_as_text_and_html_at_one_receiver",
     ),
     "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
@@ -237,7 +240,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/users/test_users.py::test_another_users_account_is_not_found",
     ),
     "early-account": ("services/users/test_takeovers.py::test_only_the_owner_of_a_mailbox_gets_rights",),
-    "fill-the-store": ("services/shared/web/test_allowance.py",),
+    "fill-the-store": ("services/shared/http/test_allowance.py",),
     "full-store": (
         "services/shared/store/test_full_store.py::test_what_exists_can_be_used_and_ended_while_the_store_is_full",
         "services/shared/store/test_full_store.py::test_a_service_is_not_ready_while_the_store_is_full",
@@ -269,19 +272,19 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # a program
     "foreign-records": (
-        "kvstore/state/test_rights.py",
-        "kvstore/server/test_access.py::test_without_an_admin_key_a_client_cannot_act_on_the_cluster",
-        "kvstore/state/test_access.py::test_a_refusal_names_the_missing_right_and_changes_nothing",
+        "kvstore/state/access/test_rights.py",
+        "kvstore/server/access/test_access.py::test_without_an_admin_key_a_client_cannot_act_on_the_cluster",
+        "kvstore/state/access/test_access.py::test_a_refusal_names_the_missing_right_and_changes_nothing",
     ),
     "taken-over": (
         "services/test_taken_over.py",
         "services/shared/store/test_audit_log.py::test_nothing_that_a_stolen_key_writes_hides_an_entry",
     ),
-    "rewritten-log": ("kvstore/state/test_append.py",),
+    "rewritten-log": ("kvstore/state/access/test_append.py",),
     "foreign-leases": (
-        "kvstore/state/test_access.py::test_a_lease_looks_missing_to_all_other_keys",
-        "kvstore/state/test_access.py::test_the_keys_under_a_lease_are_hidden_from_its_owner_without_the_right_to_read_them",
-        "kvstore/state/test_access.py::test_a_session_belongs_to_the_key_that_opened_it",
+        "kvstore/state/access/test_access.py::test_a_lease_looks_missing_to_all_other_keys",
+        "kvstore/state/access/test_access.py::test_the_keys_under_a_lease_are_hidden_from_its_owner_without_the_right_to_read_them",
+        "kvstore/state/access/test_access.py::test_a_session_belongs_to_the_key_that_opened_it",
     ),
     # malformed input
     "requests": ("security/test_ports.py::test_requests",),

@@ -1,4 +1,5 @@
-"""Somebody on the network attacks running nodes. `python -m tests.campaigns.security` runs three of them, and other tests one."""
+"""Somebody on the network attacks running nodes. `python -m tests.campaigns.security` runs three of them, and other
+tests one."""
 
 from __future__ import annotations
 

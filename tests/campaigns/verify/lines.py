@@ -43,7 +43,8 @@ def _under_load(name: str, install: str, *needs: str) -> Line:
 # The quick lines come first. If a size is smaller than the default of its command, that default takes too long.
 LINES: Final = (
     Line(
-        "audit", "all packages", "python -m tests.campaigns.security.packages", ("tests/campaigns/security/packages.py",), 1,
+        "audit", "all packages", "python -m tests.campaigns.security.packages",
+        ("tests/campaigns/security/packages.py",), 1,
         install="make .venv/installed-to-audit", unless="the database of vulnerabilities cannot be reached",
     ),
     Line(
@@ -65,8 +66,10 @@ LINES: Final = (
         ' && KVSTORE_PREVIOUS="$PWD/build/previous" python -m pytest tests/cluster/test_upgrade.py',
         (*_STORE, *_PYTEST, "tests/cluster/test_upgrade.py"), 3,
     ),
-    Line("deploy-drill", "the whole drill", "python -m tests.campaigns.drill", (*_SHOP, "deploy", "tests/campaigns/drill"), 2),
-    Line("hardships", "{size} s each", "python -m tests.campaigns.hardships --hold {size}", (*_STORE, "tests/campaigns/hardships"), 4, 60),
+    Line("deploy-drill", "the whole drill", "python -m tests.campaigns.drill",
+         (*_SHOP, "deploy", "tests/campaigns/drill"), 2),
+    Line("hardships", "{size} s each", "python -m tests.campaigns.hardships --hold {size}",
+         (*_STORE, "tests/campaigns/hardships"), 4, 60),
     Line("options", "all options", "python -m tests.cluster.edge_values", (*_SHOP, "tests/cluster/edge_values.py"), 5),
     Line(
         "security", "all attacks, {size} min of malformed input, seed {seed}",
@@ -75,8 +78,8 @@ LINES: Final = (
     Line("watches", "{size} watches", "python -m bench watches --watches {size}", (*_STORE, "bench"), 2, 10_000),
     Line("join", "{size} GB", "python -m bench.join --gigabytes {size}", (*_STORE, "bench/join.py"), 5, 1),
     Line(
-        "redis-service", "{size} s", "python -m tests.campaigns.redis_suites.service --seconds {size}", (*_REDIS, "examples"),
-        2, 60, ("wrk",),
+        "redis-service", "{size} s", "python -m tests.campaigns.redis_suites.service --seconds {size}",
+        (*_REDIS, "examples"), 2, 60, ("wrk",),
     ),
     Line(
         "redis-monitoring", "both tools", f"{_LIBRARIES} monitoring", _REDIS, 1,

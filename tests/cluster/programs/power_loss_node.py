@@ -5,8 +5,8 @@ it forks. The child becomes a node or an embedded store after 20 ms instead of 6
 children, all within microseconds, and waits until they are gone. When the process of the test ends, the zygote and all
 its children end as well.
 
-`Zygote` is the test's side. `python -m tests.cluster.programs.power_loss_node FD` is the zygote itself, which answers each
-packet with one packet.
+`Zygote` is the test's side. `python -m tests.cluster.programs.power_loss_node FD` is the zygote itself, which answers
+each packet with one packet.
 
 A node is the real one (`run_node`) with `PowerLossFiles`. An embedded store is opened, reports all its content, and
 then writes until it is killed. It reports each write before it tries it, and again after the acknowledgement.

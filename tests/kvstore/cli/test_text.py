@@ -163,7 +163,7 @@ def test_output_that_cannot_be_written_is_not_a_bug(to: str | None, code: int, s
 
 
 def test_every_line_goes_through_say() -> None:
-    for path in Path(cluster.__file__).parent.glob("*.py"):
+    for path in Path(cluster.__file__).parent.rglob("*.py"):
         if path.name != "text.py":
             assert not re.search(r"click\.echo|\bprint\(|stdout\.(write|buffer)", path.read_text()), path.name
 

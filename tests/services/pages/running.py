@@ -49,7 +49,7 @@ def running(path: Path) -> Iterator[Running]:
     output = path / "terminal.txt"
     with output.open("wb") as terminal:
         process = subprocess.Popen(
-            [sys.executable, "-m", "demo.scenario"],
+            [sys.executable, "-m", "demo.run"],
             cwd=path, env=os.environ | environment, stdin=subprocess.DEVNULL, stdout=terminal, stderr=terminal,
         )  # fmt: skip
     try:

@@ -30,7 +30,7 @@ from tests.support.marks import filled
 from tests.support.rig.cluster import ROOT
 from tests.support.shop.order_picture import draw
 
-DOCS: Final = ROOT / "docs"
+DOCS: Final = ROOT / "docs/shop"
 PICTURE: Final = DOCS / "order-states.svg"
 _METHODS: Final = ("get", "post", "put", "patch", "delete")
 

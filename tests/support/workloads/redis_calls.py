@@ -18,7 +18,8 @@ from tests.support.checkers.history import Entry
 from tests.support.fakes.gateway import OwnGateway, OwnSandbox
 from tests.support.workloads.base import ATTEMPTS
 
-# The gateway's errors if the store surely did not run a command, and if nobody knows (`kvstore/redis/gateway/store.py`).
+# The gateway's errors if the store surely did not run a command, and if nobody knows
+# (`kvstore/redis/gateway/store.py`).
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
 # While all disks are away, an empty cluster answers in place of ours. The client refuses it, so nothing has run.
 _OTHER_CLUSTER = "[wrong_cluster]"

@@ -1,8 +1,8 @@
 """A copy of records, on which scripts run before their changes go to the store.
 
 The copy notes the revision of each key that was read. The changes take effect only if all these keys are unchanged by
-then, so a script that saw old records runs again. The copy is a `View` (`kvstore/redis/storage/view.py`), and is used in a
-sandbox.
+then, so a script that saw old records runs again. The copy is a `View` (`kvstore/redis/storage/view.py`), and is used
+in a sandbox.
 
 A request to the store takes as long as fifty commands. So the copy gets many records with each:
 

@@ -9,7 +9,8 @@ Script runs that wait together go one after the other on the same copy, and take
 many clients that run scripts on the same key do not hinder each other. The scripts of one pipeline also go together.
 If a batch is slow, the next one overtakes it in another sandbox.
 
-If other writers are faster, the runs go to a line that takes turns at the leader (`contention.py`, `server/writes/intents.py`):
+If other writers are faster, the runs go to a line that takes turns at the leader (`contention.py`,
+`server/writes/intents.py`):
 
 1. The line waits for its turn. Its batch is formed afterwards, so it has all runs that came meanwhile.
 2. During the turn, other writes of these keys wait. So the leader answers reads without asking a majority. The commit

@@ -10,8 +10,7 @@ from typing import Any, Final
 
 import kvstore
 from services.admin.audit.findings import declare
-from services.admin.audit.orders import erased_customers, goods, history, missing_jobs, money, refunds
-from services.admin.audit.orders import responses as answers  # imported because they declare the checks of orders
+from services.admin.audit.orders import erased_customers, goods, history, missing_jobs, money, refunds, responses  # noqa: F401  # they declare checks
 from services.admin.audit.orders.customers import CardTests, UnpaidCounts
 from services.admin.audit.orders.invoices import DocumentPass
 from services.admin.audit.orders.order_case import ORDER_CHECKS, Case, DurableJobs

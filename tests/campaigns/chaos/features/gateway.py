@@ -1,4 +1,5 @@
-"""A Redis gateway as a process. Its clients run the raffles of `tests/support/workloads`, and leave keys that expire."""
+"""A Redis gateway as a process. Its clients run the raffles of `tests/support/workloads`, and leave keys that
+expire."""
 
 from __future__ import annotations
 

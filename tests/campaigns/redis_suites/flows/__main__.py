@@ -1,4 +1,5 @@
-"""`python -m tests.campaigns.redis_suites.flows NAME PORT`: repeats one flow until a line or the end of the input comes."""
+"""`python -m tests.campaigns.redis_suites.flows NAME PORT`: repeats one flow until a line or the end of the input
+comes."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """`FileStorage`: the storage of a state machine, made durable in the files of a simulated machine.
 
-It is a `kvstore.state.storage.storage.Storage` and keeps the promises stated there. A property test compares it with the other
-storages. All data is in memory. The files hold it durably:
+It is a `kvstore.state.storage.storage.Storage` and keeps the promises stated there. A property test compares it with
+the other storages. All data is in memory. The files hold it durably:
 
     LOCK          locked by the process that has it open for writing
     N.part        numbered files of steps, applied in order; a flag says "forget all earlier files"

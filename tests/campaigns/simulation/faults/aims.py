@@ -4,8 +4,8 @@ A run of a campaign has dozens of kinds of fault and all workloads, so a rare si
 Any change of the product changes which seeds these are. Therefore a mutant that needs such a situation names an aim,
 with which a few short runs catch it. An aim only chooses what happens. It changes no check.
 
-    python -m tests.campaigns.simulation --seeds 20 --mutant no_pre_vote --aim 'deposed leaders'    how many seeds catch it?
-    python -m tests.campaigns.simulation --seeds 20 --aim 'deposed leaders'                         the product must pass
+    python -m tests.campaigns.simulation --seeds 20 --mutant no_pre_vote --aim 'deposed leaders'    who catches it?
+    python -m tests.campaigns.simulation --seeds 20 --aim 'deposed leaders'                         must pass
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 An intruder makes its handshake and sends its messages within one callback of the victim. So the fault knows exactly
 what the victim has applied. A node that has missed a removal is not attacked: it cannot defend itself
-(docs/operate/security.md). If a victim believes a lie, the usual checks notice: its log has an entry that no leader has made.
+(docs/operate/security.md). If a victim believes a lie, the usual checks notice: its log has an entry that no leader has
+made.
 """
 
 from __future__ import annotations

@@ -752,8 +752,8 @@ class Nemesis:
             world.operator.begin("replace", victim.name)
 
     # --- moments that chance alone seldom hits ------------------------------------------------------------------------
-    # Each of these faults exists because some rule of docs/develop/raft.md matters only at that moment: in a start, in an
-    # install, between two readings of a clock. A run of a minute would hardly ever get there by itself.
+    # Each of these faults exists because some rule of docs/develop/raft.md matters only at that moment: in a start, in
+    # an install, between two readings of a clock. A run of a minute would hardly ever get there by itself.
 
     def booted_rare(self, machine: Machine) -> None:
         """A process has started. Listen to it if a fault of this run needs that."""

@@ -1,8 +1,9 @@
-"""Replays the recorded seed of each mutant, and keeps the table of docs/develop/mutants.md true: `make verify NAME=mutants`.
+"""Replays the recorded seed of each mutant, and keeps the table of docs/develop/mutants.md true:
+`make verify NAME=mutants`.
 
     python -m tests.campaigns.simulation.report.mutation_table                   all mutants; writes the table
     python -m tests.campaigns.simulation.report.mutation_table --only NAME …     only these; the other rows stay
-    python -m tests.campaigns.simulation.report.mutation_table --check           no search and no writing: a stale seed fails
+    python -m tests.campaigns.simulation.report.mutation_table --check           only replay: a stale seed fails
 
 A run catches a mutant if it ends in a violation, and the same run of the unchanged product does not. A run that hangs,
 dies or fails inside the simulation catches nothing. If the recorded seed is stale (it does not catch the mutant any

@@ -9,8 +9,8 @@ set, because these differ between runs.
 The last events of each teller are kept for the report of a violation. Details for readers (each call, each message) are
 not in the story: `tap.py` prints them, so that the digest does not depend on who reads.
 
-Without a reader, `tell` takes 0.6 µs: `python -m timeit -s 'from tests.campaigns.simulation.report.story import Story; s =
-Story(lambda: 1.0)' 's.tell("n1", "up")'`.
+Without a reader, `tell` takes 0.6 µs: `python -m timeit -s
+'from tests.campaigns.simulation.report.story import Story; s = Story(lambda: 1.0)' 's.tell("n1", "up")'`.
 """
 
 from __future__ import annotations

@@ -138,7 +138,8 @@ class Upgraded(raft_cluster.Cluster):
 
 
 def test_a_cluster_gets_certificates_while_it_serves(pki: Pki) -> None:
-    """These are the steps of docs/operate/operations.md. Each node is restarted twice, and the other two commit meanwhile."""
+    """These are the steps of docs/operate/operations.md. Each node is restarted twice, and the other two commit
+    meanwhile."""
     cluster = Upgraded()
     cluster.start("n1", "n2", "n3")
     cluster.commit("plain")

@@ -196,7 +196,7 @@ async def test_a_write_stays_in_doubt_if_every_node_refuses_its_client_afterward
 
 
 async def test_a_client_takes_up_the_new_secret_in_its_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("system.certificates", "client.pool"):
+    for module in ("system.tls.certificates", "client.transport.pool"):
         monkeypatch.setattr(f"kvstore.{module}.POLL_S", 0.02)
     file = tmp_path / "key"
     file.touch(0o600)

@@ -1,5 +1,5 @@
-"""The rules of docs/shop/prices.md in exact fractions. It was written before the product's calculation, and shares no code
-with it. Input and output have the form of `quotes.json`: amounts in minor units, rates in percent as text."""
+"""The rules of docs/shop/prices.md in exact fractions. It was written before the product's calculation, and shares no
+code with it. Input and output have the form of `quotes.json`: amounts in minor units, rates in percent as text."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""The mutants: for each rule of the product that can be broken by itself, a way to break it. `docs/develop/raft.md` lists them
-under "The rules, and the mutant that breaks each".
+"""The mutants: for each rule of the product that can be broken by itself, a way to break it. `docs/develop/raft.md`
+lists them under "The rules, and the mutant that breaks each".
 
 Within the context `MUTANTS[name].applied()` the product lacks one rule. A simulated run with it
-(`Options(mutant=name)`) must end in a violation within 200 seeds. `python -m tests.campaigns.simulation.report.mutation_table`
-replays the seed that docs/develop/mutants.md records, and searches for another one if it is stale.
+(`Options(mutant=name)`) must end in a violation within 200 seeds.
+`python -m tests.campaigns.simulation.report.mutation_table` replays the seed that docs/develop/mutants.md records, and
+searches for another one if it is stale.
 
 The modules are named after the broken part: `of_messages` (the guard's rules about replication), `of_elections` (votes,
 hand-overs, members), `of_reads`, `of_seams` (the connections between the engine and our code), `of_the_log` and

@@ -104,8 +104,8 @@ def _rewritten(function: FunctionType, changes: tuple[tuple[str, str], ...], wha
 
 
 class Mutant(NamedTuple):
-    """One rule taken out. `rule` is its id in docs/develop/raft.md. `aim` names the settings that lead to the situation in
-    which the rule matters (`aims.AIMS`). If it is empty, the runs of a campaign get there often enough."""
+    """One rule taken out. `rule` is its id in docs/develop/raft.md. `aim` names the settings that lead to the situation
+    in which the rule matters (`aims.AIMS`). If it is empty, the runs of a campaign get there often enough."""
 
     name: str
     rule: str
