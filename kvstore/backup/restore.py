@@ -17,7 +17,7 @@ from kvstore.backup.format import PagedHash, SavedLease
 from kvstore.protocol import versions
 from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
-from kvstore.redis.node import redis_time
+from kvstore.redis.node import time as redis_time
 from kvstore.state.access.keys import NODE, Access
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (

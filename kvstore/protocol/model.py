@@ -1127,7 +1127,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     - `relays`: the node can pass requests on to the leader now, or is the leader.
     - `ancestors`: the ids of the clusters from which this one was restored or recovered, the nearest first.
     - `clock_ms`: the time by the node's clock, in milliseconds since 1970.
-    - `redis_leapt_ms`: what a backup needs to know of Redis time (`redis/node/redis_time.py`). None before version 10.
+    - `redis_leapt_ms`: what a backup needs to know of Redis time (`redis/node/time.py`). None before version 10.
     """
 
     name: str

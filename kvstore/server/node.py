@@ -48,8 +48,8 @@ from kvstore.raft.log.storage_failure import StorageFailure, check_room
 from kvstore.raft.membership.bootstrap import Birth, born_id
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.connection import UNBORN
-from kvstore.redis.node.redis_clock import RedisClock
-from kvstore.redis.node.redis_time import leapt_at_most
+from kvstore.redis.node.clock import RedisClock
+from kvstore.redis.node.time import leapt_at_most
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.access.authentication import Admission, ended
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback

@@ -90,7 +90,7 @@ class LargeRevision(Struct):
 
 
 class FreshBatch(Struct):
-    """The changes of one entry. `redis_changes.py` fills `for_mirrors` when the first gateway asks."""
+    """The changes of one entry. `node/changes.py` fills `for_mirrors` when the first gateway asks."""
 
     first_revision: int
     last_revision: int

@@ -11,7 +11,7 @@ Rules:
   needs them by the state from which it is answered.
 - Each entry is one write batch of the storage. The batch also has the position: applied index, terms, revisions, log
   time. So data and position agree after a crash at any moment.
-- Log time is the greatest stamp so far. Redis commands have their own time (`redis_time.py`).
+- Log time is the greatest stamp so far. Redis commands have their own time (`node/time.py`).
 - A result is encoded once. The same bytes answer the client and are kept in its session.
 - `apply` and reads count their work, and pause if they run as a job of `Slices` (`kvstore/work.py`). While an entry is
   paused, reads and checkpoints have nothing of it. While a read is paused, it stays at its revision.
@@ -56,9 +56,9 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
+from kvstore.redis.node.changes import Source
 from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
-from kvstore.redis.node.redis_changes import Source
-from kvstore.redis.node.redis_time import RedisTime, advance, of_log_time
+from kvstore.redis.node.time import RedisTime, advance, of_log_time
 from kvstore.shares import keep_alives_of
 from kvstore.state import txn
 from kvstore.state.access.keys import Access, AccessRequest, is_change_lost, last_change, note_change

@@ -25,7 +25,7 @@ from msgspec import Struct
 
 from kvstore.protocol import defaults, versions
 from kvstore.protocol.model import prefix_end
-from kvstore.redis.node import redis_counts
+from kvstore.redis.node import counts as redis_counts
 from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.keys import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, Pairs

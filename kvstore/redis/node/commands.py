@@ -26,9 +26,9 @@ from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKe
 from kvstore.redis import answers, registry
 from kvstore.redis.errors import DAMAGED, RequestRefused
 from kvstore.redis.internal import effects, listings, uploads
-from kvstore.redis.node import redis_counts
-from kvstore.redis.node.redis_changes import Source, read_changes
-from kvstore.redis.node.redis_time import DOUBT_MS_MAX, RedisTime
+from kvstore.redis.node import counts as redis_counts
+from kvstore.redis.node.changes import Source, read_changes
+from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
 from kvstore.redis.registry import SHORT_ARGS_MAX, counted
 from kvstore.redis.reply import ReplyTooLarge, encode_all
 from kvstore.redis.run import run_all

@@ -73,7 +73,7 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
     """The record of a key.
 
     - `body`: a string, or the members.
-    - `deadline_ms`: when the key expires, in Redis time (`redis/node/redis_time.py`). 0: never.
+    - `deadline_ms`: when the key expires, in Redis time (`redis/node/time.py`). 0: never.
     - `looked_at_ms`: the time of the key's record in the expiry index. 0: it has none. It is never after the deadline.
     - `info`: what a type has to know besides the members.
     - `leapt_ms`: `Shared.leapt_ms` when the deadline was written. Later leaps move the deadline. None: the time was
@@ -165,7 +165,7 @@ names that are to be counted, and how many there are. An empty end means that th
 class Shared:
     """The time, the records and the messages that all databases of a request share.
 
-    - `now_ms`: the time for all commands of the request, in Redis time (`redis/node/redis_time.py`).
+    - `now_ms`: the time for all commands of the request, in Redis time (`redis/node/time.py`).
     - `lives_from_ms`: the time from which times to live count. It is later than `now_ms` if a script began long ago.
     - `committed_ms`: the newest time that every node has or will have. In `apply`, it is `now_ms`.
     - `is_time_logged`: true if the log has `now_ms`, from an entry that came after the request. So TIME may tell it.

@@ -32,7 +32,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
-from kvstore.redis.node.redis_clock import RedisClock
+from kvstore.redis.node.clock import RedisClock
 from kvstore.server.replies import Reply, not_leading, share_used, shutting_down
 from kvstore.server.slow_requests import SLOW_S, SlowRequests
 from kvstore.server.writes.log_clock import LogClock

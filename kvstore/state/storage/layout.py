@@ -38,7 +38,7 @@ import msgspec
 from kvstore.protocol import packing
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import AccessKey, Record
-from kvstore.redis.node.redis_time import RedisTime
+from kvstore.redis.node.time import RedisTime
 
 FORMAT = packing.FORMAT
 
@@ -148,7 +148,7 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     `outcomes_from` is the first log index whose `o` is needed to rebuild the sessions. `records_bytes` is the size of
     all current records with their keys. It is -1 in a new or restored state, until they are counted.
-    `redis_counts` is None then, and also if an older program has written the position (`redis_counts.py`).
+    `redis_counts` is None then, and also if an older program has written the position (`node/counts.py`).
     """
 
     format: int

@@ -1,10 +1,10 @@
-"""Checks Redis time (`kvstore/redis/node/redis_time.py`) against the real time of the simulation."""
+"""Checks Redis time (`kvstore/redis/node/time.py`) against the real time of the simulation."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from kvstore.redis.node.redis_time import RedisTime
+from kvstore.redis.node.time import RedisTime
 from tests.campaigns.simulation.checks.ledger import Broken
 
 if TYPE_CHECKING:

@@ -8,7 +8,7 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
-from kvstore.redis.node.redis_clock import RedisClock
+from kvstore.redis.node.clock import RedisClock
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.reads.backup_followers import BackupFollowers
 from kvstore.server.slow_requests import SlowRequests

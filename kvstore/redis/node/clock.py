@@ -1,11 +1,11 @@
-"""Gives Redis time (`redis/node/redis_time.py`) its input: the stamps of log entries, and the time of reads."""
+"""Gives Redis time (`redis/node/time.py`) its input: the stamps of log entries, and the time of reads."""
 
 from __future__ import annotations
 
 from kvstore.protocol.codec import ClockStamp
 from kvstore.raft.clocks import DRIFT
 from kvstore.raft.node import RaftNode
-from kvstore.redis.node.redis_time import DOUBT_MS_MAX, RedisTime
+from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
 from kvstore.system.env import Clock
 
 

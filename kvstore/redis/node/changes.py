@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from msgspec import Struct, msgpack
 
 from kvstore.redis.internal.copies import Changes, Raw
-from kvstore.redis.node.redis_time import DOUBT_MS_MAX, RedisTime
+from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
 from kvstore.redis.reply import ReplyTooLarge
 from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS
 from kvstore.redis.storage.table import members_of
