@@ -35,8 +35,6 @@ from kvstore.protocol.packing import pack
 T = TypeVar("T")
 
 FORMAT = 6
-# The format for a cluster before version 10. The programs of such a cluster can restore it.
-FORMAT_WITHOUT_REDIS_TIME = 5
 # Formats from this one on differ only in what they may hold.
 _OLDEST = 2
 _MAGIC_STEM = b"kvstore backup "

@@ -127,7 +127,7 @@ class Restoring:
         """
         time = None
         if redis_leapt_ms is not None:  # older rules would misread and damage the records of Redis keys
-            self._version, time = versions.WITH_REDIS_LOAD, redis_time.restored(redis_leapt_ms)
+            self._version, time = versions.VERSION, redis_time.restored(redis_leapt_ms)
         index, newest = first_index(revision), revision + RESTORED_AHEAD
         epoch = Epoch(0, newest + 1, log_time_ms)
         position = Position(

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, Protocol, cast
 from msgspec.structs import replace
 
 from kvstore.backup.encryption import encrypting
-from kvstore.backup.format import FORMAT, FORMAT_WITHOUT_REDIS_TIME, BackupWriter, Header, SavedLease
+from kvstore.backup.format import FORMAT, BackupWriter, Header, SavedLease
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import (
     LEASE_TTL_MS_MIN,
@@ -221,8 +221,7 @@ async def back_up(
                 raise
             continue
         try:
-            format = FORMAT_WITHOUT_REDIS_TIME if leapt_ms is None else FORMAT
-            header = Header(format, status.cluster_id, 0, made_ms, version, status.ancestors, leapt_ms)
+            header = Header(FORMAT, status.cluster_id, 0, made_ms, version, status.ancestors, leapt_ms)
             return await _write(client, file, header, access_keys, revoked, pages, progress, in_thread)
         except (Refused, Unavailable):
             if attempt == _ATTEMPTS_MAX or start is None:

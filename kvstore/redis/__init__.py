@@ -40,6 +40,6 @@ A request names a `root`, by default `redis/`. Below it:
 3. Nothing depends on chance, except on `Shared.random`, which gives the same numbers on all replicas.
 4. All work counts (`kvstore/work.py`). A loop counts by itself if it uses keys, members, records or arguments. Any
    other loop takes its items from `view.work.each`. `make verify NAME=costs` finds those that do not.
-5. A new command needs a new version of the cluster (`kvstore/protocol/versions.py`). In entries of earlier versions,
-   it must stay an unknown command.
+5. A new command, or a change of what one does, needs a new version of the cluster (`kvstore/protocol/versions.py`).
+   Otherwise old and new nodes would apply the same entry differently.
 """

@@ -24,7 +24,7 @@ Waits = Callable[[Args], "float | None"]
 # Fewer arguments are counted all at once. Each takes this time to read, if it is a number or an option.
 FEW_ARGS, ARG_US = 512, 2
 SHORT_ARGS_MAX = 8
-"""Most commands have no more arguments. Since `WITH_REDIS_LOAD`, these are a part of the work of the command."""
+"""Most commands have no more arguments. These are a part of the work of the command."""
 
 
 class _ManyArgs(Sequence[bytes]):
@@ -105,8 +105,6 @@ class Command(Struct, frozen=True):
     `waits` is set if the command can wait until there is something to return. It gets all arguments, and returns for
     how many seconds they ask to wait (0: for ever), or None if they do not. Here, the command itself never waits. It
     returns null, and the gateway runs it again when one of its keys has changed.
-
-    `since` is the first version of the cluster that has the command. Entries of earlier versions do not know it.
     """
 
     name: str
@@ -115,7 +113,6 @@ class Command(Struct, frozen=True):
     keys: Keys
     writes: bool
     waits: Waits | None
-    since: int
 
     def takes(self, args: Args) -> bool:
         """Return whether the number of arguments is right. The first one is the command's name."""
@@ -126,7 +123,7 @@ COMMANDS: dict[bytes, Command] = {}
 
 
 def command(
-    name: str, count: int, keys: Keys = ONE, *, writes: bool = False, waits: Waits | None = None, since: int = 0
+    name: str, count: int, keys: Keys = ONE, *, writes: bool = False, waits: Waits | None = None
 ) -> Callable[[Run], Run]:
     """Register the function as a command. It gets the arguments after the name.
 
@@ -134,7 +131,7 @@ def command(
     """
 
     def register(run: Run) -> Run:
-        COMMANDS[name.encode()] = Command(name, run, count, keys, writes, waits, since)
+        COMMANDS[name.encode()] = Command(name, run, count, keys, writes, waits)
         return run
 
     return register

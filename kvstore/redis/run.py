@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kvstore.protocol.versions import VERSION, WITH_REDIS_LOAD
 from kvstore.redis.commands import (  # noqa: F401  # they add commands
     bits,
     geo,
@@ -29,15 +28,15 @@ from kvstore.redis.storage.database import Shared
 _SHOWN_BYTES_MAX = 128
 # The work of the simplest command, with its reply.
 _COMMAND_US = 8
-# Since `WITH_REDIS_LOAD`, this is the work of a short command with its arguments, without keys, members and records.
+# The work of a short command with its arguments, without keys, members and records.
 _SHORT_COMMAND_US = 4
 
 
-def find(args: Args, rules: int = VERSION, *, is_hidden: bool = False) -> Command:
-    """Return the command that the arguments name. Raises `CommandError` if the version `rules` has none, if
-    `is_hidden`, or if it takes another number of arguments."""
+def find(args: Args, *, is_hidden: bool = False) -> Command:
+    """Return the command that the arguments name. Raises `CommandError` if there is none, if `is_hidden`, or if
+    it takes another number of arguments."""
     found = COMMANDS.get(args[0]) or COMMANDS.get(args[0].upper())
-    if found is None or is_hidden or found.since > rules:
+    if found is None or is_hidden:
         shown = b""
         for argument in args[1:_SHOWN_BYTES_MAX]:
             if len(shown) >= _SHOWN_BYTES_MAX:
@@ -65,14 +64,12 @@ def run_one(shared: Shared, args: Args) -> Reply:
             found is not None
             and (count == found.count or 0 < -found.count <= count <= FEW_ARGS)
             and (shared.writes or not found.writes)
-            and not found.since
         ):
-            is_short = count <= SHORT_ARGS_MAX and shared.rules >= WITH_REDIS_LOAD
-            work.spend(_SHORT_COMMAND_US if is_short else _COMMAND_US + ARG_US * (count - 1))
+            work.spend(_SHORT_COMMAND_US if count <= SHORT_ARGS_MAX else _COMMAND_US + ARG_US * (count - 1))
             reply = found.run(database, args[1:])
         else:
             work.spend(_COMMAND_US)
-            found = find(args, shared.rules)
+            found = find(args)
             if found.writes and not shared.writes:
                 raise RequestRefused(f"ERR {found.name} writes, and this is a read")
             reply = found.run(database, counted(args[1:], work))

@@ -8,7 +8,6 @@ from contextlib import suppress
 from msgspec import Struct
 
 from kvstore.protocol.model import DATABASES, EFFECTS, Block, prefix_end
-from kvstore.protocol.versions import VERSION
 from kvstore.redis.errors import RequestRefused
 from kvstore.redis.internal import effects
 from kvstore.redis.registry import COMMANDS, ONE, Args
@@ -23,15 +22,15 @@ class Touched(Struct, frozen=True):
     is_written: bool
 
 
-def touched(root: bytes, database: int, commands: Iterable[Args], rules: int = VERSION) -> Iterator[Touched]:
-    """Yield what the commands touch. A command that the version `rules` does not know touches nothing.
+def touched(root: bytes, database: int, commands: Iterable[Args]) -> Iterator[Touched]:
+    """Yield what the commands touch. An unknown command touches nothing.
 
     A command without keys, such as KEYS, touches its whole database. Records that belong to a key, such as its members,
     are left out.
     """
     for args in commands:
         command = COMMANDS.get(args[0].upper())
-        if command is None or command.since > rules or not command.takes(args):
+        if command is None or not command.takes(args):
             continue
         if command.name == "PUBLISH":
             yield Touched(root + MESSAGES, None, True)

@@ -384,9 +384,7 @@ class ServerNode:
             clock_ms=now_ms,
             ancestors=self.options.ancestors,
             behind=status.behind,
-            redis_leapt_ms=leapt_at_most(machine.redis_time, now_ms - self._log_clock.now_ms())
-            if machine.version >= versions.WITH_REDIS_LOAD
-            else None,
+            redis_leapt_ms=leapt_at_most(machine.redis_time, now_ms - self._log_clock.now_ms()),
         )
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
@@ -788,7 +786,7 @@ class ServerNode:
             lambda: self.machine,
             self._failure,
             self._log_clock.now_ms,
-            self._redis_time_ms,
+            self._redis_clock.now_ms,
             self._report,
             self._slow,
             self.time,
@@ -820,11 +818,6 @@ class ServerNode:
         raft.on_applied = self._applied
         raft.on_entry = self._charge_entry
         raft.on_fatal = self._failed
-
-    def _redis_time_ms(self) -> int | None:
-        if self.machine.version < versions.WITH_REDIS_LOAD:
-            return self._log_clock.now_ms()
-        return self._redis_clock.now_ms()
 
     async def _open_listeners(self) -> None:
         if self.options.client_listen and self.listener is None:

@@ -13,15 +13,7 @@ from itertools import chain
 
 from kvstore.protocol import model
 from kvstore.protocol.model import Range, Record
-from kvstore.redis.storage.database import MESSAGES
-from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.state.txn import fill_page
-
-
-def is_oversized(key: bytes, packed: bytes) -> bool:
-    """Return whether backups leave this record out. Up to version 6, the messages of one Redis request were one record,
-    of any size. It might not fit into a frame, and its subscribers have got it already."""
-    return len(packed) > HEADER_BYTES + model.VALUE_BYTES_MAX and key.endswith(MESSAGES)
 
 
 class Export:

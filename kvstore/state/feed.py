@@ -21,7 +21,6 @@ from msgspec import Struct
 
 from kvstore.protocol import codec, model
 from kvstore.state.budget import BYTES_PER_US
-from kvstore.state.export import is_oversized
 from kvstore.state.mvcc import Change, Overlay, Records
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import HISTORY, check_format, family_end, pack_u64, record_of
@@ -215,7 +214,7 @@ class Feed:
                 key, revision, content = changed.key, changed.revision, changed.content
                 packed = self._records.get_at(key, revision) if content is None else content
                 assert packed is not None, f"history has no record of {key!r} at revision {revision}"
-                if not isinstance(packed, bytes) or is_oversized(key, packed):
+                if not isinstance(packed, bytes):
                     packed = b""
                 size_bytes += len(key) + len(packed) + _CHANGE_OVERHEAD_BYTES
                 if found and size_bytes > model.RESULT_BYTES_MAX:

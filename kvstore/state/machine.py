@@ -66,7 +66,7 @@ from kvstore.state.access.rights import Rights, could_forge
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.entries import NAMES_ACTORS_SINCE, check_early_entry, decode_entry, newer_entry
-from kvstore.state.export import Export, is_oversized
+from kvstore.state.export import Export
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
@@ -422,8 +422,7 @@ class Machine:
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
         redis_counts = view.redis_counts()
-        if self._version >= versions.WITH_REDIS_LOAD:  # an older program could not undo the steps after a crash
-            self._storage.write_ahead(batch)
+        self._storage.write_ahead(batch)
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
             replaced_bytes -= records.epochs[-1].size_bytes
@@ -671,7 +670,7 @@ class Machine:
         Close the export after use. `restore` and `close` of the machine close it as well.
         """
         self._exports = [export for export in self._exports if export.is_open]
-        pairs = (pair for pair in self._records.scan(b"", b"") if not is_oversized(*pair))
+        pairs = self._records.scan(b"", b"")
         export = Export(pairs, (self.revision, self._records.checksum), self._records.records_bytes)
         self._exports.append(export)
         return export

@@ -264,18 +264,6 @@ def test_many_messages_become_several_records() -> None:
     assert node.run(block("PUBLISH a " + "b" * model.VALUE_BYTES_MAX))[0].startswith(answers.REFUSED)
 
 
-def test_a_store_with_too_large_a_record_of_messages_can_be_backed_up() -> None:
-    node = Node()
-    node.do(RunCommands(ROOT, (block("_SET_EVENTS AKE", LONG_KEYS),)), version=6)
-    assert len(node.value(ROOT + b"*messages") or b"") > codec.FRAME_BYTES_MAX
-    export, more, count = node.machine.begin_export(), True, 0
-    while more:
-        records, more = export.page(1000)
-        assert len(codec.encode_result(model.ExportPage(0, 0, 0, records, more))) < codec.FRAME_BYTES_MAX
-        count += len(records)
-    assert count == 401
-
-
 @pytest.mark.parametrize(
     ("making", "before", "cleanup"),
     [
@@ -291,7 +279,6 @@ def test_large_values_do_not_stop_the_cleaning_for_ever(making: str, before: str
         node.run(block(*making.format(number).split(";")))
     node.run(block(before))
     node.now_ms += 10
-    assert node.do(RunCommands(ROOT, (block(cleanup),)), version=6).answers[0].startswith(answers.REFUSED)
     for _ in range(19):
         assert node.run(block(cleanup))[0].startswith(b":")
     assert node.keys() == []

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from itertools import islice
 
 from kvstore.protocol.model import DATABASES
-from kvstore.protocol.versions import WITH_EFFECTS
 from kvstore.redis.commands.streams import stream_groups
 from kvstore.redis.errors import CommandError, no_such_key, syntax_error
 from kvstore.redis.numbers import integer
@@ -332,13 +331,12 @@ def _flush(databases: Sequence[Database], most: int = sys.maxsize) -> bool:
 
 @command("TIME", 1, NO_KEYS)
 def time(db: Database, args: Args) -> Reply:
-    shared, microseconds = db.shared, 0
-    if db.now_ms > shared.committed_ms or (shared.rules >= WITH_EFFECTS and not shared.is_time_logged):
+    shared = db.shared
+    if db.now_ms > shared.committed_ms or not shared.is_time_logged:
         raise TimeNotCommitted  # otherwise another node, or the next leader, could show an earlier time
-    if shared.rules >= WITH_EFFECTS:
-        # Rate limiters use the time as a member of a set. So the calls of one entry or batch get different times.
-        work = shared.view.work
-        microseconds = min(work.times_told, 999)
-        work.times_told += 1
+    # Rate limiters use the time as a member of a set. So the calls of one entry or batch get different times.
+    work = shared.view.work
+    microseconds = min(work.times_told, 999)
+    work.times_told += 1
     seconds, milliseconds = divmod(db.now_ms, 1000)
     return [b"%d" % seconds, b"%d" % (1000 * milliseconds + microseconds)]

@@ -9,7 +9,6 @@ from itertools import islice
 from msgspec import Struct
 
 from kvstore.protocol.model import INT64_MAX
-from kvstore.protocol.versions import WITH_REDIS_LOAD
 from kvstore.redis.errors import CommandError, syntax_error, wrong_type
 from kvstore.redis.numbers import integer, natural, random_count, real, write_real
 from kvstore.redis.registry import ALL_BUT_LAST, TWO, Args, Keys, command
@@ -28,7 +27,6 @@ from kvstore.redis.storage.scores import (
     count_between,
     in_any_order,
     is_stale,
-    may_cut,
     name_at,
     pack,
     packed_of,
@@ -125,7 +123,7 @@ _REMOVED_IN_ORDER_MAX = 256
 def zrem(db: Database, args: Args) -> Reply:
     key = db.find(args[0], Kind.SORTED_SET)
     members = args[1:]
-    if key is not None and len(members) > _REMOVED_IN_ORDER_MAX and db.shared.rules >= WITH_REDIS_LOAD:
+    if key is not None and len(members) > _REMOVED_IN_ORDER_MAX:
         lowest = next(scan(key))[0]
         members = db.shared.view.work.sorted(members, key=lambda member: member == lowest)
     removed = 0 if key is None else sum([remove(key, member) for member in members])
@@ -405,7 +403,7 @@ def zremrangebyrank(db: Database, args: Args) -> Reply:
     start, stop = (0, 0) if key is None else span(key, first, last)
     if key is None or start >= stop:
         return 0
-    if stop - start > ALWAYS_FEW and may_cut(db, key):
+    if stop - start > ALWAYS_FEW and not key.table.is_small:
         return remove_between(db, key, name_at(key, start), name_at(key, stop), "zremrangebyrank")
     if not start or stop == count(key):
         return len(pop(db, key, stop - start, "zremrangebyrank", is_highest=start > 0))
@@ -417,7 +415,7 @@ def zremrangebyrank(db: Database, args: Args) -> Reply:
 def zremrangebyscore(db: Database, args: Args) -> Reply:
     ends = _score_ends(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    if key is not None and may_cut(db, key):
+    if key is not None and not key.table.is_small:
         return remove_between(db, key, *ends, "zremrangebyscore")
     run = [] if key is None else list(scan(key, *ends))
     if key is not None and run:
@@ -429,7 +427,7 @@ def zremrangebyscore(db: Database, args: Args) -> Reply:
 def zremrangebylex(db: Database, args: Args) -> Reply:
     ends = _member_ends(args[1], args[2])
     key = db.find(args[0], Kind.SORTED_SET)
-    if key is not None and may_cut(db, key) and (scored := by_score(key, *ends)):
+    if key is not None and not key.table.is_small and (scored := by_score(key, *ends)):
         return remove_between(db, key, *scored, "zremrangebylex")
     found = [] if key is None else list(by_name(key, *ends))
     if key is not None and found:

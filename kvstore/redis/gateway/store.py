@@ -278,10 +278,8 @@ class _Upload:
             self.go_on()
         elif answer[:1].isalpha() or answer.startswith((LOADING, NOAUTH, NOT_RUN)):
             self._waiting.answered(answer, revision)
-        elif revision == NO_REVISION or answer == b":0\r\n":  # whatever became of the piece, the block has not run
+        else:  # whatever became of the piece, the block has not run
             self._waiting.answered(not_run("the store has got only a part of this large command in time"), NO_REVISION)
-        else:
-            self._waiting.answered(loading("a command of this size needs all nodes to be upgraded"), NO_REVISION)
 
 
 class _Lane:

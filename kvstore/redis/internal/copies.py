@@ -21,7 +21,6 @@ from typing import cast
 
 from msgspec import Struct, msgpack
 
-from kvstore.protocol import versions
 from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.redis.numbers import integer
 from kvstore.redis.registry import ALL, NO_KEYS, Args, Keys, command
@@ -62,14 +61,14 @@ class Changes(Struct, array_like=True, gc=False):
     now_ms: int
     leapt_ms: int
     late_ms: int | None
-    checksums: tuple[int, int] = (0, 0)
+    checksums: tuple[int, int]
 
 
 decode_raw = msgpack.Decoder(Raw).decode
 decode_changes = msgpack.Decoder(Changes).decode
 
 
-@command("_CHANGES", -2, Keys(2, -1), since=versions.WITH_EFFECTS)
+@command("_CHANGES", -2, Keys(2, -1))
 def changes(db: Database, args: Args) -> Reply:
     read = db.shared.read_changes
     return None if read is None else read(integer(args[0]), [db.prefix + name for name in args[1:]])
@@ -80,11 +79,10 @@ def records(db: Database, args: Args) -> Reply:
     found: list[Reply] = [db.now_ms]
     view, prefix = db.shared.view, db.prefix
     for name in args:
-        if db.shared.rules >= versions.WITH_REDIS_LOAD:  # a key without a deadline is as its record says
-            record, stored = _stored(db, name)
-            if stored is None or not stored.deadline_ms:
-                found += (record, view.revision(prefix + name) if record else 0)
-                continue
+        record, stored = _stored(db, name)
+        if stored is None or not stored.deadline_ms:  # a key without a deadline is as its record says
+            found += (record, view.revision(prefix + name) if record else 0)
+            continue
         is_there = db.find(name) is not None
         found += (db.record(name) if is_there else None, db.revision(name))
     return found
@@ -117,7 +115,7 @@ def members(db: Database, args: Args) -> Reply:
     return page
 
 
-@command("_MEMBERS_AT", -4, since=versions.WITH_REDIS_LOAD)
+@command("_MEMBERS_AT", -4)
 def members_at(db: Database, args: Args) -> Reply:
     key = _key_at(db, args[0], int(args[1]))
     if key is None or not key.table.stored_id:
@@ -132,7 +130,7 @@ def members_at(db: Database, args: Args) -> Reply:
     return values
 
 
-@command("_ENDS", -3, Keys(2, -1), since=versions.WITH_REDIS_LOAD)
+@command("_ENDS", -3, Keys(2, -1))
 def ends(db: Database, args: Args) -> Reply:
     """Return a list for each range: its start and its end, then the key and the value of each record in it."""
     count, noted = int(args[0]), _NotedScans(db.shared.view)

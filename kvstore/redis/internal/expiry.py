@@ -10,7 +10,6 @@ from operator import itemgetter
 
 from msgspec.structs import replace
 
-from kvstore.protocol import versions
 from kvstore.protocol.model import prefix_end
 from kvstore.redis.commands.streams.stream_groups import orphan_of
 from kvstore.redis.registry import NO_KEYS, Args, command
@@ -65,8 +64,6 @@ def expire(db: Database, args: Args) -> Reply:
 def sweep(db: Database, args: Args) -> Reply:
     """Delete members that belong to no key any more. Returns how many records that were, or 0 if nothing waits."""
     shared, view = db.shared, db.shared.view
-    if shared.rules < versions.WITH_REDIS_LOAD:
-        return _sweep_one_table(db)
     notes = shared.root + GARBAGE
     # All is read first, because a scan has to look through what the request has written.
     changes: dict[bytes, bytes | None] = {}
@@ -110,19 +107,3 @@ def _swept(view: View, table: bytes, garbage: Garbage, key: bytes, value: bytes)
             if is_stale(member_of(place, linked)[1]):
                 keys.append(linked_key)
     return keys, size_bytes
-
-
-def _sweep_one_table(db: Database) -> int:
-    """Do what entries before version 10 do. They know only whole tables, and always begin at the first name."""
-    view, root = db.shared.view, db.shared.root
-    for garbage, _ in view.scan(root + GARBAGE, prefix_end(root + GARBAGE)):
-        members = members_of(root, garbage[len(root + GARBAGE) :])
-        found, has_more = db.shared.portion(
-            view.scan(members, prefix_end(members)), _SWEPT_MAX, lambda one: len(one[1])
-        )
-        for key, _ in found:
-            view.delete(key)
-        if not has_more:
-            view.delete(garbage)
-        return len(found)
-    return 0

@@ -19,7 +19,7 @@ from operator import itemgetter
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvstore.protocol import codec, model, versions
+from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
@@ -52,7 +52,6 @@ _REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 102
 # When the blocks of an entry have written this much, further ones are sent back.
 _ENTRY_BYTES_MAX = 8 * 1024 * 1024
 _DAMAGED = answers.REFUSED + DAMAGED.encode()
-_TOO_MUCH_WORK = answers.REFUSED + f"{TooMuchWork.text} [range_too_large]".encode()
 _OVER_WORK_LIMIT = (
     answers.REFUSED
     + (
@@ -71,7 +70,6 @@ _OF_BLOCKS = frozenset({model.AT, registry.UPLOAD, registry.UPLOADED})
 # The work of a block without its commands, and that to read or write a record by its key.
 _BLOCK_US, _RECORD_US = 10, 3
 _EFFECT_US = 6  # to check or write one record of effects
-_OLD_RECORD_US = 4  # below `WITH_REDIS_LOAD`
 # A scan looks through this many written records one by one. If there are more, they are kept in order.
 _UNORDERED_MAX = 256
 # To put a key among this many others takes one microsecond.
@@ -144,7 +142,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
         records = _Records(view)
         try:
             view.budget.work.spend(_BLOCK_US)
-            if block.commands and block.commands[0][0] in _OF_BLOCKS and view.rules >= versions.WITH_REDIS_LOAD:
+            if block.commands and block.commands[0][0] in _OF_BLOCKS:
                 answer = _run_large(view, records, request.root, block, rights, moment)
             else:
                 answer = _run_block(view, records, request.root, block, rights, moment)
@@ -154,7 +152,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             answer = answers.TOO_LARGE
             size_bytes += _ANSWER_BYTES_MAX  # the work was done
         except TooMuchWork:
-            answer = _OVER_WORK_LIMIT if view.rules >= versions.WITH_REDIS_LOAD else _TOO_MUCH_WORK
+            answer = _OVER_WORK_LIMIT
             if not isinstance(view.budget.too_much_work(), Refused):
                 answer = answers.AGAIN
             elif not moment.writes:  # the gateway can read it in parts
@@ -248,7 +246,7 @@ def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment)
 def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, rights: Rights, moment: Moment) -> bytes:
     """Run the commands of a block, write what they have changed, and return their replies."""
     if not rights.is_admin:
-        _check_rights(rights, root, block, view.rules, records.work, writes=moment.writes)
+        _check_rights(rights, root, block, records.work, writes=moment.writes)
     if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
         return b""
     # A page of a long read brings its time. The log could not answer it anyway.
@@ -258,12 +256,12 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     time = moment.committed
     now_ms, committed_ms, seed = present_ms, time.now_ms, moment.seed or view.revision
     watched = block.watched
-    if watched and view.rules >= versions.WITH_REDIS_LOAD:
+    if watched:
         watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
     if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
         return answers.CHANGED
     commands = block.commands
-    if commands and commands[0][0] == listings.LISTED and view.rules >= versions.WITH_LISTINGS:
+    if commands and commands[0][0] == listings.LISTED:
         checks = list(takewhile(lambda args: args[0] == listings.LISTED, paced(commands, 1)))
         present = records.shared(root, now_ms, committed_ms, 0, writes=False)
         present.leapt_ms = time.leapt_ms
@@ -272,14 +270,14 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         commands = commands[len(checks) :]
     if block.at_ms:
         # The script has got its time from other clocks than this entry. Its keys would live longer by the difference.
-        if moment.writes and block.at_ms > present_ms + DOUBT_MS_MAX and view.rules >= versions.WITH_EFFECTS:
+        if moment.writes and block.at_ms > present_ms + DOUBT_MS_MAX:
             return answers.CHANGED
         now_ms = committed_ms = block.at_ms
         seed = block.seed
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
         if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
             return answers.CHANGED
-    if commands and commands[0][0] == model.EFFECTS and view.rules >= versions.WITH_EFFECTS:
+    if commands and commands[0][0] == model.EFFECTS:
         if not _write_effects(records, root, commands[0], rights, moment):
             return answers.CHANGED
         commands = commands[1:]
@@ -287,10 +285,10 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
     shared.is_time_logged = moment.writes or moment.is_time_logged
     shared.lives_from_ms = max(now_ms, present_ms + (time.doubt_ms if shared.is_time_sure else 0))
-    if view.rules >= versions.WITH_REDIS_LOAD and root == REDIS_ROOT and not records.is_past:
+    if root == REDIS_ROOT and not records.is_past:
         shared.count_keys = records.count_keys
     source = moment.source if rights.has_all_redis_keys else None
-    if source and root == REDIS_ROOT and view.version >= versions.WITH_EFFECTS and isinstance(view, ReadView):
+    if source and root == REDIS_ROOT and isinstance(view, ReadView):
         shared.read_changes = partial(read_changes, view, source, time, now_ms)
     if block.database:
         shared.selected = shared.database(block.database)
@@ -305,16 +303,15 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     return answer
 
 
-def _check_rights(rights: Rights, root: bytes, block: Block, rules: int, work: Work, *, writes: bool) -> None:
+def _check_rights(rights: Rights, root: bytes, block: Block, work: Work, *, writes: bool) -> None:
     """Raise `RequestRefused` if the client may not run these commands."""
     # Commands also write records beside their keys, such as `*members/`. Under another root, those belong to others.
-    if root != REDIS_ROOT and rules >= versions.WITH_WORK:
+    if root != REDIS_ROOT:
         raise RequestRefused(f"NOPERM only an admin key may run Redis commands outside of {REDIS_ROOT.decode()}")
     # If a block brings its own time, even a command that reads can delete a key as expired.
     writes_all = writes and block.at_ms > 0
-    short = SHORT_ARGS_MAX if rules >= versions.WITH_REDIS_LOAD else 0
-    commands = (args if len(args) <= short else counted(args, work) for args in paced(block.commands, 1))
-    for record in touched(root, block.database, commands, rules):
+    commands = (args if len(args) <= SHORT_ARGS_MAX else counted(args, work) for args in paced(block.commands, 1))
+    for record in touched(root, block.database, commands):
         work.spend(2)
         may = rights.writes.hold(record.start, record.end) if record.is_written or writes_all else True
         if not (may and rights.reads.hold(record.start, record.end)):
@@ -358,7 +355,6 @@ class _Records:
         "_before",
         "_ids",
         "_order",
-        "_record_us",
         "_revision",
         "_shared",
         "_view",
@@ -377,10 +373,9 @@ class _Records:
         self._ids = 0
         self._shared: list[Shared] = []
         self._order: list[bytes] = []  # the first keys of `_writes`, sorted. Scans add the others
-        self._record_us = _RECORD_US if view.rules >= versions.WITH_REDIS_LOAD else _OLD_RECORD_US
         self.is_past = False
         """True if the block reads at an older revision."""
-        self.has_wide_limits = view.rules >= versions.WITH_REDIS_LOAD and not isinstance(view, ReadView)
+        self.has_wide_limits = not isinstance(view, ReadView)
         """True if the block may scan as many records as its work allows, and write `BLOCK_RECORDS_MAX`."""
         if self.has_wide_limits:
             view.budget.lift_counts()
@@ -388,7 +383,6 @@ class _Records:
     def shared(self, root: bytes, now_ms: int, committed_ms: int, seed: int, *, writes: bool) -> Shared:
         """Return the keys in these records. They can be used until `close`."""
         shared = Shared(self, root, now_ms, committed_ms, seed, writes=writes)
-        shared.rules = self._view.rules
         self._shared.append(shared)
         return shared
 
@@ -398,7 +392,7 @@ class _Records:
             self._shared.pop().close()
 
     def get(self, key: bytes) -> bytes | None:
-        self.work.spend(self._record_us)
+        self.work.spend(_RECORD_US)
         packed = self._writes[key] if key in self._writes else self._view.get(key)
         if packed is None:
             return None
@@ -408,7 +402,7 @@ class _Records:
 
     def revision(self, key: bytes) -> int:
         packed = self._view.get(key)
-        self.work.spend(self._record_us)
+        self.work.spend(_RECORD_US)
         return 0 if packed is None else mod_revision_of(packed)
 
     def write_if(self, read: dict[bytes, int], written: dict[bytes, bytes | None], keys: set[bytes]) -> bool:
@@ -496,21 +490,20 @@ class _Records:
             at = bisect_left(order, key) + (-1 if reverse else 1)
 
     def put(self, key: bytes, value: bytes) -> None:
-        too_large = len(key) > KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX
-        if too_large and self._view.rules >= versions.WITH_WORK:
+        if len(key) > KEY_BYTES_MAX or len(value) > model.VALUE_BYTES_MAX:
             raise RequestRefused(f"ERR this would make a record of more than {model.VALUE_BYTES_MAX} bytes")
-        self.work.spend(self._record_us + (len(key) + len(value)) // BYTES_PER_US)
+        self.work.spend(_RECORD_US + (len(key) + len(value)) // BYTES_PER_US)
         before = self._replaced(key)
         self._writes[key] = next_record(before, value, self._revision)
 
     def delete(self, key: bytes) -> None:
-        self.work.spend(self._record_us)
+        self.work.spend(_RECORD_US)
         self._replaced(key)
         self._writes[key] = None
 
     def count_keys(self, database: int) -> int:
         """Return the number of keys in a database of `REDIS_ROOT`, with the changes of the block so far."""
-        self.work.spend(self._record_us + len(self._view.changes))
+        self.work.spend(_RECORD_US + len(self._view.changes))
         written = ((key, self._before[key], record) for key, record in self.work.each(self._writes.items(), 1))
         return redis_counts.after(self._view.redis_counts(), written).keys[database]
 

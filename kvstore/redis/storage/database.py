@@ -17,7 +17,6 @@ from typing import TypeVar, cast
 import msgspec
 from msgspec import Struct
 
-from kvstore.protocol import versions
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import INT64_MAX, VALUE_BYTES_MAX, prefix_end
 from kvstore.redis.errors import CommandError, wrong_type
@@ -77,7 +76,7 @@ class Stored(Struct, array_like=True, frozen=True, gc=False):
     - `looked_at_ms`: the time of the key's record in the expiry index. 0: it has none. It is never after the deadline.
     - `info`: what a type has to know besides the members.
     - `leapt_ms`: `Shared.leapt_ms` when the deadline was written. Later leaps move the deadline. None: the time was
-      sure, and nothing moves it. A 0 is not stored, so records from before version 10 keep their form.
+      sure, and nothing moves it. A 0 is not stored.
     """
 
     kind: int
@@ -178,8 +177,6 @@ class Shared:
     - `read_changes`: returns what `_CHANGES` does, for a revision and the records of keys. None: it may not be told.
     - `relative_deadlines`: the deadlines that commands have made from times to live.
     - `selected`: the database that the next command uses.
-    - `rules`: the version of the log entry. Below `versions.WITH_WORK`, all messages are one record, of any size, and
-      `portion` does not look at sizes.
     """
 
     __slots__ = (
@@ -198,7 +195,6 @@ class Shared:
         "read_changes",
         "relative_deadlines",
         "root",
-        "rules",
         "seed",
         "selected",
         "view",
@@ -214,7 +210,6 @@ class Shared:
         self.leapt_ms = 0
         self.writes = writes
         self.seed = seed
-        self.rules = versions.VERSION
         self.count_keys: Callable[[int], int] | None = None
         self.read_changes: Callable[[int, list[bytes]], bytes] | None = None
         self.relative_deadlines: list[int] = []
@@ -265,7 +260,7 @@ class Shared:
         taken, size_bytes = [], 0
         for item in islice(items, most):
             taken.append(item)
-            if self.rules >= versions.WITH_WORK and (size_bytes := size_bytes + size_of(item)) > _PORTION_BYTES:
+            if (size_bytes := size_bytes + size_of(item)) > _PORTION_BYTES:
                 return taken, True
         return taken, len(taken) == most
 
@@ -289,8 +284,7 @@ class Shared:
         for database in self._databases.values():
             database.save()
         if self.messages:
-            parts = _parts(self.messages) if self.rules >= versions.WITH_WORK else [self.messages]
-            for number, part in enumerate(parts):
+            for number, part in enumerate(_parts(self.messages)):
                 self.view.put(self.root + MESSAGES + (b"/%d" % number if number else b""), _encode(part))
 
 
@@ -465,9 +459,6 @@ class Database:
 
     def names(self, start: bytes) -> Iterator[bytes]:
         """Yield the names of the keys that `scan` yields. This takes half the time."""
-        if self.shared.rules < versions.WITH_REDIS_LOAD:
-            yield from (key.name for key in self.scan(start))
-            return
         self.save()
         prefix, now_ms, spend = self.prefix, self.now_ms, self._work.spend
         for record_key, record in self.shared.view.scan(prefix + start, prefix_end(prefix)):
@@ -529,7 +520,7 @@ class Database:
 
     def _stored_table(self, key: Key) -> dict[bytes, bytes] | Large:
         table, shared = key.table, self.shared
-        if key.kind in COUNTED and shared.rules >= versions.WITH_REDIS_LOAD:
+        if key.kind in COUNTED:
             return table.stored(shared.allowance, *COUNTED[key.kind](key))
         return table.stored(shared.allowance)
 

@@ -23,7 +23,6 @@ import struct
 from collections.abc import Iterator, Sequence
 from itertools import islice
 
-from kvstore.protocol import versions
 from kvstore.redis.storage.database import COUNTED, Database, Key, Kind
 from kvstore.redis.storage.table import ALWAYS_FEW
 
@@ -99,11 +98,11 @@ def pop(key: Key, *, is_left: bool) -> bytes:
 def keep(db: Database, key: Key, start: int, stop: int) -> None:
     """Remove all elements whose index is not in `[start, stop)`. Do not use `key` after this."""
     table = key.table
-    count, may_cut = table.count, db.shared.rules >= versions.WITH_REDIS_LOAD
+    count = table.count
     if start >= stop:
         db.remove(key)
         db.notify("g", "del", key.name)
-    elif not table.is_small and stop - start < count // 2 and (stop - start <= ALWAYS_FEW or not may_cut):
+    elif not table.is_small and stop - start < count // 2 and stop - start <= ALWAYS_FEW:
         # If the rest becomes a new list, fewer records change, and its table is small again.
         kept = [element for _, element in members(key, start, stop)]
         new = db.replace(key.name, Kind.LIST)
@@ -111,7 +110,7 @@ def keep(db: Database, key: Key, start: int, stop: int) -> None:
         push(new, kept, is_left=False)
     else:
         (first,), (last,) = names(key, start, start + 1), names(key, stop - 1, stop)
-        if not may_cut or start + count - stop <= ALWAYS_FEW:  # this needs no search
+        if start + count - stop <= ALWAYS_FEW:  # this needs no search
             for name in names(key, 0, start) + names(key, stop, count):
                 table.delete(name)
         else:
@@ -136,9 +135,9 @@ def _needs_counts(key: Key) -> bool:
 COUNTED[Kind.LIST] = lambda key: (_AFTER_ALL if _needs_counts(key) and not _is_even(key) else b"", key.table.count)
 
 
-def _prepare_for_gap(db: Database, key: Key) -> None:
+def _prepare_for_gap(key: Key) -> None:
     """Give a long list its index just before it becomes uneven. Its names can still be computed, so none is read."""
-    if _needs_counts(key) and _is_even(key) and not key.table.is_small and db.shared.rules >= versions.WITH_REDIS_LOAD:
+    if _needs_counts(key) and _is_even(key) and not key.table.is_small:
         first, count = _ends(key)[0], key.table.count
         key.table.begin_counts(_AFTER_ALL, count, min(count, _COMPUTED_MAX), lambda index: _name(first + STEP * index))
 
@@ -189,7 +188,7 @@ def insert(db: Database, key: Key, pivot: bytes, element: bytes, *, is_before: b
     if not left or not right:
         push(key, [element], is_left=not left)
         return True
-    _prepare_for_gap(db, key)
+    _prepare_for_gap(key)
     low, high = _position(left), _position(right)
     at, step = (low + high + 1) // 2, 1
     if high - low == 1 and key.table.get(_name(low - 1)) is None:
@@ -216,7 +215,7 @@ def remove(db: Database, key: Key, element: bytes, count: int) -> int:
     equal = (name for name, other in scan(key, reverse=count < 0) if other == element)
     found = list(islice(equal, min(abs(count) or key.table.count, key.table.count)))
     if any(_position(name) not in _ends(key)[:2] for name in found[:3]):
-        _prepare_for_gap(db, key)
+        _prepare_for_gap(key)
     for name in found:
         key.table.delete(name)
     if found and key.table.count:

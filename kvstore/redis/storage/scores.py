@@ -22,7 +22,7 @@ If `info` is not empty, all names that begin with `s` sort before it.
 - A queue leaves many deleted records at one end. ZPOPMIN, ZPOPMAX, and ZREM of the lowest member do not meet them: the
   table knows where its names begin, and `info` knows where those with a score end.
 - The names with a score have an index of counts (`counts.py`). So a rank, or the member at a rank, takes O(log n).
-  A set from before version 10 gets the index while it is changed. Until then, a rank is counted member by member.
+  A stored set that lacks the index gets it while it is changed. Until then, a rank is counted member by member.
 """
 
 from __future__ import annotations
@@ -32,7 +32,6 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 
-from kvstore.protocol import versions
 from kvstore.redis.errors import CommandError
 from kvstore.redis.numbers import real
 from kvstore.redis.storage.cuts import Linked
@@ -222,14 +221,9 @@ def remove_run(db: Database, key: Key, run: Sequence[Scored], event: str) -> Non
         key.table.delete(MEMBER + member)
 
 
-def may_cut(db: Database, key: Key) -> bool:
-    """Return whether `remove_between` may be used."""
-    return db.shared.rules >= versions.WITH_REDIS_LOAD and not key.table.is_small
-
-
 def remove_between(db: Database, key: Key, start: bytes, end: bytes, event: str) -> int:
     """Remove the members whose names with a score are in `[start, end)`, however many they are. Sends the event if
-    there are any, and returns their number."""
+    there are any, and returns their number. The table must not be small."""
     table = key.table
     run = table.few(scan(key, start, end))
     if run is not None:
@@ -270,7 +264,7 @@ def pop(db: Database, key: Key, size: int, event: str, *, is_highest: bool) -> l
         found = list(scan(key, reverse=is_highest))
         remove_run(db, key, found, event)
         return found
-    if may_cut(db, key) and key.table.are_many(size):
+    if not key.table.is_small and key.table.are_many(size):
         found = list(islice(scan(key, reverse=is_highest), size + 1))
         outer, inner = (SCORE + packed + member for member, packed in found[-2:])
         remove_between(db, key, *((outer, MEMBER) if is_highest else (SCORE, inner)), event)

@@ -5,8 +5,7 @@ nothing more until it is full. Each other one is a member: `m` + its first id, w
 lowers this number.
 
 XTRIM changes no block. A block that does not begin after `Front.low` is ignored, and its entries belong to the *head*:
-all entries before the first block. So do the entries from before version 10. The size of the head is what remains of
-the length.
+all entries before the first block. The size of the head is what remains of the length.
 """
 
 from __future__ import annotations

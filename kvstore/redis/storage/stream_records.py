@@ -24,7 +24,6 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import astuple
 
-from kvstore.protocol import versions
 from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
 from kvstore.redis.storage import stream_ids
 from kvstore.redis.storage.cuts import Linked
@@ -151,7 +150,7 @@ class StreamState(Struct, array_like=True, gc=False):
     - `deleted_id`: the highest id that XDEL has deleted.
     - `added`: how many entries were ever added.
     - `numbers`: how many numbers were given to groups and consumers. It also grows when a group is deleted.
-    - `block`: the newest one. If there is none, the record ends before it, as it did before version 10.
+    - `block`: the newest one. If there is none, the record ends before it.
     """
 
     entries: Front = field(default_factory=Front)
@@ -168,14 +167,13 @@ _decode_state = msgspec.msgpack.Decoder(StreamState).decode
 class Stream:
     """A stream, while a command uses it. Call `save` after a change of `state` or of `entries`."""
 
-    __slots__ = ("_db", "_key", "entries", "may_cut", "now_ms", "state", "table")
+    __slots__ = ("_db", "_key", "entries", "now_ms", "state", "table")
 
     def __init__(self, db: Database, key: Key) -> None:
         db.shared.view.work.spend(4)
         self._db = db
         self._key = key
         self.now_ms = db.now_ms
-        self.may_cut = db.shared.rules >= versions.WITH_REDIS_LOAD
         self.table = key.table
         self.state = _decode_state(key.info) if key.info else StreamState()
         self.entries = Row(key.table, ENTRIES, self.state.entries)

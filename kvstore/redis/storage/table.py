@@ -371,7 +371,7 @@ class Table:
             for key, value in self._placed(first, last):
                 yield key[at:], value
 
-    # --- removing ranges. Only entries since version 10 may use this --------------------------------------------------
+    # --- removing ranges ----------------------------------------------------------------------------------------------
 
     @property
     def was_cut(self) -> bool:
@@ -472,7 +472,7 @@ class Table:
         if counted_end and self._counts is None:
             places = self._view.work.sorted(place_of(name) for name in paced(members or (), 1) if name < counted_end)
             self.begin_counts(counted_end, counted, len(places), places.__getitem__)
-        if self._counts is None and self._cuts is None:  # the same bytes as before version 10
+        if self._counts is None and self._cuts is None:  # the shorter form
             return cast(Large, (self._id, self.count, self._low))
         top = None if self._counts is None else self._counts.save(allowance, self._bucket)
         return Large(self._id, self.count, self._low, top, None if self._cuts is None else self._cuts.stored())

@@ -36,7 +36,6 @@ class View(Protocol):
     def spend(self, steps: int, size_bytes: int = 0) -> None:
         """Count work and memory like records that are scanned. A step takes `STEP_US`, and also counts in `work`.
 
-        Entries of version 6 are refused by these numbers. So they never change: count further work only in `work`.
         If the request has needed too much, this raises an error that ends the whole request.
         """
 

@@ -61,8 +61,6 @@ SLICE_S = 0.005
 _SHORT = frozenset(
     {model.DescribeLease, model.ListLeases, model.ListAccess, model.ListRevoked, model.Export, model.Report}
 )
-# The rest of a frame is for the id.
-_ANSWER_BYTES_MAX = codec.FRAME_BYTES_MAX - 32
 
 
 class Waiting(NamedTuple):
@@ -326,9 +324,6 @@ class Reads:
         except OSError as error:  # the disk failed
             read.reply(self._failure(read.id, Unavailable(f"this node cannot read: {error}", code="storage_failed")))
             return 0
-        if len(result) > _ANSWER_BYTES_MAX:
-            read.reply(refusal(read.id, _record_too_large()))
-            return 0
         read.reply(codec.Answer(read.id, Raw(result)))
         return len(result)
 
@@ -362,11 +357,3 @@ class Reads:
                 entry.read.reply(self._failure(entry.read.id, Unavailable(message)))
         if self._behind:
             self._behind_countdown.start(_CATCH_UP_POLL_S, self._give_up_late)
-
-
-def _record_too_large() -> Refused:
-    return Refused(
-        "this range has a record that is too large to send: an earlier version has stored too many messages of Redis "
-        "in it. Delete the record that ends with `*messages`",
-        code="result_too_large",
-    )

@@ -279,7 +279,7 @@ class Batcher:
         return entry, taken
 
     def _propose(self, entry: _Entry, callers: list[int]) -> None:
-        clocks = self._redis_clock.stamp() if self.entry_version >= versions.WITH_REDIS_LOAD else None
+        clocks = self._redis_clock.stamp()
         payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version, clocks)
         self._in_flight += 1
         for caller in callers:

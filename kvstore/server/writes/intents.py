@@ -39,7 +39,7 @@ from itertools import islice
 
 from msgspec import Raw
 
-from kvstore.protocol import codec, model, versions
+from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.intents import EndTurn, TakeTurn, TakeTurnEarly, decode_turn, written_keys
 from kvstore.redis.touched import written_records
@@ -256,7 +256,7 @@ class Turns:
     def defer(self, request: model.RunCommands, actor: int) -> model.RunCommands:
         """Return the request with a note in the place of each block that would have to wait, or the request itself."""
         notes = {at: model.Block(0, model.DEFERRED_BLOCK, ((key,),)) for at, key in self._guarded(request, actor)}
-        if not notes or self._batcher.entry_version < versions.WITH_REDIS_LOAD:  # older members do not know the notes
+        if not notes:
             return request
         for note in notes.values():
             for turn in self._readers[note.commands[0][0]]:

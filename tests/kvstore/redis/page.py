@@ -79,7 +79,7 @@ DIFFERS: Final = {
     "XADD XTRIM": "With `~`, whole hundreds of entries are deleted",
     "XAUTOCLAIM XREAD XREADGROUP": "They return at most 1 MiB, and the next call returns the rest",
     "XINFO": "The numbers of radix trees are only plausible",
-    "ZCOUNT ZRANK ZREVRANK": "A large set from before version 10 gets its index of counts while it is changed, about "
+    "ZCOUNT ZRANK ZREVRANK": "A large set from before 1.0.0 gets its index of counts while it is changed, about "
     "2,000 members with each change. Until then, they read the members that they count",
     "ZLEXCOUNT": "If members have different scores, it reads all that it counts. Redis does not specify this case",
     "ZRANGEBYLEX ZREMRANGEBYLEX ZREVRANGEBYLEX": "If members have different scores, all that are in the range are "

@@ -10,7 +10,7 @@ from kvstore import work
 from kvstore.protocol import model
 from kvstore.redis import answers
 from kvstore.redis.storage.view import STEP_US
-from tests.kvstore.redis.test_state import ROOT, Node, block
+from tests.kvstore.redis.test_state import Node, block
 
 LARGE = "x" * 1_000_000
 NUMBERS = " ".join(map(str, range(200)))
@@ -52,10 +52,8 @@ def test_a_large_value_is_not_copied_without_limit(commands: list[str]) -> None:
     ids=lambda commands: commands[1].split()[0],
 )
 def test_work_in_memory_counts(commands: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(model, "SCANNED_MAX", 1000)
     refusal = answers.REFUSED + b"ERR this needs too much time"
-    assert Node().do(model.RunCommands(ROOT, (block(*commands),)), version=9).answers[0].startswith(refusal)
-    monkeypatch.setattr(work, "WORK_US_MAX", 1000 * STEP_US)  # since version 10, only the work bounds these steps
+    monkeypatch.setattr(work, "WORK_US_MAX", 1000 * STEP_US)
     assert Node().run(block(*commands))[0].startswith(refusal)
 
 

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import islice
 from random import Random
+from typing import Any
+from unittest import mock
 
 import pytest
 
 from kvstore.protocol import model as limits
-from kvstore.protocol import versions
 from kvstore.redis.reply import encode
-from kvstore.redis.run import run_all
 from kvstore.redis.storage import counts, elements, table
-from kvstore.redis.storage.database import GARBAGE, Shared, decode_record
+from kvstore.redis.storage.database import COUNTED, GARBAGE, decode_record
 from kvstore.redis.storage.table import NAME_BYTES_MAX, Large
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store
 from tests.kvstore.redis.test_state import Node, block
@@ -28,10 +28,10 @@ def zadd(members: dict[bytes, int], key: str = "z") -> list[bytes]:
     return words("ZADD", key, *[part for member, score in members.items() for part in (score, member)])
 
 
-def run_as_version_9(store: Store, *commands: Sequence[bytes]) -> None:
-    shared = Shared(store.view, ROOT, store.now_ms, store.now_ms, 1, writes=True)
-    shared.rules = versions.WITH_REDIS_LOAD - 1
-    list(run_all(shared, commands))
+def run_without_index(store: Store | Node, *commands: Any) -> None:
+    """Write sorted sets without an index of counts. A data directory of 1.0.0 may have such sets."""
+    with mock.patch.dict(COUNTED, clear=True):
+        store.run(*commands)
 
 
 def top_of(store: Store, key: bytes = b"z") -> counts.Top | None:
@@ -106,7 +106,7 @@ def change(chance: Random, model: dict[bytes, int], start: bytes, highest: int) 
 def test_ranks_are_those_of_a_sorted_list(start: bytes, highest: int) -> None:
     chance, store = Random(len(start) + highest), Store()
     model = {start + b"%d" % number: chance.randint(0, highest) for number in range(200)}
-    run_as_version_9(store, zadd(model))
+    run_without_index(store, zadd(model))
     assert top_of(store) is None
     for _ in range(60):
         commands = [change(chance, model, start, highest) for _ in range(chance.randint(1, 3))]
@@ -150,7 +150,7 @@ class CountingView(FakeView):
 def test_a_set_from_before_the_index_gets_it_in_steps() -> None:
     store, size = Store(), 9_000
     store.view = CountingView()
-    run_as_version_9(store, zadd({b"%05d" % number: 0 for number in range(size)}))
+    run_without_index(store, zadd({b"%05d" % number: 0 for number in range(size)}))
     middle = b"%05d" % (size // 2)
     asked = [
         words("ZRANK", "z", middle),

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from kvstore import work
-from kvstore.protocol import model, versions
+from kvstore.protocol import model
 from kvstore.redis.commands import sorted_sets
 from kvstore.redis.commands.streams import stream_groups
 from kvstore.redis.internal import expiry
@@ -18,6 +18,7 @@ from kvstore.redis.storage.database import decode_record
 from kvstore.redis.storage.table import Large
 from tests.kvstore.redis.alike import both, random_commands
 from tests.kvstore.redis.fakes import ROOT, Store
+from tests.kvstore.redis.test_counts import run_without_index
 from tests.kvstore.redis.test_state import Node, block
 from tests.support.checkers.redis_records import check_records
 
@@ -210,7 +211,7 @@ def test_an_old_set_of_any_size_can_be_cut_down(is_changed: bool, monkeypatch: p
     monkeypatch.setattr(counts, "_FREE_NAMES", 300)
     node = Node()
     added = block("ZADD k " + " ".join(f"{n} {n}" for n in range(SIZE)))
-    node.do(model.RunCommands(ROOT, (added,)), version=versions.WITH_REDIS_LOAD - 1)
+    run_without_index(node, added)
     node.run(block("ZINCRBY k 0.5 0" if is_changed else "PING"))
     monkeypatch.setattr(work, "WORK_US_MAX", SIZE)
     assert node.run(block(f"ZREMRANGEBYSCORE k 5 {SIZE - 6}", "ZRANK k 2999")) == [b":2990\r\n:9\r\n"]

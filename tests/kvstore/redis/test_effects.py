@@ -9,7 +9,7 @@ import pytest
 from msgspec import Raw, msgpack
 
 from kvstore.protocol import codec, model, versions
-from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANYBODY, EFFECTS, INT64_MAX, Block, Put, RunCommands, SetAccess
 from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.mirror import Mirror
@@ -35,9 +35,11 @@ class SureNode(Node):
         super().__init__()
         self.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
 
-    def run(self, *blocks: Block, version: int = versions.VERSION) -> list[bytes]:
+    def run(self, *blocks: Block) -> list[bytes]:
         item = codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(RunCommands(ROOT, blocks))))
-        payload = codec.encode_batch(self.now_ms, [item], version, codec.ClockStamp(self.now_ms, self.now_ms, 0))
+        payload = codec.encode_batch(
+            self.now_ms, [item], versions.VERSION, codec.ClockStamp(self.now_ms, self.now_ms, 0)
+        )
         (result,) = decoded(self.machine.apply(self.machine.applied_index + 1, 1, DATA, payload))
         return list(result.answers)
 
@@ -102,15 +104,6 @@ def test_both_commands_need_all_rights_to_all_redis_keys(access: SetAccess) -> N
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)), Call(access, actor=NODE))
     assert node.run(writing({A: None})) == [DENIED]
     assert node.look(block("_CHANGES 0 a")) == [b"_\r\n"]
-
-
-def test_version_10_has_neither_command() -> None:
-    node, old = SureNode(), versions.WITH_EFFECTS - 1
-    for reply in node.run(writing({A: b""}), block("_CHANGES 0"), version=old):
-        assert reply.startswith(b"-ERR unknown command")
-    assert Node().look(block("_CHANGES 0")) == [b"_\r\n"]
-    with pytest.raises(Unavailable, match="needs version 11"):
-        versions.check(RunCommands(ROOT, (block("GET a"), writing({}))), old)
 
 
 def test_a_full_store_refuses_effects() -> None:

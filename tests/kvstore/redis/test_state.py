@@ -213,10 +213,7 @@ def test_blocks_that_find_no_room_in_the_result_are_sent_again() -> None:
 def test_a_block_may_not_touch_too_many_records(monkeypatch: pytest.MonkeyPatch) -> None:
     node = Node()
     node.run(block(*[f"SET {number} v" for number in range(2000)]))
-    for limit in ("REPLACED_MAX", "BLOCK_RECORDS_MAX"):
-        monkeypatch.setattr(model, limit, 1999)
-    (answer,) = node.do(RunCommands(ROOT, (block("FLUSHDB"),)), version=9).answers
-    assert answer.startswith(answers.REFUSED + b"ERR one request may delete or replace 1999 records")
+    monkeypatch.setattr(model, "BLOCK_RECORDS_MAX", 1999)
     assert b"may write and delete" in node.run(block("FLUSHDB"))[0]
     assert node.look(block("DBSIZE")) == [b":2000\r\n"]
 

@@ -24,7 +24,6 @@ class Cluster:
     def __init__(self, up: str = "abc", **wrong_ms: int) -> None:
         self.node = StateNode()
         self.real_ms = self.log_time_ms = START_MS
-        self.version = versions.VERSION
         self.up, self.wrong_ms = up, wrong_ms
         self.outage(0)
 
@@ -60,9 +59,8 @@ class Cluster:
     def write(self, command: str) -> Any:
         """Return the encoded result of a command that goes through the log."""
         item = codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(request(command))))
-        stamp = self.clock.stamp() if self.version >= versions.WITH_REDIS_LOAD else None
         machine = self.node.machine
-        payload = codec.encode_batch(self.log_time_ms, [item], self.version, stamp)
+        payload = codec.encode_batch(self.log_time_ms, [item], versions.VERSION, self.clock.stamp())
         (result,) = machine.apply(machine.applied_index + 1, 1, DATA, payload)
         self.clock.observe(machine.redis_time)
         return codec.decode_result(result)
@@ -144,13 +142,12 @@ def test_commands_wait_until_a_majority_has_shown_its_clocks() -> None:
     assert cluster.write("GET lock").code == "overloaded"
 
 
-def test_keys_from_before_an_upgrade_keep_the_time_that_they_have_left() -> None:
-    cluster = Cluster()
-    cluster.version = versions.WITH_REDIS_LOAD - 1
+def test_keys_from_before_the_first_clock_stamp_keep_the_time_that_they_have_left() -> None:
+    cluster = Cluster("a")
     cluster.outage(3600)
     cluster.write("SET old 1 EX 100")
+    cluster.up = "abc"
     cluster.wait(10)
-    cluster.version = versions.VERSION
     assert (cluster.ttl("old"), cluster.time_s()) == (90, cluster.real_ms // 1000)
     # A script gets the record, and must not find it expired.
     record = cluster.read("_RECORDS old").split(b"\r\n")[3]

@@ -53,7 +53,7 @@ def _trim(stream: Stream, wanted: _Trim) -> int:
     if not excess:
         return 0
     members = islice(entries.scan(last=wanted.last), excess)
-    run = stream.table.few(members) if stream.may_cut else members
+    run = stream.table.few(members)
     if run is None:
         if wanted.last != HIGHEST:
             excess = min(excess, stream_blocks.count_up_to(stream, wanted.last))
@@ -177,8 +177,7 @@ def xadd(db: Database, args: Args) -> Reply:
     new_id = _next_id(stream, options.new_id)
     value = encode(tuple(fields))
     stream.entries.put(new_id, value)
-    if stream.may_cut:
-        stream_blocks.note_added(stream, new_id, len(value))
+    stream_blocks.note_added(stream, new_id, len(value))
     state.last_id = new_id
     state.added += 1
     trim, trimmed = options.trim, 0

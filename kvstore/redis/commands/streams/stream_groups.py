@@ -78,7 +78,7 @@ class Pending(Struct, array_like=True, gc=False):
     owner: bytes = b""
 
     def encoded(self) -> bytes:
-        """Return the value of the member. Without an owner, it is the same as before version 10."""
+        """Return the value of the member. An empty owner is left out."""
         return encode(self if self.owner else (self.consumer, self.delivered_ms, self.deliveries))
 
 
@@ -137,7 +137,7 @@ class Group:
     def destroy(self) -> None:
         """Delete the group with its consumers. This reads all consumers, but not their pending entries."""
         table, consumers, prefix = self.stream.table, self.consumers(), self._consumer_prefix
-        if self._are_many(len(consumers) + self.state.pending.count):
+        if self.stream.table.are_many(len(consumers) + self.state.pending.count):
             for consumer in consumers:
                 consumer.pending.discard()
             self._pending.discard()
@@ -147,9 +147,6 @@ class Group:
                 self.delete_consumer(consumer)
         table.delete(_GROUPS + self.name)
         self.stream.new_number()  # clients that wait for the group notice this: see `news_of`
-
-    def _are_many(self, count: int) -> bool:
-        return self.stream.may_cut and self.stream.table.are_many(count)
 
     def members(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the names and values of all that the stream's table has of this group."""
@@ -201,7 +198,7 @@ class Group:
         table, front, count = self.stream.table, self.state.pending, consumer.state.pending.count
         table.delete(self._consumer_prefix + consumer.name)
         self._consumers.pop(consumer.name, None)
-        if self._are_many(count):
+        if self.stream.table.are_many(count):
             consumer.pending.discard(Linked.PENDING, _PENDING + self.state.number)
             front.count -= count
             front.low, front.gone = next(self.scan(), (LOWEST,))[0], 0

@@ -48,7 +48,7 @@ async def read_counts(connection: Connection) -> None:
         reader.feed(answer)
         size_bytes, databases = reader.gets()
         store.counts = Counts(size_bytes, databases, connection.backend.now())
-    elif revision != NO_REVISION or answer.startswith(NOAUTH):  # no right to Redis keys, or a node of an older version
+    elif revision != NO_REVISION or answer.startswith(NOAUTH):  # no right to Redis keys
         store.counts = None
 
 

@@ -169,7 +169,7 @@ class Fetched:
             except TooLarge:
                 pass
             else:
-                self._add_ends(rest[0] if rest and isinstance(rest[0], list) else ())  # new in version 10
+                self._add_ends(rest[0] if rest else ())
                 return
         self.fetch(keys)
         for denial in self.denied.values():
@@ -226,10 +226,7 @@ class Fetched:
         if None in replies:
             raise Changed
         for asked, values in zip(members.values(), replies, strict=False):
-            if isinstance(values, list):
-                self.records.update(zip(asked, values, strict=True))
-            else:  # the command is new in version 10
-                self.fetch([Page(key, key + b"\0", False, 1) for key in asked])
+            self.records.update(zip(asked, values, strict=True))
         for page, reply in zip(pages, replies[len(members) :], strict=True):
             self._add_page(page, reply)
         return sum([_size_of(reply) for reply in (found, *replies) if isinstance(reply, list)])

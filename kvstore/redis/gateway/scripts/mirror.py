@@ -89,7 +89,7 @@ class Mirror(Fetched):
             found, *rest = ask(database, commands if asked else commands[:1])
         except (TooLarge, Denied):
             return False
-        if type(found) is not bytes:  # the client lacks a right, or the cluster is older than version 11
+        if type(found) is not bytes:  # the client lacks a right
             return False
         changes = decode_changes(found)
         # A new cluster uses the same revisions again, and so does one whose disks were rolled back.

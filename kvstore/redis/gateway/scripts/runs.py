@@ -441,8 +441,6 @@ class _Runner:
         """Do the same as `_ask_store`. The first command may be `AT`."""
         is_past = commands[0][0] == AT
         answer = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
-        if answer.startswith(b"-ERR unknown command"):
-            raise Denied("ERR this node is older than version 11")
         self._mirror.answers_bytes += len(answer)
         return _replies(answer, len(commands) - is_past)
 

@@ -161,7 +161,7 @@ class World:
 @pytest.fixture
 def world() -> Iterator[World]:
     with running(Cluster()) as cluster, ExitStack() as stack:
-        cluster.until(lambda: cluster.nodes["n1"].machine.version >= versions.WITH_EFFECTS)
+        cluster.until(lambda: cluster.nodes["n1"].machine.version == versions.VERSION)
         world = World(cluster, stack)
         cluster.do(world.one.run((b"SET", b"n", b"0")))
         yield world

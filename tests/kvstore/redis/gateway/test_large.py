@@ -125,7 +125,6 @@ def _upload(node: Node, whole: Block) -> Block:
 def test_an_upload_runs_once_and_leaves_nothing_behind() -> None:
     node = Node()
     runs = _upload(node, Block(0, 2, ((b"APPEND", b"a", b"x" * 700_000),), (WatchedKey(0, b"a", 0),)))
-    assert b"unknown command" in node.do(RunCommands(ROOT, (runs,)), version=9).answers[0]
     assert node.run(runs, runs) == [b":700000\r\n", answers.REFUSED + uploads.GONE.encode()]
     _upload(node, block("SET b " + "x" * 5000))
     node.now_ms += 60_000
@@ -210,6 +209,4 @@ def test_a_block_writes_more_records_than_a_transaction(monkeypatch: pytest.Monk
     node.run(block("SADD s " + " ".join(map(str, range(2000)))))
     for limit in ("REPLACED_MAX", "SCANNED_MAX"):
         monkeypatch.setattr(model, limit, 1500)
-    store = block("SUNIONSTORE t s")
-    assert node.do(RunCommands(ROOT, (store,)), version=9).answers[0].startswith(answers.REFUSED)
-    assert node.run(store) == [b":2000\r\n"]
+    assert node.run(block("SUNIONSTORE t s")) == [b":2000\r\n"]

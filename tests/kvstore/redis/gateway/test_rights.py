@@ -52,7 +52,7 @@ def test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice()
     for root in (b"tenant/", b"cart/"):
         assert node.do(RunCommands(root, (commands,))).answers[0].startswith(DENIED)
     assert node.keys() == []
-    node.do(RunCommands(b"tenant/", (commands,)), version=6)
+    node.do(Call(RunCommands(b"tenant/", (commands,)), actor=NODE))
     written = node.keys()
     assert [key[:10] for key in written] == [b"tenant/*ex", b"tenant/*me", b"tenant/7/a"]
 
@@ -61,5 +61,5 @@ def test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another(no
     node.apply(Call(SetAccess(ANYBODY, is_new=False, write=(ROOT,)), actor=NODE))
     forged = Put(ROOT + b"0/own", node.value(ROOT + b"0/other") or b"")  # a client can guess it: it names a revision
     assert node.do(forged).code == "access_denied"
-    node.do(forged, version=6)
+    node.do(Call(forged, actor=NODE))
     assert b"secret" in node.look(block("HGETALL own"))[0]

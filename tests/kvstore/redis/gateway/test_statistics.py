@@ -13,7 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.protocol.errors import Unavailable
-from kvstore.protocol.model import ANYBODY, Block, Delete, Put, RunCommands, SetAccess
+from kvstore.protocol.model import ANYBODY, Block, Delete, Put, SetAccess
 from kvstore.redis import answers
 from kvstore.redis.gateway.statistics import Statistics
 from kvstore.redis.gateway.store import Store
@@ -76,15 +76,6 @@ def test_keys_are_only_read_if_the_state_was_written_without_counts() -> None:
     with mock.patch.object(Records, "scan", side_effect=AssertionError):
         assert counts_of(node)[1] == [[0, 3, 1]]
         assert node.look(block("DBSIZE")) == node.run(block("DBSIZE")) == [b":3\r\n"]
-
-
-def test_entries_of_earlier_versions_get_their_old_answers() -> None:
-    node = Node()
-    node.run(block("SET a 1 PX 5"))
-    node.now_ms += 5
-    old = node.do(RunCommands(ROOT, (block("DBSIZE"), block("_STATISTICS"))), version=9).answers
-    assert old[0] == b":0\r\n"
-    assert old[1].startswith(b"-ERR unknown command")
 
 
 def test_an_access_key_gets_only_the_counts_of_what_it_may_read() -> None:

@@ -13,6 +13,7 @@ import hiredis
 import pytest
 
 from kvstore.client.transactions.intents import HOLD_S_MIN, Turn
+from kvstore.protocol import versions
 from kvstore.redis.gateway.scripts import contention
 from kvstore.redis.gateway.scripts.contention import Lines, ScriptRun
 from kvstore.redis.gateway.scripts.runs import Outcome, Task
@@ -88,7 +89,7 @@ class World:
 def world() -> Iterator[World]:
     with running(Cluster()) as cluster:
         cluster.lead("n1")
-        cluster.until(lambda: cluster.nodes["n1"].machine.version >= 10)
+        cluster.until(lambda: cluster.nodes["n1"].machine.version == versions.VERSION)
         world = World(cluster)
         yield world
         cluster.do(world.close())

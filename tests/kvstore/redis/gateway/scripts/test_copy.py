@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from kvstore.protocol import versions
-from kvstore.protocol.model import ANYBODY, Block, RunCommands, SetAccess
+from kvstore.protocol.model import ANYBODY, Block, SetAccess
 from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts
@@ -196,20 +195,6 @@ def test_keys_that_a_script_has_listed_may_not_change_once_it_uses_them() -> Non
     done = box.done(script("return table.concat(call('KEYS', '*')) .. call('GET', 'b')"))
     assert (done.replies, box.requests) == ([b"$4\r\nabc2\r\n"], 2)
     assert [one.key for one in done.watched] == [b"b"]
-
-
-@pytest.mark.usefixtures("tiny_tables")
-def test_scripts_run_in_a_cluster_that_is_not_upgraded_yet() -> None:
-    box = Sandbox("RPUSH l a b c", "HSET h a 1 b 2 c 3")
-
-    def look(*blocks: Block, now_ms: int = 0) -> list[bytes]:
-        return list(box.node.do(RunCommands(ROOT, blocks), version=versions.WITH_REDIS_LOAD - 1).answers)
-
-    box.look = look
-    assert look(block("_ENDS 1 l"))[0].startswith(b"-ERR unknown command")
-    done = box.run(script("return call('HGET', KEYS[2], call('RPOP', KEYS[1]))", "l", "h"), may_follow=True)
-    assert isinstance(done, Done), done
-    assert done.replies == [b"$1\r\n3\r\n"]
 
 
 @pytest.mark.usefixtures("tiny_tables")

@@ -12,9 +12,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.protocol import versions
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import ANYBODY, Block, RunCommands, SetAccess
+from kvstore.protocol.model import ANYBODY, Block, SetAccess
 from kvstore.redis import answers
 from kvstore.redis.gateway.scripts.runs import Done
 from kvstore.state.access.keys import NODE
@@ -66,13 +65,11 @@ def test_the_pages_of_a_scan_are_one_check() -> None:
     assert len(Store(f"MSET {numbers(20, 'p{0} 1')}").done(SCAN_ALL).listed) == 1
 
 
-def test_a_check_needs_the_right_to_read_its_database_and_version_12() -> None:
+def test_a_check_needs_the_right_to_read_its_database() -> None:
     box = Sandbox("SET p1 1")
     done = box.done(script("call('SET', 'own', #call('KEYS', 'p*'))"))
     checks = Block(0, 3, tuple(done.listed))
     assert box.look(checks) == [b""]
-    (old,) = box.node.do(RunCommands(ROOT, (checks,)), version=versions.WITH_LISTINGS - 1).answers
-    assert old.startswith(b"-ERR unknown command")
     for wrong in ("_LISTED", "_LISTED 16 a b * x"):
         assert box.node.run(block(wrong))[0].startswith(answers.REFUSED)
     own = (ROOT + b"0/own",)
