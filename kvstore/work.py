@@ -30,7 +30,7 @@ from greenlet import getcurrent, greenlet
 
 T = TypeVar("T")
 
-# The work of one request. Other writes wait for it, and the clients of Redis give up after 5 s.
+# The work of one request. Other writes wait for it, and many clients give up after 5 s.
 WORK_US_MAX = 1_500_000
 # A job pauses after this much work. Even if it takes ten times as long as counted, the loop is held for only 50 ms.
 SLICE_US = 5_000
@@ -49,8 +49,6 @@ class TooMuchWork(Exception):  # it says what has happened
     """A request has reached its limit. None of its changes may stay."""
 
     message = "this needs too much time or memory for one request, and nothing was changed; ask for less at a time"
-    text = f"ERR {message}"
-    """The same as an error of Redis."""
 
 
 class Work:

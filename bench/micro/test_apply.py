@@ -18,7 +18,7 @@ from bench.micro.batches import ORDERS_A_BATCH, PUTS_A_BATCH, Entries
 from bench.workloads import Kind
 from kvstore.protocol import codec
 from kvstore.protocol.model import Range
-from kvstore.state.machine import Machine
+from kvstore.server.assembly import open_machine
 from kvstore.state.storage.storage import RocksStorage
 
 KEYS = 2000
@@ -29,7 +29,7 @@ ROUNDS = 200
 @pytest.fixture
 def entries(tmp_path: Path) -> Iterator[Entries]:
     """A machine with the data that the workloads need."""
-    machine = Machine(RocksStorage, str(tmp_path / "state"))
+    machine = open_machine(RocksStorage, str(tmp_path / "state"))
     entries = Entries(machine)
     entries.apply([codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(one))) for one in workloads.preparation(KEYS)])
     machine.flush()

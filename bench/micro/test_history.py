@@ -15,7 +15,7 @@ from pytest_benchmark.fixture import BenchmarkFixture
 from bench.micro.batches import Entries
 from kvstore.protocol import codec
 from kvstore.protocol.model import Put, Range
-from kvstore.state.machine import Machine
+from kvstore.server.assembly import open_machine
 from kvstore.state.storage.storage import RocksStorage
 
 KEYS = 100
@@ -25,7 +25,7 @@ EVERYTHING = Range(b"k/", b"k0")
 @pytest.mark.benchmark(group="a range of 100 keys, by how often each was written")
 @pytest.mark.parametrize("versions", [1, 1000])
 def test_range_of_what_holds_now(benchmark: BenchmarkFixture, tmp_path: Path, versions: int) -> None:
-    machine = Machine(RocksStorage, str(tmp_path / "state"))
+    machine = open_machine(RocksStorage, str(tmp_path / "state"))
     entries = Entries(machine)
     for version in range(versions):
         puts = [Put(b"k/%03d" % number, b"%0100d" % version) for number in range(KEYS)]

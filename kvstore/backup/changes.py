@@ -41,7 +41,7 @@ class Step(Struct, array_like=True, frozen=True):
     - `since_ms`, `until_ms`: earlier steps have all commits up to the first time. With this step, that holds up to the
       second.
     - `seen_ms`: when the cluster answered. `lag_ms`: how far its log time was behind then.
-    - `redis_leapt_ms`: that of `NodeStatus`. Only steps with commits or access keys have it.
+    - `leapt_ms`: that of `NodeStatus`. Only steps with commits or access keys have it.
     """
 
     revision: int
@@ -52,7 +52,7 @@ class Step(Struct, array_like=True, frozen=True):
     commits: tuple[TimedCommit, ...]
     renewals: tuple[Renewal, ...]
     access: SavedAccess | None
-    redis_leapt_ms: int | None = None
+    leapt_ms: int | None = None
 
 
 class AccessStep(Struct, array_like=True, frozen=True):
@@ -99,7 +99,7 @@ class Replay:
         self.revision = base_revision
         self.time_ms = 0
         self.log_time_ms = 0
-        self.redis_leapt_ms: int | None = None
+        self.leapt_ms: int | None = None
         self.warnings: list[str] = []
         """Each warning names a part that may differ from the state at that moment."""
         self.as_at_end: Sequence[str] = ()
@@ -129,8 +129,8 @@ class Replay:
                     if commit.revision > base_revision:
                         yield commit
                 yield step.renewals
-                if step.redis_leapt_ms is not None:
-                    self.redis_leapt_ms = step.redis_leapt_ms
+                if step.leapt_ms is not None:
+                    self.leapt_ms = step.leapt_ms
                 last, self._seen_ms = step, step.seen_ms
                 if step.revision >= wanted if at_ms is None and wanted is not None else self._ends(step):
                     break

@@ -219,7 +219,7 @@ class Follower:
             # The times are read after the keys. So a key that changes in between seems newer than it is, never older.
             later, _ = await self._page(replace(_NOTHING, fingerprint=fingerprint))
             access, access_fingerprint = SavedAccess(keys, revoked, later.access_changes), later.access_fingerprint
-        leapt_ms = (await self._client.status()).redis_leapt_ms if page.commits or access else None
+        leapt_ms = (await self._client.status()).leapt_ms if page.commits or access else None
         commits = self._timed(page)
         has_all = page.next_revision > page.revision
         until_ms = max(chain.time_ms, asked_ms, *(timed.latest_ms for timed in commits[-1:]))

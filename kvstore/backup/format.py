@@ -55,7 +55,7 @@ _COMPRESSION = 1
 
 class Header(Struct, array_like=True, frozen=True, tag=0):
     """Where and when the backup was made. `made_ms` is in milliseconds since 1970, by the clock of the client.
-    `ancestors` are those of the cluster, and `redis_leapt_ms` is that of `NodeStatus`."""
+    `ancestors` are those of the cluster, and `leapt_ms` is that of `NodeStatus`."""
 
     format: int
     cluster_id: str
@@ -63,7 +63,7 @@ class Header(Struct, array_like=True, frozen=True, tag=0):
     made_ms: int
     version: str
     ancestors: tuple[str, ...] = ()
-    redis_leapt_ms: int | None = None
+    leapt_ms: int | None = None
 
 
 class _AnyHeader(Struct, array_like=True, frozen=True, tag=0):

@@ -17,7 +17,6 @@ from kvstore.backup.format import PagedHash, SavedLease
 from kvstore.protocol import versions
 from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
-from kvstore.redis.node import time as redis_time
 from kvstore.state.access.keys import NODE, Access
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
@@ -118,20 +117,19 @@ class Restoring:
             self._batch.put(LEASE + pack_u64(lease.id), layout.encode(record))
             self._last_owner = max(self._last_owner, lease.owner)
 
-    def end(self, revision: int, log_time_ms: int, members: bytes, redis_leapt_ms: int | None = None) -> None:
+    def end(self, revision: int, log_time_ms: int, members: bytes, command_time: object = None) -> None:
         """Make the storage a durable state, which belongs to a backup of `revision` that was made at `log_time_ms`.
 
         Leases go on from that time. `members` is the configuration, as consensus encodes it. The cluster's version is
         the lowest that the backup's content needs. The members may be restored by different programs, so each must
-        know it. The leader raises it soon. `redis_leapt_ms` is None if the backup is from before version 10.
+        know it. The leader raises it soon. `command_time` is from the extension, or None if the backup has none.
         """
-        time = None
-        if redis_leapt_ms is not None:  # older rules would misread and damage the records of Redis keys
-            self._version, time = versions.VERSION, redis_time.restored(redis_leapt_ms)
+        if command_time is not None:
+            self._version = versions.VERSION
         index, newest = first_index(revision), revision + RESTORED_AHEAD
         epoch = Epoch(0, newest + 1, log_time_ms)
         position = Position(
-            FORMAT, index, FIRST_TERM, 0, newest, newest, log_time_ms, index + 1, epoch, redis_time=time
+            FORMAT, index, FIRST_TERM, 0, newest, newest, log_time_ms, index + 1, epoch, command_time=command_time
         )
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)

@@ -215,7 +215,7 @@ async def back_up(
         made_ms = wall_ms()
         try:
             pages = _exported(client, await client.export(address=address), address)
-            leapt_ms = (await client.status(address)).redis_leapt_ms  # it must not be older than the records
+            leapt_ms = (await client.status(address)).leapt_ms  # it must not be older than the records
         except Unavailable:
             if attempt == _ATTEMPTS_MAX:
                 raise

@@ -24,6 +24,8 @@ from kvstore.system.paths import absolute_path
 T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
 
+REDIS_ADDRESS = "127.0.0.1:6379"
+
 # The type of an option whose value is a key or a part of one. It may have any bytes, and not only those of UTF-8.
 BYTES = click.UNPROCESSED
 

@@ -13,11 +13,10 @@ import click
 from click.core import ParameterSource
 
 from kvstore import accept_tls
-from kvstore.cli.options import AbsolutePath, endpoints_option
+from kvstore.cli.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
 from kvstore.cli.redis_import import import_
 from kvstore.cli.text import say
 from kvstore.client.transport.url import parse_cluster
-from kvstore.protocol import defaults
 from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.redis.gateway.gateway import Gateway, connect_to
@@ -27,7 +26,7 @@ from kvstore.system.descriptors import current_limit, raise_limit, shares_of
 @click.group(invoke_without_command=True)
 @click.option(
     "--listen",
-    default=defaults.REDIS_ADDRESS,
+    default=REDIS_ADDRESS,
     show_default=True,
     metavar="HOST:PORT",
     help="Where Redis clients connect.",

@@ -12,9 +12,8 @@ from urllib.parse import parse_qs, urlsplit
 import click
 from msgspec import Struct
 
-from kvstore.cli.options import BYTES, output_option
+from kvstore.cli.options import BYTES, REDIS_ADDRESS, output_option
 from kvstore.cli.text import as_json, for_people, print_json, print_table, progress, say
-from kvstore.protocol import defaults
 from kvstore.protocol.model import DATABASES
 
 if TYPE_CHECKING:
@@ -44,7 +43,7 @@ class Failure(Struct, frozen=True):
     "--to",
     "target",
     envvar=_TARGET,
-    default=defaults.REDIS_ADDRESS,
+    default=REDIS_ADDRESS,
     show_default=True,
     show_envvar=True,
     metavar="HOST:PORT",

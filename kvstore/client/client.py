@@ -1279,7 +1279,7 @@ class Client:
         timeout: float | None = None,
         on_late: Callable[[CommandsResult], object] | None = None,
     ) -> asyncio.Future[CommandsResult]:
-        """Run Redis commands (`kvstore redis` does). Returns a future and no coroutine, because that is faster.
+        """Run commands, as a gateway does. Returns a future and no coroutine, because that is faster.
 
         `writes` is whether one of the commands may change something. The future raises what every call raises.
         If a write ends with `OutcomeUnknown` at its deadline, `on_late` gets the result as soon as the store answers

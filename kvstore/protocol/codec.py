@@ -50,7 +50,7 @@ class BatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class ClockStamp(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """The input of Redis time (`redis/node/time.py`).
+    """The input of the time of commands (`state/extension.py`).
 
     - `low_ms`, `high_ms`: the bounds of the real time that the clocks of a majority confirm, since 1970.
     - `elapsed_ms`: at least this time has passed since the stamp before it.

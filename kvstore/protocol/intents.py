@@ -43,7 +43,7 @@ class TakeTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True,
 
 
 class TakeTurnEarly(TakeTurn, frozen=True, tag=72):
-    """Like `TakeTurn`, but the answer may come before the earlier writes are applied. Local reads of Redis commands on
+    """Like `TakeTurn`, but the answer may come before the earlier writes are applied. Local reads of commands on
     this connection wait for these writes instead. So a gateway can start its scripts meanwhile."""
 
 

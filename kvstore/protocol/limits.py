@@ -216,7 +216,7 @@ def _check_note(note: model.NoteBackup) -> None:
 
 def _check_commands(request: RunCommands) -> None:
     if not 0 < len(request.root) <= model.COMMANDS_ROOT_BYTES_MAX:
-        raise Refused(f"the root of Redis keys has 1 to {model.COMMANDS_ROOT_BYTES_MAX} bytes")
+        raise Refused(f"the root of commands has 1 to {model.COMMANDS_ROOT_BYTES_MAX} bytes")
     if len(request.blocks) > model.BLOCKS_MAX:
         raise Refused(f"one request has at most {model.BLOCKS_MAX} blocks of commands", code="too_many_operations")
     count = sum([len(block.commands) + len(block.watched) for block in request.blocks])

@@ -1127,7 +1127,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     - `relays`: the node can pass requests on to the leader now, or is the leader.
     - `ancestors`: the ids of the clusters from which this one was restored or recovered, the nearest first.
     - `clock_ms`: the time by the node's clock, in milliseconds since 1970.
-    - `redis_leapt_ms`: what a backup needs to know of Redis time (`redis/node/time.py`). None before version 10.
+    - `leapt_ms`: what a backup needs to know of the time of commands (`state/extension.py`).
     """
 
     name: str
@@ -1155,7 +1155,7 @@ class NodeStatus(Struct, array_like=True, frozen=True):
     clock_ms: int = 0
     ancestors: tuple[str, ...] = ()
     behind: str = ""
-    redis_leapt_ms: int | None = None
+    leapt_ms: int | None = None
 
 
 # --- between consensus and the state machine -------------------------------------------------------------------------

@@ -1,19 +1,16 @@
-"""Redis's data types and commands, as functions over the records of this store.
+"""Everything about Redis: its data types and commands on the records of this store, and the gateway for its clients.
 
-Everything here is pure: the same command, records and time give the same answer and the same changes. So a replica runs
-commands inside `apply` (`kvstore/redis/node/commands.py`), and a gateway runs scripts with the same code.
+`gateway/` speaks Redis's protocol. `node/` runs commands inside the nodes, and is all that the store sees of this
+package. `importer/` copies a Redis server. The rest is pure: the same command, records and time give the same response
+and the same changes. So a replica runs commands inside `apply`, and a gateway runs scripts with the same code.
 
 One request runs through these modules:
 
 1. `run.py` takes the commands of a request, one after the other.
 2. `registry.py` knows each command: its function, how many arguments it takes, and which of them are keys.
-3. The function is in the module of its type: `strings.py`, `hashes.py`, `lists.py`, `sets.py`, `sorted_sets.py`,
-   `streams/entries.py`, or in `keys.py` if it works on keys of every type. `bits.py` and `hyperloglogs.py` build on
-   strings, and `geo.py` on sorted sets.
-4. The function reads and changes keys through `database.py`. A key with many members is a `table.py`.
-   `counts.py` finds ranks in a large one.
-5. `view.py` is the interface to the records below.
-6. `reply.py` turns what the function returned into bytes.
+3. The function is in the module of its type in `commands/`, or in `commands/keys.py` if it works on every type.
+4. It reads and changes keys through `storage/database.py`. `storage/view.py` is the interface to the records below.
+5. `reply.py` turns what the function returned into bytes.
 
 **Records**
 

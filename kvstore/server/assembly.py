@@ -1,4 +1,7 @@
-"""Builds a node from its three parts: the server, consensus (`raft`) and the state machine (`state`)."""
+"""Builds a node from its three parts: the server, consensus (`raft`) and the state machine (`state`).
+
+This is the only place where Redis is plugged into the store (`state/extension.py`).
+"""
 
 from __future__ import annotations
 
@@ -7,10 +10,20 @@ from functools import partial
 from kvstore.protocol import versions
 from kvstore.raft.config import RaftConfig
 from kvstore.raft.node import RaftNode
+from kvstore.redis.node.extension import RedisExtension
 from kvstore.server.node import ServerNode, ServerOptions
+from kvstore.state.extension import Extension
 from kvstore.state.machine import Machine
+from kvstore.state.mvcc import Retention
 from kvstore.state.storage.storage import OpenStorage, RocksStorage
 from kvstore.system.env import Environment, Log
+
+EXTENSION: Extension = RedisExtension()
+
+
+def open_machine(open_storage: OpenStorage, path: str, retention: Retention | None = None) -> Machine:
+    """Open the state in a directory. Raises what `Machine` raises."""
+    return Machine(open_storage, path, EXTENSION, retention or Retention())
 
 
 def build_node(
@@ -33,6 +46,6 @@ def build_node(
             election_max_ms=options.election_max_ms,
             version=versions.VERSION,
         )
-        return RaftNode(config, env, data_dir, lambda path: Machine(opening, path, options.retention), log)
+        return RaftNode(config, env, data_dir, lambda path: open_machine(opening, path, options.retention), log)
 
     return ServerNode(options, env, log, open_raft)

@@ -48,8 +48,6 @@ from kvstore.raft.log.storage_failure import StorageFailure, check_room
 from kvstore.raft.membership.bootstrap import Birth, born_id
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.connection import UNBORN
-from kvstore.redis.node.clock import RedisClock
-from kvstore.redis.node.time import leapt_at_most
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.access.authentication import Admission, ended
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
@@ -73,6 +71,7 @@ from kvstore.server.writes.screening import Screening
 from kvstore.shares import ADMINS, TimeShares, keep_alives_of
 from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED
+from kvstore.state.extension import CommandClock
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
 from kvstore.system.env import Environment, Log
@@ -153,7 +152,7 @@ class ServerNode:
         self.birth: Birth | None = None  # while this node waits for it
         self._raft: RaftNode
         self._log_clock: LogClock
-        self._redis_clock: RedisClock
+        self._command_clock: CommandClock
         self._batcher: Batcher
         self._screening: Screening
         self._turns: Turns
@@ -384,7 +383,7 @@ class ServerNode:
             clock_ms=now_ms,
             ancestors=self.options.ancestors,
             behind=status.behind,
-            redis_leapt_ms=leapt_at_most(machine.redis_time, now_ms - self._log_clock.now_ms()),
+            leapt_ms=machine.extension.leapt_ms(machine.command_time, now_ms - self._log_clock.now_ms()),
         )
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
@@ -678,7 +677,7 @@ class ServerNode:
         self.leader_changes += 1
         self._log_clock.observe(self.machine.log_time_ms, self.machine.stamped_index)
         self._log_clock.forget_own()
-        self._redis_clock.leadership_changed()
+        self._command_clock.leadership_changed()
         if leading:
             self._reads.followers.began_to_lead()
         else:
@@ -701,7 +700,7 @@ class ServerNode:
             self._log_clock.observe(machine.log_time_ms, machine.stamped_index)
         elif raft.is_leader and machine.applied_term == raft.term:
             self._log_clock.begin()
-        self._redis_clock.observe(machine.redis_time)
+        self._command_clock.observe(machine.command_time)
         if machine.access is not self._access:
             self._access_changed(machine.access)
         self._reads.applied()
@@ -774,10 +773,10 @@ class ServerNode:
     def _assemble(self) -> None:
         env, raft = self._env, self._raft
         self._log_clock = LogClock(env.clock, self.machine.log_time_ms, self.machine.stamped_index)
-        self._redis_clock = RedisClock(env.clock, raft)
-        self._redis_clock.observe(self.machine.redis_time)
+        self._command_clock = self.machine.extension.clock(env.clock.monotonic, raft.real_time)
+        self._command_clock.observe(self.machine.command_time)
         self._batcher = Batcher(
-            env, raft, self._log_clock, self._redis_clock, self._failure, self._pressed, self._slow, self.time
+            env, raft, self._log_clock, self._command_clock, self._failure, self._pressed, self._slow, self.time
         )
         self._screening = Screening(env, raft, lambda: self.machine, self._batcher, self._failure)
         self._reads = Reads(
@@ -786,7 +785,7 @@ class ServerNode:
             lambda: self.machine,
             self._failure,
             self._log_clock.now_ms,
-            self._redis_clock.now_ms,
+            self._command_clock.now_ms,
             self._report,
             self._slow,
             self.time,

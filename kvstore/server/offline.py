@@ -24,6 +24,7 @@ from kvstore.raft.members import Configuration, newest_configuration
 from kvstore.raft.membership.bootstrap import born_id, founding_id, from_backup
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import UNBORN
+from kvstore.server.assembly import EXTENSION, open_machine
 from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, read_meta
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
@@ -147,6 +148,10 @@ def _empty(files: Files, data_dir: str, why: BaseException) -> None:
         ) from why
 
 
+def _command_time(leapt_ms: int | None) -> object:
+    return None if leapt_ms is None else EXTENSION.restored_time(leapt_ms)
+
+
 def _fill_by_replay(filling: Restoring, replay: Replay, members: bytes, progress: Callable[[int], object]) -> Restored:
     done = 0
     with closing(replay.read()) as parts:
@@ -166,15 +171,15 @@ def _fill_by_replay(filling: Restoring, replay: Replay, members: bytes, progress
         filling.access(keys)
     if access.revoked:
         filling.revoked(access.revoked)
-    filling.end(replay.revision, replay.log_time_ms, members, replay.redis_leapt_ms)
+    filling.end(replay.revision, replay.log_time_ms, members, _command_time(replay.leapt_ms))
     # Members may only meet if they have the same state.
     digest = hashed.digest()
     revoked = sorted(access.revoked.items())
     state = hashlib.sha256(
         msgpack.encode((replay.ancestors, replay.revision, replay.log_time_ms, digest, leases, keys, revoked))
     )
-    if replay.redis_leapt_ms is not None:
-        state.update(b"%d" % replay.redis_leapt_ms)
+    if replay.leapt_ms is not None:
+        state.update(b"%d" % replay.leapt_ms)
     return Restored(
         replay.ancestors,
         state.digest(),
@@ -212,7 +217,7 @@ def _fill(filling: Restoring, file: BinaryIO, members: bytes, progress: Callable
         else:
             if access_keys:
                 filling.access(access_keys)
-            filling.end(header.revision, header.made_ms, members, header.redis_leapt_ms)
+            filling.end(header.revision, header.made_ms, members, _command_time(header.leapt_ms))
             return Restored(
                 (header.cluster_id, *header.ancestors),
                 chunk.sha256,
@@ -242,7 +247,7 @@ def _opened(files: Files, open_storage: OpenStorage, data_dir: str) -> Iterator[
 
     with ExitStack() as stack:
         path = StateDirectory(files, f"{data_dir}/state").found()
-        machine = Machine(to_read, path) if path else None
+        machine = open_machine(to_read, path) if path else None
         if machine is not None:
             stack.callback(machine.close)
         wal = Wal.open(files, f"{data_dir}/wal", node_id="")
@@ -322,7 +327,7 @@ def replay(
     """
     with (
         closing(DataDirectory(files, data_dir)),
-        closing(Machine(open_storage, StateDirectory(files, f"{data_dir}/state").current())) as machine,
+        closing(open_machine(open_storage, StateDirectory(files, f"{data_dir}/state").current())) as machine,
         closing(Wal.open(files, f"{data_dir}/wal", node_id="")) as wal,
     ):
         files.sync_dir(f"{data_dir}/state")

@@ -11,7 +11,7 @@ instead, and says so (`more`).
 - **Replaced** is each record of a deleted range. A large record also counts if it is deleted or
   overwritten by its key.
 
-Redis commands that write have no limit on the number of these records, only on their bytes (`lift_counts`). Their work
+Commands that write have no limit on the number of these records, only on their bytes (`lift_counts`). Their work
 bounds the number.
 
 `apply` decides by this budget, so all replicas must count the same. They count the records before the entry, and what
@@ -49,10 +49,10 @@ _WRITTEN_PER_RECORD = 16
 # The work to read a record and to do something with it, and to copy its bytes a few times.
 _SCANNED_US = 3
 BYTES_PER_US = 256
-# A usual transaction or Redis command takes a tenth of this.
+# A usual transaction or command takes a tenth of this.
 _CHEAP_US = 500
 # When an entry has changed this many records, the rest of its requests are sent back. The storage writes an entry in
-# one step, which cannot pause. With the largest transaction on top, this takes about 50 ms. Only Redis commands
+# one step, which cannot pause. With the largest transaction on top, this takes about 50 ms. Only commands
 # can change more, and these are written in steps (`Storage.write_ahead`).
 CHANGES_PER_ENTRY_MAX = 16_384
 # A request is also sent back if its entry would replace more than this: a quarter more than one request may. The
@@ -106,7 +106,7 @@ class Budget:
         self._only_cheap = False
         self.work = Work()
         self.written_bytes = 0
-        """How much the Redis commands of the entry have written. A short command can write a large record."""
+        """How much the commands of the entry have written. A short command can write a large record."""
         self._has_begun, self._limits_counts = False, True
         self._scanned, self._ahead, self._replaced = _Count(), _Count(), _Count()
 

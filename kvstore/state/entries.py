@@ -45,7 +45,7 @@ def check_early_entry(index: int, entry: codec.Batch, results: list[bytes], view
     `view` has its changes, and `leases` are as they were before it.
 
     A program of version `OLDEST` writes such entries in the first moments of a new or restored cluster, until it has
-    raised the version. The rules of `OLDEST` are used for them. These differ in Redis commands, and near the limits.
+    raised the version. The rules of `OLDEST` are used for them. These differ in commands, and near the limits.
     """
     may_differ = any(isinstance(item.request, model.RunCommands) for item in entry.items)
     if entry.version < _LIMITS_SINCE:

@@ -89,7 +89,7 @@ class LargeRevision(Struct):
 
 
 class FreshBatch(Struct):
-    """The changes of one entry. `node/changes.py` fills `for_mirrors` when the first gateway asks."""
+    """The changes of one entry. The extension may cache its own encoding of them in `for_mirrors`."""
 
     first_revision: int
     last_revision: int

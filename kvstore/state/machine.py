@@ -11,7 +11,7 @@ Rules:
   needs them by the state from which it is answered.
 - Each entry is one write batch of the storage. The batch also has the position: applied index, terms, revisions, log
   time. So data and position agree after a crash at any moment.
-- Log time is the greatest stamp so far. Redis commands have their own time (`node/time.py`).
+- Log time is the greatest stamp so far. Commands have their own time (`extension.py`).
 - A result is encoded once. The same bytes answer the client and are kept in its session.
 - `apply` and reads count their work, and pause if they run as a job of `Slices` (`kvstore/work.py`). While an entry is
   paused, reads and checkpoints have nothing of it. While a read is paused, it stays at its revision.
@@ -56,17 +56,22 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
-from kvstore.redis.node.changes import Source
-from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
-from kvstore.redis.node.time import RedisTime, advance, of_log_time
 from kvstore.shares import keep_alives_of
 from kvstore.state import txn
-from kvstore.state.access.keys import Access, AccessRequest, is_change_lost, last_change, note_change
-from kvstore.state.access.rights import Rights, could_forge
+from kvstore.state.access.keys import (
+    Access,
+    AccessRequest,
+    check_not_reserved,
+    is_change_lost,
+    last_change,
+    note_change,
+)
+from kvstore.state.access.rights import Rights
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.entries import NAMES_ACTORS_SINCE, check_early_entry, decode_entry, newer_entry
 from kvstore.state.export import Export
+from kvstore.state.extension import Extension, ReadContext
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
@@ -99,8 +104,8 @@ FLUSH_BYTES = 64 * 1024 * 1024
 # It also asks after this many compactions of history. Each one deletes ranges that cover those before it, and until a
 # flush, RocksDB's time and memory for them grow with the square of their number.
 _FLUSH_COMPACTIONS = 50
-# To replay a request with Redis commands takes as long as this many simple requests, before its first command.
-_REDIS_REQUESTS = 8
+# To replay a request with commands takes as long as this many simple requests, before its first command.
+_COMMANDS_REQUESTS = 8
 
 # How often log time must be written while there are leases. If all nodes restart, or another one leads, leases may last
 # longer by this time. One entry in five seconds costs an idle cluster almost nothing.
@@ -126,11 +131,6 @@ SENT_BACK_PER_ENTRY_MAX = 256
 UNAUTHENTICATED = txn.refused(
     Refused("this request needs a valid access key; the key that it was sent with has ended", code="unauthenticated")
 )
-_ONLY_BY_COMMANDS = txn.refused(
-    Refused("this access key may write Redis keys only through the gateway, `kvstore redis`", code="access_denied")
-)
-_FORBIDDEN = txn.refused(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access_denied"))
-_RETENTION = Retention()
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 _OPERATIONS = frozenset({Put, Delete, Range, model.Add, model.Append, Txn})
 
@@ -160,12 +160,13 @@ class Machine:
         "_unflushed_bytes",
         "_unflushed_requests",
         "_version",
+        "extension",
         "is_applying",
         "paused_read",
         "worked",
     )
 
-    def __init__(self, open_storage: OpenStorage, path: str, retention: Retention = _RETENTION) -> None:
+    def __init__(self, open_storage: OpenStorage, path: str, extension: Extension, retention: Retention) -> None:
         """Open the state. Raises `StartupError` (`data_dir_in_use`, `state_damaged`, `data_format_newer`) or
         `StorageFailed`."""
         self._exports: list[Export] = []
@@ -174,6 +175,7 @@ class Machine:
         """Runs the read that may be paused now. `restore` and `close` cancel it."""
         self._open_storage = open_storage
         self._retention = retention
+        self.extension = extension
         self._open(path)
 
     def _open(self, path: str) -> None:
@@ -186,6 +188,8 @@ class Machine:
             access = Access.load(storage)
             self._access_change = last_change(storage)
             backups = BackupNotes.load(storage)
+            records = Records(storage, position, epochs, self._retention)
+            position = self.extension.load(position, records)
         except (msgspec.DecodeError, ValueError, KeyError) as error:
             storage.close()
             raise StartupError(f"the state in {path} is damaged: {error}", code="state_damaged") from error
@@ -200,7 +204,7 @@ class Machine:
         self._leases = leases
         self._access = access
         self._backups = self._next_backups = backups  # the second has the notes of the entry that is being applied
-        self._records = Records(storage, position, epochs, self._retention)
+        self._records = records
         storage.reclaim(self.size_bytes)
         self._feed = Feed(storage, self._records)
         self.is_applying = False
@@ -256,9 +260,9 @@ class Machine:
         return self._position.log_time_ms
 
     @property
-    def redis_time(self) -> RedisTime | None:
-        """None until an entry has brought the clocks of a majority. Until then, Redis commands use log time."""
-        return self._position.redis_time
+    def command_time(self) -> object:
+        """The time of commands (`extension.py`)."""
+        return self._position.command_time
 
     @property
     def stamped_index(self) -> int:
@@ -318,9 +322,6 @@ class Machine:
     def _apply_batch(self, index: int, term: int, payload: bytes | memoryview) -> list[bytes]:
         entry = decode_entry(index, payload)
         log_time_ms = max(self._position.log_time_ms, entry.log_time_ms)
-        redis_time = self._position.redis_time
-        if entry.clocks is not None:
-            redis_time = advance(redis_time, entry.clocks, log_time_ms)
         rules = max(entry.version, versions.OLDEST)
         view = Overlay(self._records, self._leases, self._access, self._version, rules)
         if self._version >= versions.WITH_CHECKSUM:
@@ -329,7 +330,7 @@ class Machine:
         sessions.begin(index, log_time_ms)
         view.leases.now_ms = log_time_ms
         admit, settle, execute = sessions.admit, sessions.settle, txn.execute
-        view.prefetch(named_keys([item.request for item in entry.items]))
+        view.prefetch(named_keys([item.request for item in entry.items], self.extension))
         # A leader that did not know the access keys yet has left out who sent each request.
         names_actors = entry.version >= NAMES_ACTORS_SINCE or self._access.is_open
         has_shares = rules >= versions.WITH_SHARES
@@ -368,19 +369,14 @@ class Machine:
                     answered(admitted)
                     continue
                 session = admitted
-            if not rights.is_admin and (denied := _denied(rights, request)) is not None:
+            if not rights.is_admin and (denied := _denied(rights, request) or self.extension.refusal(request, rights)):
                 answer = denied
-            elif entry.version >= rights.only_commands_since and could_forge(request):
-                answer = _ONLY_BY_COMMANDS
             elif kind in _OPERATIONS:
                 answer = execute(view, request)  # type: ignore[arg-type]
             elif kind is RunCommands:
-                if entry.clocks is None and redis_time is not None:
-                    answer = SENT_BACK  # a new leader did not know the time yet
-                else:
-                    changed_before = len(changes)
-                    answer = run_writes(view, request, redis_time or of_log_time(log_time_ms))  # type: ignore[arg-type]
-                    self._unflushed_requests += _as_requests(request, len(changes) - changed_before)  # type: ignore[arg-type]
+                changed_before = len(changes)
+                answer = self.extension.apply(view, request, self._position, entry.clocks, log_time_ms)  # type: ignore[arg-type]
+                self._unflushed_requests += _as_requests(request, len(changes) - changed_before)  # type: ignore[arg-type]
             else:
                 answer = self._administer(view, _number_in_entry(view, len(results)), item)
             if answer is SENT_BACK:
@@ -396,7 +392,7 @@ class Machine:
             self.worked.append((0, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
         if entry.version < rules and names_actors:
             check_early_entry(index, entry, results, view, self._leases)
-        self._commit(index, term, log_time_ms, redis_time, view, None)
+        self._commit(index, term, log_time_ms, entry.clocks, view, None)
         self._stamped_index = index
         self._unflushed_requests += len(results)
         self._unflushed_bytes += 2 * len(payload)  # a value is in its record, and in history when it is replaced
@@ -405,7 +401,7 @@ class Machine:
     def _apply_other(self, index: int, term: int, members: bytes | None) -> None:
         self._sessions.begin(index, self._position.log_time_ms)
         view = Overlay(self._records, self._leases, self._access, self._version)
-        self._commit(index, term, self._position.log_time_ms, self._position.redis_time, view, members)
+        self._commit(index, term, self._position.log_time_ms, None, view, members)
         self._unflushed_requests += 1
 
     def _commit(
@@ -413,7 +409,7 @@ class Machine:
         index: int,
         term: int,
         log_time_ms: int,
-        redis_time: RedisTime | None,
+        clocks: codec.ClockStamp | None,
         view: Overlay,
         members: bytes | None,
     ) -> None:
@@ -421,7 +417,7 @@ class Machine:
         records, sessions = self._records, self._sessions
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
-        redis_counts = view.redis_counts()
+        command_state = self.extension.state_after(view, self._position, clocks, log_time_ms)
         self._storage.write_ahead(batch)
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
@@ -449,8 +445,7 @@ class Machine:
             sessions.outcomes_from,
             epochs[-1],
             records_bytes,
-            redis_counts,
-            redis_time,
+            *command_state,
         )
         batch.put(M_POSITION, layout.encode(position))
         if epochs[-1].id != records.epochs[-1].id or epochs[0].id != records.epochs[0].id:
@@ -460,7 +455,7 @@ class Machine:
         if members is not None:
             batch.put(M_MEMBERS, members)
         self._storage.write(batch)
-        records.committed(view, epochs, records_bytes, redis_counts)
+        records.committed(view, epochs, records_bytes)
         self._leases.committed(view.leases)
         self._feed.committed(view, replaced_bytes)
         if position.compacted_revision > self._position.compacted_revision:
@@ -509,6 +504,7 @@ class Machine:
             return codec.encode_result(DoneResult(view.revision))
         try:
             if isinstance(request, AccessRequest):
+                check_not_reserved(request, self.extension.prefix)
                 revision = view.revision if self._version >= versions.WITH_CHECKSUM else None
                 view.access = view.access.after(request, sessions.now_ms, revision)
                 return codec.encode_result(DoneResult(view.revision))
@@ -570,7 +566,7 @@ class Machine:
 
         Raises `StorageFailed`.
         """
-        self._records.prefetch(named_keys(requests))
+        self._records.prefetch(named_keys(requests, self.extension))
 
     def refusal(self, request: model.Read, actor: int) -> bytes | None:
         """Return the encoded refusal of a read if its client has no right to it now, otherwise None."""
@@ -593,12 +589,7 @@ class Machine:
             return UNAUTHENTICATED
         if type(request) is OpenSession:
             return None if self._sessions.has_room(rights.number, not rights.is_admin) else TOO_MANY
-        denied = _denied(rights, request)
-        if denied is not None:
-            return denied
-        if max(self._version, versions.OLDEST) >= rights.only_commands_since and could_forge(request):
-            return _ONLY_BY_COMMANDS
-        return _FORBIDDEN if type(request) is RunCommands and is_forbidden(request, rights) else None
+        return _denied(rights, request) or self.extension.refusal(request, rights, is_screening=True)
 
     def kept_answer(self, write: codec.Write, actor: int) -> bytes | None:
         """Return the answer that an earlier attempt of this write has got, or None."""
@@ -647,22 +638,14 @@ class Machine:
     def run_commands(
         self, request: RunCommands, actor: int, now_ms: int | None, latest_ms: int | None = None, cluster_id: str = ""
     ) -> bytes:
-        """Return the encoded result of Redis commands that change nothing. It may be a refusal. `now_ms` is what
-        Redis time would be now. If it is None, the commands are sent to the log. If it is 0, they run at the time of
-        the last entry. `latest_ms` and `cluster_id` are those of `Source`. Raises `StorageFailed`."""
+        """Return the encoded result of commands that change nothing. It may be a refusal. The last three arguments are
+        those of `ReadContext`. Raises `StorageFailed`."""
         rights = self._access.rights(actor)
         if rights is None:
             return UNAUTHENTICATED
-        if not rights.uses_redis:  # also for commands without keys: a gateway learns from them who may run scripts
-            return _FORBIDDEN
         self._reads += 1
-        committed = self._position.redis_time or of_log_time(self._position.log_time_ms)
-        at_ms, source = (
-            None if now_ms is None else max(now_ms, committed.now_ms),
-            Source(self._feed, cluster_id, latest_ms),
-        )
-        moment = Moment(at_ms, committed, self._reads, writes=False, source=source, is_time_logged=now_ms == 0)
-        return run_reads(self._read_view(), request, rights, moment)
+        context = ReadContext(now_ms, latest_ms, cluster_id, self._reads, self._feed)
+        return self.extension.read(self._read_view(), request, rights, self._position, context)
 
     def begin_export(self) -> Export:
         """Return all records as they are now, to be read while others write. Raises `StorageFailed`.
@@ -736,10 +719,10 @@ class Machine:
 
     def stamp_due(self, log_time_ms: int) -> bool:
         """Return True if an entry should write down log time, because the last entry is long ago, and there are leases,
-        or programs that use Redis commands.
+        or programs that use commands.
 
-        Otherwise a restarted node would count the time of leases and Redis keys from too early a moment, and they would
-        last longer. Any entry will do.
+        Otherwise a restarted node would count the time of leases and of the keys of commands from too early a moment,
+        and they would last longer. Any entry will do.
         """
         return log_time_ms - self._position.log_time_ms >= SILENCE_MS and bool(self._leases.by_id or self._reads)
 
@@ -787,8 +770,8 @@ class Machine:
         if not self._access.is_open:
             keys, last_number = self._access.observable(), self._access.last_number
             state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
-        if position.redis_time is not None:
-            state.update(layout.encode(position.redis_time))
+        if position.command_time is not None:
+            state.update(layout.encode(position.command_time))
         if self._access.revoked:
             state.update(layout.encode(sorted(self._access.revoked.items())))
         if self._version >= versions.WITH_CHECKSUM:
@@ -870,9 +853,11 @@ class Machine:
 
 
 def _as_requests(request: RunCommands, changed: int) -> int:
-    """Return how many simple requests take about as long to replay as Redis commands that have changed this number of
+    """Return how many simple requests take about as long to replay as commands that have changed this number of
     records. One request may have thousands of commands, and one command may change thousands of records."""
-    return _REDIS_REQUESTS + max(changed, sum([len(block.commands) + len(block.watched) for block in request.blocks]))
+    return _COMMANDS_REQUESTS + max(
+        changed, sum([len(block.commands) + len(block.watched) for block in request.blocks])
+    )
 
 
 def _denied(rights: Rights, request: model.Mutation | model.Read) -> bytes | None:

@@ -14,7 +14,7 @@ Rules:
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from heapq import merge
 from itertools import chain, islice
 from operator import itemgetter
@@ -24,9 +24,6 @@ from cachetools import FIFOCache
 from msgspec import Struct
 
 from kvstore.protocol import defaults, versions
-from kvstore.protocol.model import prefix_end
-from kvstore.redis.node import counts as redis_counts
-from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.state.access.keys import Access
 from kvstore.state.budget import BYTES_PER_US, Budget, Pairs
 from kvstore.state.leases import LeaseChanges, Leases
@@ -48,7 +45,6 @@ from kvstore.state.storage.layout import (
     WITHIN_BATCH,
     Epoch,
     Position,
-    RedisCounts,
     check_format,
     escape,
     family_end,
@@ -146,7 +142,6 @@ class Records:
         "compacted_revision",
         "epochs",
         "records_bytes",
-        "redis_counts",
         "revision",
     )
 
@@ -169,9 +164,6 @@ class Records:
         self.records_bytes = position.records_bytes
         if self.records_bytes < 0:
             self.records_bytes = sum(len(key) + len(packed) for key, packed in self.scan(b"", b""))
-        self.redis_counts = position.redis_counts or redis_counts.after(
-            redis_counts.NOTHING, ((key, None, packed) for key, packed in self.scan(REDIS_ROOT, prefix_end(REDIS_ROOT)))
-        )
 
     @property
     def history_bytes(self) -> int:
@@ -227,7 +219,7 @@ class Records:
             self._next_generation()
         return size_bytes
 
-    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Pairs:
+    def scan(self, start: bytes, end: bytes, reverse: bool = False) -> Generator[tuple[bytes, bytes], None, None]:
         """Yield (key, packed record) in `[start, end)`. If `end` is b"", there is no upper bound."""
         upper = CURRENT + end if end else family_end(CURRENT)
         for key, packed in self._storage.scan(CURRENT + start, upper, reverse):
@@ -506,10 +498,10 @@ class Records:
                 break
         return epochs
 
-    def committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int, counts: RedisCounts) -> None:
+    def committed(self, overlay: Overlay, epochs: list[Epoch], records_bytes: int) -> None:
         """Take over the changes of an entry, after the storage has taken what `prepare` put into its batch."""
         self.absent.clear()
-        self.records_bytes, self.redis_counts = records_bytes, counts
+        self.records_bytes = records_bytes
         if epochs is not self.epochs:
             self.epochs = epochs
             self._first_revisions = [epoch.first_revision for epoch in epochs]
@@ -592,7 +584,6 @@ class Overlay:
 
     __slots__ = (
         "_base",
-        "_base_counts",
         "_base_revision",
         "_known",
         "_prefetched_bytes",
@@ -614,7 +605,7 @@ class Overlay:
         self._base = base
         self.access = access
         self.leases = LeaseChanges(leases)
-        self._base_revision, self._base_counts = base.revision, base.redis_counts
+        self._base_revision = base.revision
         self.revision = base.revision
         self.version = version
         self.rules = versions.VERSION if rules is None else rules
@@ -701,12 +692,6 @@ class Overlay:
             return base
         self.budget.count_written(len(changed))
         return _patched(base, changed, reverse, self.budget)
-
-    def redis_counts(self) -> RedisCounts:
-        """Return the counts of Redis keys, with the changes of the entry so far. May pause."""
-        changes = self.changes.items() if len(self.changes) < _UNSORTED_MAX else paced(self.changes.items(), 1)
-        changed = ((key, one.before, one.record) for key, one in changes if key.startswith(REDIS_ROOT))
-        return redis_counts.after(self._base_counts, changed)
 
     def get_at(self, key: bytes, revision: int) -> bytes | None:
         if revision <= self._base_revision:

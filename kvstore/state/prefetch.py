@@ -3,9 +3,8 @@
 For the storage, many keys at once cost about half of what they cost one by one (`Records.prefetch`). The guess need not
 be right. A missing key is read when it is needed, and a key too many was read for nothing. So this looks only at keys
 that are cheap to find: those in a request itself, in the compares of a transaction, and in its `success` branch. It
-leaves out ranges, which are scans of their own, and nested transactions and `failure` branches, which are rare. Of a
-Redis command, it takes the first argument for the only key. The key of an `Append` is not known yet: it depends on how
-many of the requests before it change something.
+leaves out ranges, which are scans of their own, and nested transactions and `failure` branches, which are rare. The key
+of an `Append` is not known yet: it depends on how many of the requests before it change something.
 """
 
 from __future__ import annotations
@@ -13,12 +12,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.protocol.model import Add, Append, Delete, Mutation, Put, Range, Read, RunCommands, Txn
+from kvstore.state.extension import Extension
 
 # Reading this many keys takes about 15 ms, without a pause. Further keys are read when they are needed.
 _KEYS_MAX = 4096
 
 
-def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
+def named_keys(requests: Iterable[Mutation | Read], extension: Extension) -> list[bytes]:
     """Return the keys that the requests will probably read, in any order. A key may be there twice. O(operations)."""
     keys: list[bytes] = []
     parts = 0  # they take time even if they name no key
@@ -40,8 +40,7 @@ def named_keys(requests: Iterable[Mutation | Read]) -> list[bytes]:
             root = request.root  # type: ignore[union-attr]
             for block in request.blocks:  # type: ignore[union-attr]
                 parts += 1 + len(block.commands)
-                database = root + b"%d/" % block.database
-                keys += [database + command[1] for command in block.commands[:_KEYS_MAX] if len(command) > 1]
+                keys += extension.named_keys(root, block, _KEYS_MAX)
         else:
             _add(keys, request)
     return keys[:_KEYS_MAX]

@@ -19,6 +19,7 @@ from kvstore import work
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.model import Block, Delete, Put, Range, RunCommands, Txn
 from kvstore.redis import answers
+from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
 from tests.kvstore.redis.test_state import ROOT, Node, block
@@ -206,7 +207,7 @@ def test_an_entry_that_is_cancelled_leaves_nothing() -> None:
     slices.start(applying(node, model.OpenSession(), RunCommands(ROOT, (block("SADD set " + numbers(3000)),))))
     slices.cancel()
     node.machine.close()
-    node.machine = type(node.machine)(node.disk.open, "state")
+    node.machine = open_machine(node.disk.open, "state")
     assert node.machine.digest() == empty
 
 

@@ -191,3 +191,9 @@ def test_nothing_is_pickled() -> None:
     for path in sources("kvstore", "services", "bench"):
         for module in imports(path):
             assert top(module) not in PICKLES, f"{name_of(path)} imports {module}"
+
+
+def test_redis_is_named_only_where_it_is_plugged_in_and_in_the_types_of_the_wire() -> None:
+    outside = [path for path in sources("kvstore") if path.relative_to(ROOT).parts[1] not in ("redis", "cli")]
+    naming = {str(path.relative_to(ROOT / "kvstore")) for path in outside if "redis" in path.read_text().lower()}
+    assert naming <= {"server/assembly.py", "state/extension.py", "protocol/model.py", "protocol/versions.py"}

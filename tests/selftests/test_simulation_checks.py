@@ -26,7 +26,7 @@ from kvstore.raft.node import RaftNode
 from kvstore.raft.proposals import Proposals, _refuse
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.wire.messages import AppendReply, ReadAck, VoteReply
-from kvstore.state.machine import Machine
+from kvstore.server.assembly import open_machine
 from kvstore.state.sessions import Sessions
 from tests.campaigns.simulation.checks.answers import Answers
 from tests.campaigns.simulation.checks.checked_cluster import (
@@ -661,7 +661,7 @@ class Requests:
     """A real state machine that gets one request per entry, with the check of exactly-once behind it."""
 
     def __init__(self) -> None:
-        self.machine = Machine(MemoryDisk().open, "state")
+        self.machine = open_machine(MemoryDisk().open, "state")
         self.answers = Answers()
         self.index = 0
         self.now_ms = 1_000

@@ -1,0 +1,1 @@
+"""Copies the keys of a Redis server into the store (`kvstore redis import`). Begin with `transfer.py`."""

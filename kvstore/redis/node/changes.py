@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from msgspec import Struct, msgpack
+from msgspec import msgpack
 
 from kvstore.redis.internal.copies import Changes, Raw
 from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
@@ -13,7 +13,8 @@ from kvstore.redis.reply import ReplyTooLarge
 from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS
 from kvstore.redis.storage.table import members_of
 from kvstore.state.budget import BYTES_PER_US
-from kvstore.state.feed import Feed, FreshBatch
+from kvstore.state.extension import ReadContext
+from kvstore.state.feed import FreshBatch
 from kvstore.state.mvcc import ReadView
 from kvstore.state.storage.layout import HEADER_BYTES, mod_revision_of
 from kvstore.work import pace
@@ -26,21 +27,15 @@ _RECORD_US = 4
 _MEMBERS = members_of(REDIS_ROOT, b"")
 
 
-class Source(Struct, frozen=True, gc=False):
-    """The facts that are not in the records. `latest_ms` is the latest that the real time may be, if it is known."""
-
-    feed: Feed
-    cluster_id: str
-    latest_ms: int | None
-
-
-def read_changes(view: ReadView, source: Source, time: RedisTime, now_ms: int, after: int, keys: list[bytes]) -> bytes:
+def read_changes(
+    view: ReadView, context: ReadContext, time: RedisTime, now_ms: int, after: int, keys: list[bytes]
+) -> bytes:
     """Return the packed `Changes` after a revision, with the records of these keys.
 
     `time` is that of the state, and `now_ms` that of the read. Raises `ReplyTooLarge` and `TooMuchWork`.
     """
     # A recovery loses the last revisions, and then compacts them. The gateway may have seen them.
-    changed = _changed(source.feed.fresh_batches(after, view.revision)) if view.is_readable(after) else None
+    changed = _changed(context.feed.fresh_batches(after, view.revision)) if view.is_readable(after) else None
     asked, size_bytes = {}, 0
     for key in view.budget.work.each([*keys, REDIS_ROOT + SETTINGS], _RECORD_US):
         asked[key] = packed = view.get(key)
@@ -48,13 +43,13 @@ def read_changes(view: ReadView, source: Source, time: RedisTime, now_ms: int, a
         if size_bytes > _ASKED_BYTES_MAX:
             raise ReplyTooLarge
     view.budget.work.spend(size_bytes // BYTES_PER_US)
-    latest_ms = source.latest_ms
+    latest_ms = context.latest_ms
     is_sure = time.is_sure and latest_ms is not None and latest_ms - now_ms <= DOUBT_MS_MAX
     late_ms = max(0, (latest_ms or 0) - now_ms) if is_sure else None
     checksums = 0 if changed is None else view.checksum_at(after), view.checksum_at(view.revision)
     records = changed, _packed(asked)
     return msgpack.encode(
-        Changes(view.revision, source.cluster_id, view.version, *records, now_ms, time.leapt_ms, late_ms, checksums)
+        Changes(view.revision, context.cluster_id, view.version, *records, now_ms, time.leapt_ms, late_ms, checksums)
     )
 
 

@@ -2,21 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kvstore.protocol.codec import ClockStamp
 from kvstore.raft.clocks import DRIFT
-from kvstore.raft.node import RaftNode
 from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
-from kvstore.system.env import Clock
+from kvstore.state.extension import RealTime
 
 
 class RedisClock:
     """Each node has one."""
 
-    __slots__ = ("_applied", "_applied_at_ms", "_clock", "_raft", "_stamped_at_ms")
+    __slots__ = ("_applied", "_applied_at_ms", "_monotonic", "_real_time", "_stamped_at_ms")
 
-    def __init__(self, clock: Clock, raft: RaftNode) -> None:
-        self._clock = clock
-        self._raft = raft
+    def __init__(self, monotonic: Callable[[], float], real_time: RealTime) -> None:
+        self._monotonic = monotonic
+        self._real_time = real_time
         self._applied: RedisTime | None = None
         self._applied_at_ms = self._stamped_at_ms = self._steady_ms()
 
@@ -31,24 +32,25 @@ class RedisClock:
 
     def stamp(self) -> ClockStamp | None:
         """Return the stamp for the next entry, or None if the clocks of a majority are not known."""
-        bounds = self._raft.real_time()
+        bounds = self._real_time()
         if bounds is None:
             return None
         before_ms, self._stamped_at_ms = self._stamped_at_ms, self._steady_ms()
-        return ClockStamp(bounds.low_ms, bounds.high_ms, self._stamped_at_ms - before_ms)
+        return ClockStamp(*bounds, self._stamped_at_ms - before_ms)
 
     def now_ms(self) -> int | None:
         """Return the time for a read. None: this node is not sure of it, so the read must go through the log."""
-        bounds = self._raft.real_time()
+        bounds = self._real_time()
         if bounds is None or self._applied is None:
             return None
         steady_ms = self._applied.now_ms + self._steady_ms() - self._applied_at_ms - 1  # 1: rounding
-        now_ms = max(bounds.low_ms, steady_ms)
+        low_ms, high_ms = bounds
+        now_ms = max(low_ms, steady_ms)
         if self._applied.is_sure:
-            return now_ms if bounds.high_ms - now_ms <= DOUBT_MS_MAX else None
+            return now_ms if high_ms - now_ms <= DOUBT_MS_MAX else None
         # The leader was in doubt, so this node may be too. But it may reach other clocks, so it takes no leap alone.
         return now_ms if now_ms - steady_ms <= DOUBT_MS_MAX else None
 
     def _steady_ms(self) -> int:
         """Return the reading of a clock that is never faster than real time."""
-        return int(self._clock.monotonic() * 1000 * (1 - DRIFT))
+        return int(self._monotonic() * 1000 * (1 - DRIFT))

@@ -26,8 +26,9 @@ from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKe
 from kvstore.redis import answers, registry
 from kvstore.redis.errors import DAMAGED, RequestRefused
 from kvstore.redis.internal import effects, listings, uploads
-from kvstore.redis.node import counts as redis_counts
-from kvstore.redis.node.changes import Source, read_changes
+from kvstore.redis.node import counts
+from kvstore.redis.node.changes import read_changes
+from kvstore.redis.node.rights import reach_of
 from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
 from kvstore.redis.registry import SHORT_ARGS_MAX, counted
 from kvstore.redis.reply import ReplyTooLarge, encode_all
@@ -37,6 +38,7 @@ from kvstore.redis.storage.view import STEP_US, TimeNotCommitted
 from kvstore.redis.touched import touched
 from kvstore.state.access.rights import Rights
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX, LARGE_BYTES, Budget
+from kvstore.state.extension import ReadContext
 from kvstore.state.mvcc import Overlay, ReadView
 from kvstore.state.storage.layout import HEADER_BYTES, mod_revision_of
 from kvstore.state.txn import count_read, count_replaced, next_record
@@ -55,8 +57,8 @@ _DAMAGED = answers.REFUSED + DAMAGED.encode()
 _OVER_WORK_LIMIT = (
     answers.REFUSED
     + (
-        f"{TooMuchWork.text}. The limits are {WORK_US_MAX / 1e6:g} s of counted work, and about 50 MiB of records that "
-        "are made and replaced [range_too_large]"
+        f"ERR {TooMuchWork.message}. The limits are {WORK_US_MAX / 1e6:g} s of counted work, and about 50 MiB of "
+        "records that are made and replaced [range_too_large]"
     ).encode()
 )
 _TOO_MANY_RECORDS = (
@@ -83,22 +85,20 @@ class Moment(Struct, frozen=True):
 
     - `now_ms`: Redis time, or what it would be now. None: only the log can tell.
     - `committed`: the Redis time of the state.
-    - `seed`: makes random numbers. 0: the revision does.
-    - `source`: what `_CHANGES` needs. Only reads have it.
-    - `is_time_logged`: true for a read that has had its time written into the log (`server/writes/read_only.py`).
+    - `counted`: the counts of keys before the entry, or at the start of the read.
+    - `context`: only reads have it.
     """
 
     now_ms: int | None
     committed: RedisTime
-    seed: int
+    counted: counts.RedisCounts
     writes: bool
-    source: Source | None = None
-    is_time_logged: bool = False
+    context: ReadContext | None = None
 
 
-def run_writes(view: Overlay, request: RunCommands, time: RedisTime) -> bytes:
+def run_writes(view: Overlay, request: RunCommands, moment: Moment) -> bytes:
     """Run the blocks of a log entry's request. Returns the encoded result."""
-    return _run_blocks(view, request, view.leases.rights, Moment(time.now_ms, time, 0, writes=True))
+    return _run_blocks(view, request, view.leases.rights, moment)
 
 
 def run_reads(view: Overlay, request: RunCommands, rights: Rights, moment: Moment) -> bytes:
@@ -112,7 +112,7 @@ def is_forbidden(request: RunCommands, rights: Rights) -> bool:
     if request.root != REDIS_ROOT and not rights.is_admin:
         return True
     words = 0
-    for block in request.blocks if rights.uses_redis else ():
+    for block in request.blocks if reach_of(rights).uses else ():
         if block == model.DEFERS:
             continue
         words += 4 + sum(map(len, block.commands[:4]))
@@ -135,7 +135,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             results.append(answers.AGAIN)
             continue
         if not moment.writes and block.commands == answers.STATISTICS:
-            results.append(redis_counts.shown(view.redis_counts(), rights))
+            results.append(counts.shown(moment.counted, rights))
             pace(_STATISTICS_US)
             continue
         view.budget.next_request()
@@ -215,7 +215,7 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
 
 def _write_effects(records: _Records, root: bytes, args: tuple[bytes, ...], rights: Rights, moment: Moment) -> bool:
     """Write the records of `model.EFFECTS`. Returns False if its conditions do not hold. Raises `RequestRefused`."""
-    if root != REDIS_ROOT or not rights.has_all_redis_keys:
+    if root != REDIS_ROOT or not reach_of(rights).has_all:
         raise RequestRefused(NO_PERMISSION)
     if not moment.writes or len(args) != 2:
         raise RequestRefused(_MISUSED)
@@ -235,7 +235,7 @@ def _size_bytes(records: dict[bytes, bytes | None]) -> int:
 
 def _for_uploads(records: _Records, root: bytes, rights: Rights, moment: Moment) -> Shared:
     """Return the keys for a client that uploads. Raises `RequestRefused` unless it may write some Redis keys."""
-    if not rights.is_admin and not (root == REDIS_ROOT and rights.writes_redis):
+    if not rights.is_admin and not (root == REDIS_ROOT and reach_of(rights).writes):
         raise RequestRefused(NO_PERMISSION)
     time = moment.committed
     shared = records.shared(root, time.now_ms, time.now_ms, 0, writes=True)
@@ -253,8 +253,8 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     present_ms = block.at_ms if records.is_past and block.at_ms else moment.now_ms
     if present_ms is None:
         raise TimeNotCommitted
-    time = moment.committed
-    now_ms, committed_ms, seed = present_ms, time.now_ms, moment.seed or view.revision
+    time, context = moment.committed, moment.context
+    now_ms, committed_ms, seed = present_ms, time.now_ms, context.seed if context else view.revision
     watched = block.watched
     if watched:
         watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
@@ -283,13 +283,12 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         commands = commands[1:]
     shared = records.shared(root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure
-    shared.is_time_logged = moment.writes or moment.is_time_logged
+    shared.is_time_logged = context is None or context.now_ms == 0
     shared.lives_from_ms = max(now_ms, present_ms + (time.doubt_ms if shared.is_time_sure else 0))
     if root == REDIS_ROOT and not records.is_past:
-        shared.count_keys = records.count_keys
-    source = moment.source if rights.has_all_redis_keys else None
-    if source and root == REDIS_ROOT and isinstance(view, ReadView):
-        shared.read_changes = partial(read_changes, view, source, time, now_ms)
+        shared.count_keys = partial(records.count_keys, moment.counted)
+    if context and root == REDIS_ROOT and isinstance(view, ReadView) and reach_of(rights).has_all:
+        shared.read_changes = partial(read_changes, view, context, time, now_ms)
     if block.database:
         shared.selected = shared.database(block.database)
     replies = run_all(shared, commands)
@@ -501,11 +500,11 @@ class _Records:
         self._replaced(key)
         self._writes[key] = None
 
-    def count_keys(self, database: int) -> int:
+    def count_keys(self, before_entry: counts.RedisCounts, database: int) -> int:
         """Return the number of keys in a database of `REDIS_ROOT`, with the changes of the block so far."""
         self.work.spend(_RECORD_US + len(self._view.changes))
         written = ((key, self._before[key], record) for key, record in self.work.each(self._writes.items(), 1))
-        return redis_counts.after(self._view.redis_counts(), written).keys[database]
+        return counts.after(counts.with_entry(before_entry, self._view), written).keys[database]
 
     def new_id(self) -> bytes:
         # No other block that changes something has this revision.

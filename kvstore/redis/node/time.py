@@ -10,7 +10,7 @@ log entry brings the bounds of the real time that the clocks of a majority confi
   such leaps. A key that gets its deadline meanwhile notes this sum, and later leaps move its deadline as well.
 
 Until the first entry with bounds, Redis time is log time, and is not sure. So the same rule moves the deadlines of the
-keys that were written before an upgrade.
+keys that were written before it.
 
 A backup carries the sum of the leaps, because some deadlines in its records are too early without it.
 """

@@ -65,7 +65,7 @@ _SHORT = frozenset(
 
 class Waiting(NamedTuple):
     """A checked read, and the connection on which it came. `account` is charged for its time. With `at_state_time`,
-    Redis commands run at the time of the last entry, which must have been proposed after the read came."""
+    commands run at the time of the last entry, which must have been proposed after the read came."""
 
     id: int
     request: model.Read
@@ -92,20 +92,20 @@ class Reads:
         machine: Callable[[], Machine],
         failure: Callable[[int, KvError], codec.Failure],
         log_time_ms: Callable[[], int],
-        redis_time_ms: Callable[[], int | None],
+        command_time_ms: Callable[[], int | None],
         report: Callable[[int], model.NodeReport],
         slow: SlowRequests,
         time: TimeShares,
         cluster_id: str = "",
     ) -> None:
-        """`log_time_ms` returns what log time would be now, and `redis_time_ms` the time for `Machine.run_commands`.
+        """`log_time_ms` returns what log time would be now, and `command_time_ms` the same for commands.
         `report(actor)` returns the node's report for a client."""
         self._report = report
         self._slow = slow
         self._cluster_id = cluster_id
         self._env = env
         self._log_time_ms = log_time_ms
-        self._redis_time_ms = redis_time_ms
+        self._command_time_ms = command_time_ms
         self._raft = raft
         self._machine = machine
         self._failure = failure
@@ -304,7 +304,7 @@ class Reads:
             if type(request) is model.Range:
                 result = self._machine().read(request)
             elif type(request) is model.RunCommands:
-                now_ms, bounds = 0 if read.at_state_time else self._redis_time_ms(), self._raft.real_time()
+                now_ms, bounds = 0 if read.at_state_time else self._command_time_ms(), self._raft.real_time()
                 latest_ms = bounds and bounds.high_ms
                 result = self._machine().run_commands(request, actor, now_ms, latest_ms, self._cluster_id)
             elif type(request) is model.DescribeLease:

@@ -32,12 +32,12 @@ from msgspec import Raw
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
-from kvstore.redis.node.clock import RedisClock
 from kvstore.server.replies import Reply, not_leading, share_used, shutting_down
 from kvstore.server.slow_requests import SLOW_S, SlowRequests
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.shares import ADMINS, TimeShares, keep_alives_of
 from kvstore.state.access.keys import NOBODY
+from kvstore.state.extension import CommandClock
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
 from kvstore.system.meters import Meter
@@ -70,7 +70,7 @@ _HOLD_POLL_S = 0.01
 
 
 def operations_in(request: model.Mutation) -> int:
-    """Return how many operations a request names: a measure of the time to apply it, at least 1. O(1) but for Redis.
+    """Return how many operations a request names: a measure of the time to apply it, at least 1.
 
     Nested transactions and ranges count as one. Their work is counted, and cut into slices, when they are applied.
     """
@@ -107,7 +107,7 @@ class Batcher:
         env: Environment,
         raft: RaftNode,
         log_clock: LogClock,
-        redis_clock: RedisClock,
+        command_clock: CommandClock,
         failure: Callable[[int, KvError], codec.Failure],
         on_pressure: Callable[[bool], None],
         slow: SlowRequests,
@@ -117,7 +117,7 @@ class Batcher:
         self._env = env
         self._raft = raft
         self._log_clock = log_clock
-        self._redis_clock = redis_clock
+        self._command_clock = command_clock
         self._failure = failure
         self._on_pressure = on_pressure
         self._slow = slow
@@ -279,7 +279,7 @@ class Batcher:
         return entry, taken
 
     def _propose(self, entry: _Entry, callers: list[int]) -> None:
-        clocks = self._redis_clock.stamp()
+        clocks = self._command_clock.stamp()
         payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version, clocks)
         self._in_flight += 1
         for caller in callers:

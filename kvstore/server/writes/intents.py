@@ -13,7 +13,7 @@ Rules
 - During a turn, a write of a key that the turn reads waits. It waits only for the turns that had begun when it came.
   The holder's own commit waits as well, until its `EndTurn` names it. Then it goes first, unless it also writes
   what the turn of somebody else reads.
-- A request with Redis commands carries those of many clients. If it ends with `DEFERS`, it never waits. The blocks that
+- A request with commands carries those of many clients. If it ends with `DEFERS`, it never waits. The blocks that
   would have to wait are replaced by a note before the request enters the log. So the answer that the session keeps says
   which blocks have run, even if the request was sent twice.
 - A *guard* is a turn that writes nothing and cannot wait (`wait_ms` is 0). It begins at once, beside all others. With
@@ -25,7 +25,7 @@ Rules
 
 Turns decide only *when* a write is proposed. Whether a transaction commits is still decided by its conditions, in the
 log. So turns live in the leader's memory alone, and nothing is lost if they are. For the same reason some writes may
-pass during a turn: deletes of ranges, ends of leases, FLUSHDB, and writes beyond the limits below.
+pass during a turn: deletes of ranges, ends of leases, commands without keys, and writes beyond the limits below.
 
 While no turn has begun, a write costs one check of `Turns.begun`.
 """
@@ -42,7 +42,6 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.intents import EndTurn, TakeTurn, TakeTurnEarly, decode_turn, written_keys
-from kvstore.redis.touched import written_records
 from kvstore.server.access.authentication import ended
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used
 from kvstore.server.writes.batcher import Batcher
@@ -59,7 +58,7 @@ TURNS_BYTES_MAX, _TURN_BYTES_MIN = 1024 * 1024, 1024
 HELD_BYTES_MAX, _HELD_BYTES_MIN = 16 * 1024 * 1024, 4096
 # Each written key is compared with this many ranges at most, and waits for this many turns.
 GUARDS_MAX = 32
-# The leader cannot pause while it looks for the keys of Redis commands. This many take about 20 ms.
+# The leader cannot pause while it looks for the keys of commands. This many take about 20 ms.
 _KEYS_MAX, _WORDS_MAX = 10_000, 50_000
 # A gateway has one read for each of its lines, of which there are 8. Further reads do not wait, so they may be too old.
 _EARLY_READS_MAX = 16
@@ -270,7 +269,7 @@ class Turns:
             words += sum(map(len, block.commands))
             if rights is None or words > _WORDS_MAX:
                 return
-            written = list(islice(written_records(request.root, block), _KEYS_MAX - keys))
+            written = list(islice(self._machine().extension.written_keys(request.root, block), _KEYS_MAX - keys))
             keys += len(written)
             for key in dict.fromkeys(written):
                 if key in self._readers and rights.writes.hold(key, None):

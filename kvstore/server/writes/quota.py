@@ -12,7 +12,7 @@ quota for requests that do not only add lasting records:
 | only reads, deletes, ends a lease or keeps one alive | always |
 | grants a lease, or puts records under one: they end by themselves | until the reserve is used up |
 | deletes something, and also writes | until the reserve is used up |
-| uploads a large Redis command or transaction, unless that only adds | until the reserve is used up |
+| has commands that add, and also delete (`Extension.growth`) | until the reserve is used up |
 | replaces a record, and has compared that it exists (`present` or `unchanged`) | until the reserve is used up |
 | does none of this, but writes | never |
 """
@@ -24,7 +24,6 @@ from typing import Final
 
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
-from kvstore.redis.registry import frees, grows
 from kvstore.state.machine import Machine
 from kvstore.system.env import Log
 
@@ -70,10 +69,15 @@ class Quota:
 
     def check(self, mutation: model.Mutation) -> None:
         """Raise `Refused(quota_exceeded)` during the alarm, if the store must not take this request."""
-        if not self.exceeded or not _may_grow(mutation):
+        if not self.exceeded:
             return
+        if type(mutation) is model.RunCommands:
+            growth = self._machine().extension.growth(mutation)
+            may_grow, only_adds = growth != "none", growth == "only"
+        else:
+            may_grow, only_adds = _may_grow(mutation), _only_adds(mutation)
         is_reserve_left = self._machine().size_bytes < self._quota_bytes * _RESERVE_ENDS_AT
-        if _only_adds(mutation) or not is_reserve_left:
+        if may_grow and (only_adds or not is_reserve_left):
             taken = "no new lasting records" if is_reserve_left else "only deletes and reads"
             raise Refused(
                 f"the store has reached its quota of {self._quota_bytes} bytes, and takes {taken}; "
@@ -83,8 +87,6 @@ class Quota:
 
 
 def _may_grow(operation: object) -> bool:
-    if isinstance(operation, model.RunCommands):
-        return any(grows(args) for block in operation.blocks for args in block.commands)
     if isinstance(operation, model.Txn):
         return any(_may_grow(inner) for branch in (operation.success, operation.failure) for inner in branch)
     return isinstance(operation, (model.Put, model.Add, model.Append, model.GrantLease))
@@ -92,8 +94,6 @@ def _may_grow(operation: object) -> bool:
 
 def _only_adds(operation: object) -> bool:
     """Return True if the request may add lasting records, and neither deletes nor replaces any."""
-    if isinstance(operation, model.RunCommands):
-        return any(_block_only_adds(block) for block in operation.blocks)
     if isinstance(operation, model.Txn):
         present = {
             compare.key
@@ -106,10 +106,6 @@ def _only_adds(operation: object) -> bool:
     if isinstance(operation, (model.Put, model.Append)):
         return not operation.lease
     return isinstance(operation, model.Add)
-
-
-def _block_only_adds(block: model.Block) -> bool:
-    return any(map(grows, block.commands)) and not any(map(frees, block.commands))
 
 
 def _branch_only_adds(branch: tuple[model.Operation, ...], present: Set[bytes]) -> bool:

@@ -3,10 +3,9 @@
 The leader serves such a request as a linearizable read. Its session never learns of its number, and keeps no answer.
 That does no harm: a session takes its numbers in any order, and a read may run twice.
 
-- If a key may write no Redis key, all its Redis commands are served in this way. A command that writes is refused.
-- For other keys, `TIME` counts as a write, because no two of their calls may get the same time.
+- For commands, the extension decides whether they only read (`state/extension.py`).
 - A request without blocks goes into the log, because it has to use up a number of its session (`FollowedCall`).
-- Some Redis commands need a time that the log has (`answers.NEEDS_LOG`), for example to see a key as expired. Then the
+- Some commands need a time that the log has (`Extension.needs_log`), for example to see a key as expired. Then the
   leader writes an empty request, which only carries the time, and reads again. One such request is under way at a time,
   for all reads that came before it. So readers cannot fill the log.
 """
@@ -19,16 +18,10 @@ from functools import partial
 from msgspec import Raw
 
 from kvstore.protocol import codec, limits, model
-from kvstore.redis import answers
-from kvstore.redis.registry import COMMANDS, UPLOAD, UPLOADED
-from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.server.reads.reads import Reads, Waiting
 from kvstore.server.writes.batcher import Batcher
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
-
-_WRITES = frozenset({b"TIME", model.EFFECTS, UPLOAD, UPLOADED, *(name for name in COMMANDS if COMMANDS[name].writes)})
-_NOTHING = codec.Write(0, 0, 0, 0, Raw(codec.encode_request(model.RunCommands(REDIS_ROOT, ()))))
 
 
 class ReadOnlyWrites:
@@ -47,13 +40,8 @@ class ReadOnlyWrites:
             return limits.is_read_only(request)
         if type(request) is not model.RunCommands:
             return type(request) is model.Range
-        for block in request.blocks:
-            for args in block.commands:
-                if args[0].upper() in _WRITES:
-                    rights = self._machine().access.rights(actor)
-                    is_reader = rights is not None and not rights.writes_redis
-                    return is_reader and self._machine().refusal_of_write(request, actor) is None
-        return bool(request.blocks)
+        machine = self._machine()
+        return bool(request.blocks) and machine.extension.only_reads(request, machine.access.rights(actor))
 
     def serve(self, write: codec.Write, actor: int, read: Waiting) -> None:
         """Answer a write for which `only_reads` is true. `read` is the same request."""
@@ -63,7 +51,7 @@ class ReadOnlyWrites:
                 read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt came while the key could write
             elif not self.only_reads(read.request, actor):
                 read.reply(_again(read))  # the key has got the right to write meanwhile
-            elif type(answer) is codec.Answer and _needs_log(answer):
+            elif type(answer) is codec.Answer and _has(answer, self._machine().extension.needs_log):
                 self._need_time.append(read)
                 self._write_time()
             else:
@@ -74,7 +62,8 @@ class ReadOnlyWrites:
     def _write_time(self) -> None:
         if self._need_time and not self._is_writing_time:
             reads, self._need_time, self._is_writing_time = self._need_time, [], True
-            self._batcher.submit(_NOTHING, partial(self._time_written, reads), NODE)
+            nothing = Raw(codec.encode_request(model.RunCommands(self._machine().extension.prefix, ())))
+            self._batcher.submit(codec.Write(0, 0, 0, 0, nothing), partial(self._time_written, reads), NODE)
 
     def _time_written(self, reads: list[Waiting], answer: codec.ServerFrame) -> None:
         for read in reads:
@@ -90,6 +79,6 @@ def _again(read: Waiting) -> codec.Failure:
     return codec.Failure(read.id, "overloaded", "the leader could not serve this as a read; send it again")
 
 
-def _needs_log(answer: codec.Answer) -> bool:
+def _has(answer: codec.Answer, response: bytes) -> bool:
     result = codec.decode_result(answer.result)
-    return type(result) is model.CommandsResult and answers.NEEDS_LOG in result.answers
+    return type(result) is model.CommandsResult and response in result.answers

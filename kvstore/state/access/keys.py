@@ -41,7 +41,6 @@ from kvstore.protocol.model import (
     SetAccess,
 )
 from kvstore.protocol.secret import hash_of
-from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.shares import ADMINS
 from kvstore.state.access.rights import EVERYTHING, Prefixes, Rights
 from kvstore.state.storage import layout
@@ -285,6 +284,13 @@ def note_change(batch: Batch, last: model.Fingerprint, checksum: int) -> model.F
     return number, checksum
 
 
+def check_not_reserved(request: AccessRequest, prefix: bytes) -> None:
+    """Raise `Refused` if the request would make keys below the extension's prefix append-only. A command also changes
+    records that it does not name, such as those that have expired."""
+    if Prefixes(getattr(request, "append", None) or ()).overlap(prefix, model.prefix_end(prefix)):
+        raise Refused(f"the keys below {prefix.decode()} cannot be append-only: choose a prefix that has none of them")
+
+
 def is_change_lost(storage: Storage, last: model.Fingerprint, seen: model.Fingerprint) -> bool:
     """Return whether a rollback of the disks has undone the change `seen`. False if it is too old to tell."""
     stored = None if seen == last else storage.get(ACCESS_CHANGE + layout.pack_u64(seen[0]))
@@ -301,9 +307,6 @@ def _with_append(key: AccessKey, request: SetAccess) -> AccessKey:
         )
     if key.append and key.admin:
         raise Refused("an admin key may do everything, so it cannot be limited to appending: give only one of the two")
-    # A Redis command also changes records that it does not name, such as the members of keys that have expired.
-    if key.append and Prefixes(key.append).overlap(REDIS_ROOT, model.prefix_end(REDIS_ROOT)):
-        raise Refused(f"Redis keys cannot be append-only: choose a prefix that has no keys of {REDIS_ROOT.decode()}")
     return key
 
 

@@ -9,7 +9,7 @@
 | is a transaction | for everything in it: the conditions, and both branches, whichever runs |
 | grants a lease | to write or append anywhere |
 | lists leases, access keys or revoked certificates, or makes or notes a backup | to read all keys |
-| runs Redis commands | for each block: to read the keys of its commands, and to write those of commands that write |
+| runs commands | for each block: to read the keys of its commands, and to write those of commands that write |
 | changes members, access keys or versions, revokes certificates, compacts, or hands over the leadership | admin |
 
 Below a prefix where a key may **append**, it has no right to write, even if a wider prefix gives it one. Two things
@@ -17,9 +17,7 @@ about its puts there depend on the state, and `LeaseChanges.check_append` decide
 lease must last for the key's retention. A lease never gets shorter, and to revoke it needs the right to write.
 It cannot put a key of the form that an `Append` creates there: that would block later appends, or forge earlier ones.
 
-The record of a large Redis key names the records of its members. A made-up record could name the members of another
-key. So an access key with rights to only some Redis keys must write them by Redis commands (`could_forge`). This also
-holds if it may write all of them, but read only some. Only an admin key may choose another root than `redis/`.
+The extension may refuse further writes below its prefix (`state/extension.py`).
 
 An admin key may do everything, because it could give itself any right. `leases.py` decides who may use a lease.
 
@@ -30,11 +28,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 
-from kvstore.protocol import versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
     ANYBODY,
-    INT64_MAX,
     AccessKey,
     Add,
     Append,
@@ -59,15 +55,13 @@ from kvstore.protocol.model import (
     RevokeLease,
     RunCommands,
     Txn,
-    append_key,
     ends_like_append,
     prefix_end,
 )
-from kvstore.redis.storage.database import REDIS_ROOT
 from kvstore.work import pace
 
 # Requests that every access key may send. Sessions and leases belong to the key that has opened or granted them.
-# `commands.py` checks each block of commands by itself. A report has only what its client may see.
+# The extension checks each block of commands by itself. A report has only what its client may see.
 _FREE = frozenset({OpenSession, CloseSession, KeepSession, KeepLease, RevokeLease, DescribeLease, RunCommands, Report})
 _READS_ALL = frozenset({ListLeases, ListAccess, ListRevoked, Export, ReadChanges, NoteBackup})
 _DENIED = "access_denied"
@@ -121,18 +115,13 @@ class Rights:
     __slots__ = (
         "_owned",
         "appends",
-        "has_all_redis_keys",
-        "has_some_redis_keys",
         "is_admin",
         "name",
         "number",
-        "only_commands_since",
         "puts",
         "reads",
         "retention_ms",
-        "uses_redis",
         "writes",
-        "writes_redis",
     )
 
     def __init__(self, key: AccessKey) -> None:
@@ -147,22 +136,6 @@ class Rights:
         self.retention_ms = key.retention_ms
         self.puts = self.writes.prefixes + key.append
         """The prefixes below which the key may put at least new records."""
-        has_all = self.writes.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
-        self.writes_redis = self.writes.overlap(REDIS_ROOT, prefix_end(REDIS_ROOT))
-        self.has_some_redis_keys = not has_all and any(map(_is_redis_key, key.write))
-        self.uses_redis = any(
-            prefix.startswith(REDIS_ROOT) or REDIS_ROOT.startswith(prefix)
-            for prefix in (*self.reads.prefixes, *self.writes.prefixes)
-        )
-        reads_all = self.reads.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
-        self.has_all_redis_keys = has_all and reads_all and not self.appends.overlap(REDIS_ROOT, prefix_end(REDIS_ROOT))
-        """Whether the key may read, change and delete all records of a gateway."""
-        self.only_commands_since = INT64_MAX
-        """From this version of the cluster on, the key may not send requests that `could_forge`."""
-        if self.has_some_redis_keys:
-            self.only_commands_since = versions.OLDEST
-        elif not reads_all and any(map(_is_redis_key, key.read)):
-            self.only_commands_since = versions.WITH_WORK
 
     def owns(self, owner: int) -> bool:
         """Return True if the key may use the leases of the key with the number `owner`."""
@@ -258,22 +231,6 @@ class Rights:
 
 EVERYTHING = Rights(AccessKey("", 0, (), (), True))
 """The rights of every client while there is no access key, and of the node itself."""
-
-
-def could_forge(request: object) -> bool:
-    """Return whether a request writes the record of a Redis key with bytes that its client has chosen."""
-    if isinstance(request, Txn):
-        pace(len(request.success) + len(request.failure))
-        return any(map(could_forge, (*request.success, *request.failure)))
-    if isinstance(request, RunCommands):
-        return _is_redis_key(request.root)
-    if isinstance(request, Append):
-        return _is_redis_key(append_key(request.prefix, 0))  # its digits can be the number of a database
-    return isinstance(request, (Put, Add)) and _is_redis_key(request.key)
-
-
-def _is_redis_key(key: bytes) -> bool:
-    return key.startswith(REDIS_ROOT) and key.removeprefix(REDIS_ROOT)[:1].isdigit()
 
 
 def _shown(key: bytes) -> str:

@@ -32,13 +32,13 @@ the entries of one key never mix with those of a longer key.
 from __future__ import annotations
 
 import struct
+from typing import Any
 
 import msgspec
 
 from kvstore.protocol import packing
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import AccessKey, Record
-from kvstore.redis.node.time import RedisTime
 
 FORMAT = packing.FORMAT
 
@@ -135,20 +135,12 @@ class Epoch(msgspec.Struct, array_like=True, gc=False):
     size_bytes: int = 0
 
 
-class RedisCounts(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The size of all records of Redis keys. For each database, its keys, and those with a time to live."""
-
-    size_bytes: int
-    keys: list[int]
-    expires: list[int]
-
-
 class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The position of the state in the log. It is written with every entry.
 
     `outcomes_from` is the first log index whose `o` is needed to rebuild the sessions. `records_bytes` is the size of
     all current records with their keys. It is -1 in a new or restored state, until they are counted.
-    `redis_counts` is None then, and also if an older program has written the position (`node/counts.py`).
+    The last two fields belong to the extension (`state/extension.py`). They are None until it has set them.
     """
 
     format: int
@@ -161,8 +153,8 @@ class Position(msgspec.Struct, array_like=True, frozen=True, gc=False):
     outcomes_from: int
     epoch: Epoch
     records_bytes: int = -1
-    redis_counts: RedisCounts | None = None
-    redis_time: RedisTime | None = None
+    command_counts: Any = None
+    command_time: Any = None
 
 
 # The events of one log entry, in order: key, revision, content, and so on. The list is flat because that is encoded

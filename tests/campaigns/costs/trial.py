@@ -27,6 +27,7 @@ from kvstore.protocol.errors import Refused
 from kvstore.redis import registry
 from kvstore.redis.errors import RequestRefused
 from kvstore.redis.internal import uploads
+from kvstore.server.assembly import open_machine
 from kvstore.state.access.keys import NOBODY, NODE
 from kvstore.state.machine import DATA, Machine
 from kvstore.state.storage.storage import RocksStorage
@@ -67,7 +68,7 @@ def in_child(job: Callable[[], Any]) -> Any:
 
 def fill(path: Path, scale: float) -> bool:
     """Make the store that all trials begin with. Clients without a key may use everything but the leased records."""
-    machine = Machine(RocksStorage, str(path))
+    machine = open_machine(RocksStorage, str(path))
     prefixes = (b"redis/", b"small/", b"fat/", b"hot/", b"gone/", b"leased/1", *[b"%d" % n for n in range(10)])
     narrow = [model.SetAccess(name, True, prefixes, prefixes) for name in (model.ANYBODY, "narrow")]
     _applying(machine, [model.RaiseVersion(versions.VERSION)], NODE)()
@@ -115,7 +116,7 @@ def _uploaded(machine: Machine, requests: list[Any], actor: int) -> list[Any]:
 def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
     resource.setrlimit(resource.RLIMIT_CPU, (_GIVE_UP_S, _GIVE_UP_S))
     work.WORK_US_MAX = int(work.WORK_US_MAX * scale)
-    machine, actor = Machine(RocksStorage, path), NOBODY if given.is_narrow else NODE
+    machine, actor = open_machine(RocksStorage, path), NOBODY if given.is_narrow else NODE
     if given.events:
         events = model.Block(0, 2, ((b"_SET_EVENTS", b"AKEn"),))
         _applying(machine, [model.RunCommands(inputs.ROOT, (events,))], NODE)()

@@ -25,8 +25,8 @@ from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import RESTORED_AHEAD, Member, Record, key_after
 from kvstore.protocol.packing import pack
 from kvstore.server import offline
+from kvstore.server.assembly import open_machine
 from kvstore.server.identity import UNFINISHED, DataDirectory
-from kvstore.state.machine import Machine
 from kvstore.state.storage.layout import record_of
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemChance, SystemFiles
@@ -421,7 +421,7 @@ def test_after_a_power_loss_in_a_restore_no_node_starts_on_a_part(keep: Keep) ->
         files.crash(keep)
         disk.crash()
         files.stop_after = None
-        machine = Machine(disk.open, "/data/state/state-0")
+        machine = open_machine(disk.open, "/data/state/state-0")
         whole = machine.revision == 77 + RESTORED_AHEAD
         machine.close()
         directory = DataDirectory(files, "/data")
@@ -490,7 +490,7 @@ def test_every_version_restores_the_same_state(tmp_path: Path, monkeypatch: pyte
         offline.restore(
             FaultyFiles(), SystemChance(), disk.open, io.BytesIO(file), "/data", EMBEDDED_NODE, ALONE, "token"
         )
-        machine = Machine(disk.open, "/data/state/state-0")
+        machine = open_machine(disk.open, "/data/state/state-0")
         return machine.version, machine.digest()
 
     assert state_of(written(), 6) == state_of(written(), 7)

@@ -12,7 +12,8 @@ import kvstore
 from kvstore import Client
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.codec import RawBatchItem
-from kvstore.state.machine import DATA, Machine
+from kvstore.server.assembly import open_machine
+from kvstore.state.machine import DATA
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory
 from tests.support.fakes.server import FakeCluster, FakeStore, Store
 from tests.support.fakes.storage import MemoryDisk
@@ -22,7 +23,7 @@ class MachineStore:
     """The real state machine as the store of a fake cluster. Each request is an entry of its own."""
 
     def __init__(self) -> None:
-        self.machine = Machine(MemoryDisk().open, "state")
+        self.machine = open_machine(MemoryDisk().open, "state")
         self._log_time_ms = 0
 
     @property

@@ -10,6 +10,7 @@ from kvstore.raft.config import RaftConfig
 from kvstore.raft.members import Configuration
 from kvstore.raft.membership.roster import Roster, own_identity
 from kvstore.raft.wire.transport import Identity
+from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA, Machine
 from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of, entry
@@ -57,7 +58,7 @@ def apply(machine: Machine, *requests: model.Mutation) -> None:
 
 def test_a_raised_version_is_kept_and_never_falls(monkeypatch: pytest.MonkeyPatch) -> None:
     disk = MemoryDisk()
-    machine = Machine(disk.open, "state")
+    machine = open_machine(disk.open, "state")
     apply(machine, PUT)
     assert machine.version == versions.UNAGREED
     before = machine.digest()
@@ -66,24 +67,24 @@ def test_a_raised_version_is_kept_and_never_falls(monkeypatch: pytest.MonkeyPatc
     assert machine.version == 7
     assert machine.digest() != before
     machine.close()
-    assert Machine(disk.open, "state").version == 7
+    assert open_machine(disk.open, "state").version == 7
     disk.crash()
     monkeypatch.setattr(versions, "VERSION", 6)
     with pytest.raises(StartupError, match="is of version 7") as caught:
-        Machine(disk.open, "state")
+        open_machine(disk.open, "state")
     assert caught.value.code == "data_format_newer"
 
 
 def test_an_entry_of_an_unknown_version_does_not_change_the_version() -> None:
     disk = MemoryDisk()
-    machine = Machine(disk.open, "state")
+    machine = open_machine(disk.open, "state")
     apply(machine, PUT)
     with pytest.raises(StartupError, match=f"entry 2 is of version {versions.VERSION + 1}") as caught:
         apply(machine, model.RaiseVersion(versions.VERSION + 1))
     assert caught.value.code == "data_format_newer"
     assert (machine.version, machine.applied_index) == (versions.UNAGREED, 1)
     machine.close()
-    assert Machine(disk.open, "state").version == versions.UNAGREED
+    assert open_machine(disk.open, "state").version == versions.UNAGREED
 
 
 @pytest.mark.parametrize("differs", [model.Delete(b"", b""), model.RunCommands(b"redis/", ())])
@@ -92,7 +93,7 @@ def test_an_early_entry_is_applied_only_if_its_result_is_surely_the_same(
 ) -> None:
     """The first rules deleted any number of records. To refuse that now would bring them back, on this node only."""
     monkeypatch.setattr(model, "REPLACED_MAX", 1)
-    machine = Machine(MemoryDisk().open, "state")
+    machine = open_machine(MemoryDisk().open, "state")
     machine.apply(1, 1, DATA, entry(1, [PUT, model.Put(b"l", b"")], versions.UNAGREED))
     with pytest.raises(StartupError, match="entry 2 of the log is from before version 6") as caught:
         machine.apply(2, 1, DATA, entry(1, [differs], versions.UNAGREED))
@@ -106,7 +107,7 @@ def test_an_early_entry_near_a_limit_is_not_applied_in_another_way(
     monkeypatch: pytest.MonkeyPatch, limit: str, differs: model.Mutation
 ) -> None:
     """The first rules refused each put under a full lease, and ended both leases in one entry."""
-    machine = Machine(MemoryDisk().open, "state")
+    machine = open_machine(MemoryDisk().open, "state")
     apply(machine, model.GrantLease(1000, 1), model.GrantLease(1000, 2), model.Put(b"k", b"", 1))
     monkeypatch.setattr(model, limit, 1)
     with pytest.raises(StartupError, match="from before version 6"):

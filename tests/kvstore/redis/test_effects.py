@@ -16,10 +16,11 @@ from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.copies import decode_changes, decode_raw
 from kvstore.redis.node.commands import NO_PERMISSION
+from kvstore.server.assembly import open_machine
 from kvstore.server.writes.quota import Quota
 from kvstore.state import mvcc
 from kvstore.state.access.keys import NODE
-from kvstore.state.machine import DATA, Machine
+from kvstore.state.machine import DATA
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import Call, decoded
 from tests.kvstore.state.test_prefetch import Counted
@@ -155,7 +156,7 @@ def test_effects_that_fail_cannot_make_a_node_read_without_a_bound(monkeypatch: 
     node.apply(*[Put(key, bytes(1000)) for keys in groups for key in keys])
     node.machine.close()
     counted = Counted(node.disk.open("state"))
-    node.machine = Machine(lambda *_: counted, "state")
+    node.machine = open_machine(lambda *_: counted, "state")
     blocks = [writing(dict.fromkeys(keys), {B: 1}) for keys in groups] * 10
     assert node.run(*blocks) == [answers.CHANGED] * 40
     assert sum(map(len, counted.together)) < 64

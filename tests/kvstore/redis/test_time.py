@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from msgspec import Raw
@@ -41,8 +41,8 @@ class Cluster:
         self.node.restart()
         self.clocks = Clocks("a")
         self.clocks.voters = set("abc")
-        self.clock = RedisClock(cast(Any, self), cast(Any, self))
-        self.clock.observe(self.node.machine.redis_time)
+        self.clock = RedisClock(self.monotonic, self.real_time)
+        self.clock.observe(self.node.machine.command_time)
         self.ask()
 
     def ask(self) -> None:
@@ -62,7 +62,7 @@ class Cluster:
         machine = self.node.machine
         payload = codec.encode_batch(self.log_time_ms, [item], versions.VERSION, self.clock.stamp())
         (result,) = machine.apply(machine.applied_index + 1, 1, DATA, payload)
-        self.clock.observe(machine.redis_time)
+        self.clock.observe(machine.command_time)
         return codec.decode_result(result)
 
     def read(self, command: str) -> bytes:

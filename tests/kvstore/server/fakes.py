@@ -12,6 +12,7 @@ from typing import Any, cast
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.log.wal import Wal
+from kvstore.server.assembly import EXTENSION
 from kvstore.shares import TimeShares
 from kvstore.state.access.keys import NODE, Access
 from kvstore.state.backup_notes import BackupNotes
@@ -50,7 +51,7 @@ class FakeMachine:
     def __init__(self) -> None:
         self.revision = self.compacted_revision = 0
         self.log_time_ms = 1  # not 0, because a leader that has applied its first entry knows the log time
-        self.redis_time = None
+        self.extension, self.command_time = EXTENSION, None
         self.stamped_index = 0
         self.applied_term = 1
         self.is_applying = False

@@ -6,7 +6,8 @@ from typing import Any
 
 from kvstore.protocol import codec, versions
 from kvstore.protocol.model import Range, Read
-from kvstore.state.machine import DATA, Machine
+from kvstore.server.assembly import open_machine
+from kvstore.state.machine import DATA
 from tests.kvstore.state.model import decoded, entry
 from tests.support.fakes.storage import MemoryDisk
 
@@ -18,7 +19,7 @@ class StateNode:
 
     def __init__(self) -> None:
         self.disk = MemoryDisk()
-        self.machine = Machine(self.disk.open, "state")
+        self.machine = open_machine(self.disk.open, "state")
 
     def raw(self, *calls: Any, at_ms: int | None = None, version: int = versions.VERSION) -> list[bytes]:
         """Apply an entry with these requests, and return the encoded results."""
@@ -45,5 +46,5 @@ class StateNode:
         """Close the machine and open it again. Its state must be the same."""
         digest = self.machine.digest()
         self.machine.close()
-        self.machine = Machine(self.disk.open, "state")
+        self.machine = open_machine(self.disk.open, "state")
         assert self.machine.digest() == digest

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Compare, Delete, Put, Range, Relation, SortBy, Target, Txn
+from kvstore.server.assembly import open_machine
 from kvstore.state import mvcc, txn
-from kvstore.state.machine import DATA, Machine
+from kvstore.state.machine import DATA
 from kvstore.state.storage.layout import HEADER_BYTES
 from tests.kvstore.state.model import code_of, decoded, entry, in_range
 from tests.support.fakes.storage import MemoryDisk
@@ -164,8 +165,8 @@ def test_every_replica_refuses_the_same_requests_beyond_their_budget(
     limits: dict[str, int], entries: list[list[Txn]], data: st.DataObject
 ) -> None:
     disk = MemoryDisk()
-    steady = Machine(disk.open, "steady")
-    restless = Machine(disk.open, "restless", mvcc.Retention(batches=16))
+    steady = open_machine(disk.open, "steady")
+    restless = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
     now: Sizes = {}
     for machine in (steady, restless):
         machine.apply(1, 1, DATA, entry(1, [FILLING]))
@@ -184,7 +185,7 @@ def test_every_replica_refuses_the_same_requests_beyond_their_budget(
             assert steady.digest() == restless.digest()
             if data.draw(st.booleans()):
                 restless.close()
-                restless = Machine(disk.open, "restless", mvcc.Retention(batches=16))
+                restless = open_machine(disk.open, "restless", mvcc.Retention(batches=16))
     found = codec.decode_result(steady.read(Range(b"", b"")))
     assert isinstance(found, model.RangeResult)
     assert {record.key: len(record.key) + HEADER_BYTES + len(record.value) for record in found.records} == now

@@ -10,6 +10,7 @@ from msgspec import Raw
 
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Delete, Put, Txn
+from kvstore.server.assembly import open_machine
 from kvstore.state import feed
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import DATA, Machine
@@ -22,7 +23,7 @@ NO_LIMIT = 10**9
 
 @pytest.fixture
 def machine() -> Machine:
-    return Machine(MemoryDisk().open, "state")
+    return open_machine(MemoryDisk().open, "state")
 
 
 def apply(machine: Machine, *requests: model.Mutation) -> None:

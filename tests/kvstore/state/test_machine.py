@@ -29,8 +29,9 @@ from kvstore.protocol.model import (
     Txn,
 )
 from kvstore.raft.fsm import Checkpoint, EntryKind, StateMachine
+from kvstore.server.assembly import open_machine
 from kvstore.state import machine, mvcc
-from kvstore.state.machine import DATA, MEMBERS, NOOP, Machine
+from kvstore.state.machine import DATA, MEMBERS, NOOP
 from kvstore.state.storage import layout
 from kvstore.state.storage.storage import RocksStorage, StorageFailed
 from tests.kvstore.state.model import Call, code_of, decoded, entry
@@ -71,7 +72,7 @@ def test_position_is_found_again(node: Node) -> None:
     node.apply(Put(b"a", b"1"), OpenSession())
     digest = node.machine.digest()
     node.machine.close()
-    again = Machine(node.disk.open, "state")
+    again = open_machine(node.disk.open, "state")
     assert again.digest() == digest
     assert (again.applied_index, again.applied_term, again.previous_term) == (2, 1, 4)
     assert (again.members, again.describe(False)["sessions"], again.log_time_ms) == (b"three of us", 1, 1000)
@@ -163,7 +164,7 @@ def test_a_full_disk_stops_writes_and_leaves_reads(node: Node) -> None:
     with pytest.raises(InternalError, match="no space left"):
         node.apply(Put(b"a", b"2"))
     node.machine.close()
-    node.machine = Machine(node.disk.open, "state")
+    node.machine = open_machine(node.disk.open, "state")
     assert [result.revision for result in node.apply(Put(b"a", b"2"))] == [2]
 
 
@@ -176,7 +177,7 @@ def test_a_failed_flush_raises(node: Node) -> None:
         node.machine.checkpoint("copy")
     node.machine.close()  # the log has the entries that were not flushed
     node.disk.fail(None)
-    assert Machine(node.disk.open, "state").applied_index == 0
+    assert open_machine(node.disk.open, "state").applied_index == 0
 
 
 def test_a_crash_goes_back_to_the_last_flush(node: Node) -> None:
@@ -184,13 +185,13 @@ def test_a_crash_goes_back_to_the_last_flush(node: Node) -> None:
     assert node.machine.flush() == 1
     node.apply(Put(b"a", b"2"))
     node.disk.crash()
-    node.machine = Machine(node.disk.open, "state")
+    node.machine = open_machine(node.disk.open, "state")
     assert node.machine.applied_index == 1
     assert node.read(Range(b"a")).records[0].value == b"1"
 
 
 def test_a_full_disk_below_rocksdb(tmp_path: Path) -> None:
-    node = Machine(RocksStorage, str(tmp_path / "state"))
+    node = open_machine(RocksStorage, str(tmp_path / "state"))
     node.apply(1, 1, DATA, entry(1, [Put(b"a", b"1")]))
     node.flush()
     large = entry(1, [Put(b"b", Random(1).randbytes(1_000_000))])
@@ -207,7 +208,7 @@ def test_a_full_disk_below_rocksdb(tmp_path: Path) -> None:
         node.close()
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
-    node = Machine(RocksStorage, str(tmp_path / "state"))
+    node = open_machine(RocksStorage, str(tmp_path / "state"))
     assert node.applied_index == 1
     node.apply(2, 1, DATA, large)
     node.close()
@@ -251,7 +252,7 @@ def test_a_flush_is_due_after_one_request_with_many_commands_or_records(
 
 
 def test_a_checkpoint_is_the_whole_state(tmp_path: Path) -> None:
-    ours = Machine(RocksStorage, str(tmp_path / "ours"))
+    ours = open_machine(RocksStorage, str(tmp_path / "ours"))
     ours.apply(1, 1, MEMBERS, b"three of us")
     ours.apply(2, 3, DATA, entry(50, [Put(b"a", b"1"), OpenSession(), Put(b"a", b"2")]))
     session = 2 << 16 | 1
@@ -261,7 +262,7 @@ def test_a_checkpoint_is_the_whole_state(tmp_path: Path) -> None:
     digest = ours.digest()
     ours.apply(4, 3, DATA, entry(60, [Put(b"later", b"")]))
 
-    theirs = Machine(RocksStorage, str(tmp_path / "theirs"))
+    theirs = open_machine(RocksStorage, str(tmp_path / "theirs"))
     theirs.apply(1, 1, DATA, entry(1, [Put(b"stale", b"")]))
     assert theirs.inspect(path) == Checkpoint(3, 3, b"three of us")
     theirs.restore(path)
@@ -276,7 +277,7 @@ def test_a_checkpoint_is_the_whole_state(tmp_path: Path) -> None:
 
 
 def test_a_damaged_checkpoint_is_noticed(tmp_path: Path) -> None:
-    node = Machine(RocksStorage, str(tmp_path / "state"))
+    node = open_machine(RocksStorage, str(tmp_path / "state"))
     node.apply(1, 1, NOOP, b"")
     path = tmp_path / "copy"
     node.checkpoint(str(path))
@@ -291,14 +292,14 @@ def test_a_damaged_checkpoint_is_noticed(tmp_path: Path) -> None:
 
 
 def test_a_directory_without_its_files_is_damaged(tmp_path: Path) -> None:
-    node = Machine(RocksStorage, str(tmp_path / "state"))
+    node = open_machine(RocksStorage, str(tmp_path / "state"))
     node.apply(1, 1, NOOP, b"")
     node.close()
     for pattern in ("*.sst", "MANIFEST-*"):
         for path in (tmp_path / "state").glob(pattern):
             path.unlink()
         with pytest.raises(StartupError) as caught:
-            Machine(RocksStorage, str(tmp_path / "state"))
+            open_machine(RocksStorage, str(tmp_path / "state"))
         assert caught.value.code == "state_damaged"
 
 
@@ -313,15 +314,15 @@ def test_a_directory_in_use_by_another_process_is_refused(tmp_path: Path) -> Non
         assert holder.stdout is not None
         assert holder.stdout.readline() == b"\n"
         with pytest.raises(StartupError) as caught:
-            Machine(RocksStorage, str(tmp_path))
+            open_machine(RocksStorage, str(tmp_path))
         assert caught.value.code == "data_dir_in_use"
         holder.stdin.write(b"\n")
 
 
 def test_a_directory_in_use_is_refused(tmp_path: Path) -> None:
-    first = Machine(RocksStorage, str(tmp_path))
+    first = open_machine(RocksStorage, str(tmp_path))
     with pytest.raises(StartupError) as caught:
-        Machine(RocksStorage, str(tmp_path))
+        open_machine(RocksStorage, str(tmp_path))
     assert caught.value.code == "data_dir_in_use"
     assert "this process itself" in caught.value.message
     first.close()
@@ -343,7 +344,7 @@ def stored(node: Node, key: bytes, value: bytes | None) -> KvError:
     storage.flush()
     storage.close()
     with pytest.raises(StartupError) as caught:
-        Machine(node.disk.open, "state")
+        open_machine(node.disk.open, "state")
     return caught.value
 
 
@@ -392,7 +393,7 @@ def test_a_record_of_a_newer_format_is_refused(node: Node) -> None:
     storage.write(batch)
     storage.flush()
     storage.close()
-    node.machine = Machine(node.disk.open, "state")
+    node.machine = open_machine(node.disk.open, "state")
     with pytest.raises(StartupError) as caught:
         node.machine.read(Range(b"a"))
     assert caught.value.code == "data_format_newer"
@@ -478,7 +479,7 @@ def test_automatic_compaction_by_age_without_new_writes(node: Node) -> None:
 )
 def test_automatic_compaction_by_size(node: Node, retention: mvcc.Retention, kept: int) -> None:
     node.machine.close()
-    node.machine = Machine(node.disk.open, "state", retention)
+    node.machine = open_machine(node.disk.open, "state", retention)
     revision = compactions = 0
     for number in range(1000):
         node.apply(Put(b"a", b"%d" % number))
@@ -514,7 +515,7 @@ def test_the_size_of_the_state_is_counted(node: Node) -> None:
     assert node.machine.size_bytes == int(described["records_bytes"]) + int(described["history_bytes"])
     assert int(described["history_bytes"]) > 200
     node.machine.close()
-    node.machine = Machine(node.disk.open, "state")
+    node.machine = open_machine(node.disk.open, "state")
     assert node.machine.describe(False) == described
     node.apply(Compact(node.machine.revision))
     assert node.machine.describe(False)["history_bytes"] == 0
@@ -528,7 +529,7 @@ def test_the_size_of_the_state_is_counted(node: Node) -> None:
     storage.write(batch)
     storage.flush()
     storage.close()
-    node.machine = Machine(node.disk.open, "state")
+    node.machine = open_machine(node.disk.open, "state")
     assert node.machine.describe(False)["records_bytes"] == described["records_bytes"]
 
 

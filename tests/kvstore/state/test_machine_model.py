@@ -49,8 +49,9 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
+from kvstore.server.assembly import open_machine
 from kvstore.state import mvcc, sessions
-from kvstore.state.machine import DATA, MEMBERS, NOOP, Machine
+from kvstore.state.machine import DATA, MEMBERS, NOOP
 from kvstore.state.storage.layout import HEADER_BYTES
 from kvstore.state.storage.storage import RocksStorage
 from tests.kvstore.state.model import Call, Model, bare, decoded, entry
@@ -136,7 +137,7 @@ class Replica(RuleBasedStateMachine):
         self.flushed = 0
         self.paths = 0
         self.path = self.new_path()
-        self.machine = Machine(self.open_storage, self.path, RETENTION)
+        self.machine = open_machine(self.open_storage, self.path, RETENTION)
         self.session_ids: list[int] = []
 
     # --- differences between the two storages -------------------------------------------------------------------------
@@ -252,7 +253,7 @@ class Replica(RuleBasedStateMachine):
     @rule()
     def restart(self) -> None:
         self.machine.close()
-        self.machine = Machine(self.open_storage, self.path, RETENTION)
+        self.machine = open_machine(self.open_storage, self.path, RETENTION)
         assert self.machine.applied_index == len(self.entries)
         self.flushed = len(self.entries)
 
@@ -330,7 +331,7 @@ class OnMemory(Replica):
     @rule()
     def crash(self) -> None:
         self.disk.crash()
-        self.machine = Machine(self.open_storage, self.path, RETENTION)
+        self.machine = open_machine(self.open_storage, self.path, RETENTION)
         assert self.machine.applied_index == self.flushed
         self.reapply()
 
@@ -340,7 +341,7 @@ class OnMemory(Replica):
         """Another replica that applies all entries from the beginning reaches the same state."""
         self.machine.close()
         self.path = self.new_path()
-        self.machine = Machine(self.open_storage, self.path, RETENTION)
+        self.machine = open_machine(self.open_storage, self.path, RETENTION)
         self.flushed = 0
         self.reapply()
 

@@ -21,8 +21,9 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
+from kvstore.server.assembly import EXTENSION, open_machine
 from kvstore.state import mvcc
-from kvstore.state.machine import DATA, Machine
+from kvstore.state.machine import DATA
 from kvstore.state.prefetch import named_keys
 from kvstore.state.storage import layout
 from tests.kvstore.state.model import decoded, entry
@@ -58,10 +59,10 @@ class Setup:
 
     def __init__(self, value: bytes = b"1") -> None:
         self.disk = MemoryDisk()
-        machine = Machine(self.disk.open, "state")
+        machine = open_machine(self.disk.open, "state")
         machine.apply(1, 1, DATA, entry(1, [Put(bytes([key]), value) for key in b"abcdef"]))
         machine.close()
-        self.machine = Machine(self.open_counted, "state")
+        self.machine = open_machine(self.open_counted, "state")
         self.counted.forget()
 
     def open_counted(self, path: str, read_only: bool = False, /) -> Any:
@@ -96,7 +97,7 @@ def test_the_keys_that_are_prefetched_for_each_request() -> None:
         OpenSession(),
         Put(b"1", b""),
     ]
-    assert named_keys(requests) == [b"1", b"2", b"c", b"3", b"4", b"5", b"6", b"7", b"8", b"1"]
+    assert named_keys(requests, EXTENSION) == [b"1", b"2", b"c", b"3", b"4", b"5", b"6", b"7", b"8", b"1"]
 
 
 def test_the_keys_of_an_entry_are_read_together() -> None:

@@ -16,8 +16,9 @@ from kvstore.protocol.model import (
     Range,
     SessionResult,
 )
+from kvstore.server.assembly import open_machine
 from kvstore.state import sessions
-from kvstore.state.machine import NOOP, Machine
+from kvstore.state.machine import NOOP
 from kvstore.state.sessions import TTL_MS
 from kvstore.state.storage import layout
 from tests.kvstore.state.model import Call, code_of
@@ -246,7 +247,7 @@ def test_a_written_session_is_replayed_from_the_next_batch_on(node: Node, monkey
     node.machine.close()
     stored = node.disk.open("state", True).scan(layout.SESSION, layout.family_end(layout.SESSION))
     assert [key for key, _ in stored] == [layout.SESSION + layout.pack_u64(written)]
-    node.machine = Machine(node.disk.open, "state")
+    node.machine = open_machine(node.disk.open, "state")
     assert code_of(node.apply(Call(INCREMENT, written, 1, 1))[0]) == "stale_sequence"
     assert node.apply(Call(INCREMENT, written, 2, 2), Call(INCREMENT, other, 1, 1)) == [
         AddResult(2, 2),

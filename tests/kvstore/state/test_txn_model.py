@@ -9,7 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.protocol.model import Add, Append, Compare, Delete, Put, Range, Relation, SortBy, Target, Txn, append_key
-from kvstore.state.machine import DATA, Machine
+from kvstore.server.assembly import open_machine
+from kvstore.state.machine import DATA
 from tests.kvstore.state.model import Model, bare, decoded, entry
 from tests.support.fakes.storage import MemoryDisk
 from tests.support.length import length
@@ -55,7 +56,7 @@ nested = transactions(single | transactions(single, 1), 1)
 
 
 def check(batches: list[list[Any]]) -> None:
-    model, machine = Model(), Machine(MemoryDisk().open, "state")
+    model, machine = Model(), open_machine(MemoryDisk().open, "state")
     for index, requests in enumerate(batches, 1):
         answers = decoded(machine.apply(index, 1, DATA, entry(index, requests)))
         expected = model.apply(index, requests)

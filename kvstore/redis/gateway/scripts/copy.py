@@ -454,7 +454,7 @@ class Copy:
         self._steps += steps
         self._spent_bytes += size_bytes
         if self._steps > _STEPS_MAX or self._spent_bytes > _SPENT_BYTES_MAX:
-            raise RequestRefused(TooMuchWork.text)
+            raise RequestRefused(f"ERR {TooMuchWork.message}")
 
     # --- records that are not known yet -------------------------------------------------------------------------------
 

@@ -201,8 +201,10 @@ def carry_out(task: Task, scripts: Scripts, hints: Hints, mirror: Mirror, ask: A
             return Checked(scripts.check_library(task.code))
         scripts.check(task.code)
         return Checked(None)
-    except (RequestRefused, CommandError, TooMuchWork) as refused:
+    except (RequestRefused, CommandError) as refused:
         return Failed(error(refused.text))
+    except TooMuchWork:
+        return Failed(error(f"ERR {TooMuchWork.message}"))
     except DecodeError:  # no node has looked into the records of a mirror, or into those of members
         return Failed(error(DAMAGED))
     except MemoryError:

@@ -508,7 +508,7 @@ class Watch:
         if not self.ledger.has_applied(self.name, index, result) and is_store and kind == _DATA:
             self.checks.answers.applied(index, payload, result)
             self.ledger.stamped(self.name, index, machine.log_time_ms, self.checks.world.time.now_s)
-            self.checks.redis_time.applied(self.name, index, bytes(payload), machine.redis_time)
+            self.checks.redis_time.applied(self.name, index, bytes(payload), machine.command_time)
         if self.checks.is_digest_due(index):
             self.digest(machine, index)
 

@@ -68,7 +68,7 @@ def test_the_counts_are_those_of_the_records_after_any_commands() -> None:
 def test_keys_are_only_read_if_the_state_was_written_without_counts() -> None:
     node, decode = Node(), layout.decode_position
     node.run(block("SET a 1", "SET b 1 EX 9"))
-    with mock.patch.object(layout, "decode_position", lambda packed: replace(decode(packed), redis_counts=None)):
+    with mock.patch.object(layout, "decode_position", lambda packed: replace(decode(packed), command_counts=None)):
         node.restart()
     node.run(block("SET c 1"))
     with mock.patch("kvstore.redis.node.counts.after", side_effect=AssertionError):

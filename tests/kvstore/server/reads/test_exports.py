@@ -20,8 +20,9 @@ from kvstore.backup.take import _ATTEMPTS_MAX, back_up
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import error_for
 from kvstore.protocol.model import ErrorResult, ExportPage, Member, Record
+from kvstore.server.assembly import open_machine
 from kvstore.server.reads.exports import EXPORTS_MAX, IDLE_S, Exports
-from kvstore.state.machine import DATA, Machine
+from kvstore.state.machine import DATA
 from kvstore.state.storage.storage import OpenStorage, RocksStorage, StorageFailed
 from tests.kvstore.server.fakes import World, virtual_environment
 from tests.kvstore.state.model import entry
@@ -34,7 +35,7 @@ class Bench:
     """The exports of one node, with a real state machine."""
 
     def __init__(self, open_storage: OpenStorage, path: str) -> None:
-        self.machine = Machine(open_storage, path)
+        self.machine = open_machine(open_storage, path)
         self.world = World()
         self.exports = Exports(virtual_environment(self.world), lambda: self.machine)
         self.put(b"old", range(COUNT))

@@ -9,10 +9,11 @@ from typing import Any
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Put
+from kvstore.server.assembly import open_machine
 from kvstore.server.listeners import native
 from kvstore.server.reads.watch import WatchHub
 from kvstore.state.access.keys import NOBODY
-from kvstore.state.machine import DATA, Machine
+from kvstore.state.machine import DATA
 from tests.kvstore.server.fakes import FakeRaft, World, time_shares, virtual_environment
 from tests.kvstore.state.model import entry
 from tests.support.fakes.storage import MemoryDisk
@@ -95,7 +96,7 @@ class SlowAsker(Asker):
 class Setup:
     def __init__(self) -> None:
         self.world = World()
-        self.machine = Machine(MemoryDisk().open, "state")
+        self.machine = open_machine(MemoryDisk().open, "state")
         self.raft = FakeRaft()
         self.asker = Asker()
         self.hub = WatchHub(

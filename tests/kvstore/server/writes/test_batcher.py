@@ -48,7 +48,7 @@ class Setup:
         self.time = time_shares(self.world)
         self.pressure: list[bool] = []
         slow = SlowRequests(self.env.clock, lambda: Access({}, 0))
-        redis_clock = RedisClock(self.world, self.raft)
+        redis_clock = RedisClock(self.world.monotonic, self.raft.real_time)
         self.batcher = Batcher(
             self.env,
             self.raft,

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
+from kvstore.server.assembly import EXTENSION
 from kvstore.server.writes.quota import Quota
 from tests.kvstore.server.fakes import RecordingLog
 
@@ -14,6 +15,7 @@ PUT = model.Put(b"k", b"v")
 
 class Sized:
     size_bytes = 0
+    extension = EXTENSION
 
 
 class Setup:

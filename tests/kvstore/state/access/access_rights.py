@@ -33,8 +33,9 @@ from kvstore.protocol.model import (
     Target,
     Txn,
 )
+from kvstore.server.assembly import open_machine
 from kvstore.state.access.keys import Access
-from kvstore.state.machine import DATA, UNAUTHENTICATED, Machine
+from kvstore.state.machine import DATA, UNAUTHENTICATED
 from tests.kvstore.state.model import Call, code_of, decoded, entry, in_range
 from tests.support.fakes.storage import MemoryDisk
 
@@ -131,7 +132,7 @@ def compare(seed: int, count: int) -> tuple[int, int]:
     allowed = judged = 0
     while judged < count:
         key = requests.rights()
-        machine = Machine(MemoryDisk().open, "state")
+        machine = open_machine(MemoryDisk().open, "state")
         machine._access = Access({"shop": key, "ops": admin}, 9)
         appended: set[model.Record] = set()
         for _ in range(min(200, count - judged)):

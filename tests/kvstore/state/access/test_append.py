@@ -31,8 +31,8 @@ from kvstore.protocol.model import (
     Txn,
     append_key,
 )
+from kvstore.server.assembly import open_machine
 from kvstore.state.access.keys import NODE, Access
-from kvstore.state.machine import Machine
 from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of
 from tests.support.fakes.storage import MemoryDisk
@@ -142,7 +142,7 @@ def test_a_restored_store_keeps_the_limit_and_needs_its_version() -> None:
     restoring.end(1, 1, b"")
     assert Access.load(storage).by_name == {"shop": key}
     storage.close()
-    assert Machine(disk.open, "state").version == versions.WITH_APPEND
+    assert open_machine(disk.open, "state").version == versions.WITH_APPEND
 
 
 async def test_the_client_gives_and_takes_the_right(tmp_path: Path) -> None:

@@ -12,8 +12,8 @@ from kvstore.protocol import limits, model, versions
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Add, Append, AppendResult, Delete, Put, Txn, append_key, append_position
+from kvstore.redis.node.rights import could_forge
 from kvstore.server.writes import quota
-from kvstore.state.access.rights import could_forge
 from tests.kvstore.state.model import code_of
 from tests.kvstore.state.node import StateNode
 

@@ -20,8 +20,8 @@ from typing import Any
 import pytest
 
 from kvstore.protocol.model import Compact, Delete, Put, Range
+from kvstore.server.assembly import open_machine
 from kvstore.state.deadlines import Deadlines
-from kvstore.state.machine import Machine
 from kvstore.state.storage import gaps, storage, tombstones
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system import compactor
@@ -277,7 +277,7 @@ def test_the_disk_shrinks_after_history_is_compacted(tmp_path: Path, monkeypatch
     monkeypatch.setattr(compactor, "PAUSE_S", 0.01)
     monkeypatch.setattr(storage, "_WASTE_BYTES_MIN", 1024 * 1024)
     node = StateNode()
-    with closing(Machine(RocksStorage, str(tmp_path))) as node.machine:
+    with closing(open_machine(RocksStorage, str(tmp_path))) as node.machine:
         for number in range(8):
             node.do(Put(b"large/%d" % number, os.urandom(512 * 1024)))
         node.do(Put(b"stays", b"1"))

@@ -9,7 +9,8 @@ from pathlib import Path
 from random import Random
 from threading import Timer
 
-from kvstore.state.machine import DATA, Machine
+from kvstore.server.assembly import open_machine
+from kvstore.state.machine import DATA
 from kvstore.state.storage.storage import RocksStorage
 from tests.kvstore.state.storage.victim import payload_of
 from tests.support.fakes.storage import MemoryDisk
@@ -25,7 +26,7 @@ def test_the_state_after_a_kill_is_that_of_a_whole_entry(tmp_path: Path) -> None
     seed = 20_261_122
     chance = Random(seed)
     path = str(tmp_path / "state")
-    witness = Machine(MemoryDisk().open, "witness")
+    witness = open_machine(MemoryDisk().open, "witness")
     flushed = 0
     for _ in range(KILLS):
         victim = subprocess.Popen(
@@ -45,7 +46,7 @@ def test_the_state_after_a_kill_is_that_of_a_whole_entry(tmp_path: Path) -> None
         victim.stdout.close()
         flushed = max([found, *(int(words[1]) for words in said if words[0] == "flushed")])
 
-        machine = Machine(RocksStorage, path)
+        machine = open_machine(RocksStorage, path)
         assert machine.applied_index >= flushed
         while witness.applied_index < machine.applied_index:
             index = witness.applied_index + 1

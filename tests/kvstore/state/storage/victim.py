@@ -12,7 +12,8 @@ from threading import Thread
 from typing import Any
 
 from kvstore.protocol.model import Add, Delete, OpenSession, Put, Range, Txn
-from kvstore.state.machine import DATA, Machine
+from kvstore.server.assembly import open_machine
+from kvstore.state.machine import DATA
 from kvstore.state.storage.storage import RocksStorage
 from tests.kvstore.state.model import Call, entry
 
@@ -44,7 +45,7 @@ def payload_of(seed: int, index: int) -> bytes:
 
 def main() -> None:
     path, seed, entries = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    machine = Machine(RocksStorage, path)
+    machine = open_machine(RocksStorage, path)
     print(machine.applied_index, flush=True)
     flushing = Thread(target=lambda: None)
     flushing.start()

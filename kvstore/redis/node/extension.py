@@ -1,0 +1,96 @@
+"""Redis as the store sees it: the implementation of `state/extension.py`, which describes each method."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import convert
+from msgspec.structs import replace
+
+from kvstore.protocol.codec import ClockStamp
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import EFFECTS, Block, RunCommands
+from kvstore.redis import answers
+from kvstore.redis.node import counts, time
+from kvstore.redis.node.clock import RedisClock
+from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
+from kvstore.redis.node.rights import could_forge, reach_of
+from kvstore.redis.registry import COMMANDS, UPLOAD, UPLOADED, frees, grows
+from kvstore.redis.storage.database import REDIS_ROOT
+from kvstore.redis.touched import written_records
+from kvstore.state.access.rights import Rights
+from kvstore.state.extension import ReadContext
+from kvstore.state.mvcc import Overlay, ReadView, Records
+from kvstore.state.storage.layout import Position
+from kvstore.state.txn import SENT_BACK, refused
+
+# TIME counts as a write, because no two of its calls may get the same time.
+_WRITES = frozenset({b"TIME", EFFECTS, UPLOAD, UPLOADED, *(name for name in COMMANDS if COMMANDS[name].writes)})
+_ONLY_BY_COMMANDS = refused(
+    Refused("this access key may write Redis keys only through the gateway, `kvstore redis`", code="access_denied")
+)
+_FORBIDDEN = refused(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access_denied"))
+
+
+class RedisExtension:
+    prefix = REDIS_ROOT
+    needs_log = answers.NEEDS_LOG
+    written_keys = staticmethod(written_records)
+    clock = staticmethod(RedisClock)
+    leapt_ms = staticmethod(time.leapt_at_most)
+    restored_time = staticmethod(time.restored)
+
+    def apply(
+        self, view: Overlay, request: RunCommands, before: Position, clocks: ClockStamp | None, log_time_ms: int
+    ) -> bytes:
+        if clocks is not None:
+            now = time.advance(before.command_time, clocks, log_time_ms)
+        elif before.command_time is None:
+            now = time.of_log_time(log_time_ms)
+        else:
+            return SENT_BACK  # a new leader did not know the time yet
+        return run_writes(view, request, Moment(now.now_ms, now, before.command_counts, writes=True))
+
+    def read(self, view: ReadView, request: RunCommands, rights: Rights, at: Position, context: ReadContext) -> bytes:
+        if not reach_of(rights).uses:  # also for commands without keys: a gateway learns from them who may run scripts
+            return _FORBIDDEN
+        committed = at.command_time or time.of_log_time(at.log_time_ms)
+        now_ms = None if context.now_ms is None else max(context.now_ms, committed.now_ms)
+        return run_reads(view, request, rights, Moment(now_ms, committed, at.command_counts, False, context))
+
+    def refusal(self, request: object, rights: Rights, *, is_screening: bool = False) -> bytes | None:
+        if reach_of(rights).only_commands and could_forge(request):
+            return _ONLY_BY_COMMANDS
+        return _FORBIDDEN if is_screening and type(request) is RunCommands and is_forbidden(request, rights) else None
+
+    def named_keys(self, root: bytes, block: Block, most: int) -> list[bytes]:
+        """Take the first argument of each command for its only key."""
+        database = root + b"%d/" % block.database
+        return [database + command[1] for command in block.commands[:most] if len(command) > 1]
+
+    def only_reads(self, request: RunCommands, rights: Rights | None) -> bool:
+        """All commands of a client that may write no Redis key are served as reads, which refuse those that write."""
+        for block in request.blocks:
+            for args in block.commands:
+                if args[0].upper() in _WRITES:
+                    if rights is None or reach_of(rights).writes:
+                        return False
+                    return self.refusal(request, rights, is_screening=True) is None
+        return True
+
+    def growth(self, request: RunCommands) -> Literal["none", "mixed", "only"]:
+        growing = [block for block in request.blocks if any(map(grows, block.commands))]
+        if not growing:
+            return "none"
+        return "mixed" if all(any(map(frees, block.commands)) for block in growing) else "only"
+
+    def load(self, stored: Position, records: Records) -> Position:
+        counted = convert(stored.command_counts, counts.RedisCounts) if stored.command_counts else counts.of(records)
+        now = stored.command_time and convert(stored.command_time, time.RedisTime)
+        return replace(stored, command_counts=counted, command_time=now)
+
+    def state_after(
+        self, view: Overlay, before: Position, clocks: ClockStamp | None, log_time_ms: int
+    ) -> tuple[counts.RedisCounts, time.RedisTime | None]:
+        now = before.command_time if clocks is None else time.advance(before.command_time, clocks, log_time_ms)
+        return counts.with_entry(before.command_counts, view), now
