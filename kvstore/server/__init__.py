@@ -1,1 +1,5 @@
-"""One node as a process: listeners for clients and for http, and what connects them with consensus and the state."""
+"""A node: it takes the requests of clients, and passes them to consensus and the state machine.
+
+Begin with `node.py`. A put goes from `listeners/native.py` to `ServerNode.handle`, and on to `writes/batcher.py`.
+`identity.py`, `upgrade.py` and `offline.py` work on the data directory.
+"""

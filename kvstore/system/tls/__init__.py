@@ -1,0 +1,1 @@
+"""TLS for all ports: certificate files (`certificates.py`), connections (`transport.py`), revocations (`trust.py`)."""
