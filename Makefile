@@ -121,11 +121,10 @@ docs: $(VENV)/installed-to-test
 # tests/campaigns/verify/lines.py has the lines. These variables count only on the command line: some systems have a NAME of their own.
 NAME :=
 SIZE :=
-FROM :=
 OPTIONS :=
 verify: $(VENV)/installed-to-test
 	@exec $(BIN)/python -m tests.campaigns.verify $(NAME) $(if $(SIZE),--size $(SIZE)) $(if $(SEED),--seed $(SEED)) \
-	    $(if $(FROM),--from $(FROM)) --options='$(subst ','\'',$(OPTIONS))'
+	    --options='$(subst ','\'',$(OPTIONS))'
 
 # SEED=123 replays one run, SEEDS=1000 is a campaign; NODES=3 or 5 instead of both by turns; SIM='--shrink 123' or any
 # other options of the command, which `python -m tests.campaigns.simulation --help` lists.

@@ -17,7 +17,7 @@ from msgspec import Raw
 from bench.processes import Server, free_ports, wait_until
 from bench.results import BenchError
 from kvstore.cli.certs.authority import issue, new_authority
-from kvstore.protocol import codec, model, versions
+from kvstore.protocol import codec, model
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError, error_for
 from kvstore.system.private import private
@@ -53,7 +53,7 @@ class Caller:
     def hello(self, secret: str = "") -> codec.Welcome:
         """Begin the connection. `secret` is that of the access key `ADMIN`."""
         first = self._next_id(), codec.PROTOCOL_VERSION
-        answer = self._call(codec.HelloAs(*first, "", ADMIN, secret) if secret else codec.Hello(*first))
+        answer = self._call(codec.Hello(*first, "", ADMIN if secret else "", secret))
         if not isinstance(answer, codec.Welcome):
             raise BenchError(f"{self.address} answered Hello with {answer!r}")
         return answer
@@ -149,9 +149,7 @@ class Cluster:
                     command += ["--certs", str(self._certificates)]
                 log = scratch / f"{name}.log"
                 self._servers[client] = Server(f"node {name}", command, log, environment=environment())
-        # A new cluster takes requests of the newest version only when its leader has seen all members.
-        version = versions.VERSION if self._servers else versions.UNAGREED
-        self.leader = wait_until("a leader", lambda: self._find_leader(version), list(self._servers.values()))
+        self.leader = wait_until("a leader", self._find_leader, list(self._servers.values()))
 
     def prepare(self, keys: Iterable[model.Mutation]) -> None:
         caller = Caller(self.leader, files_of(self._certificates))
@@ -174,9 +172,8 @@ class Cluster:
             server.stop()
         self._servers.clear()
 
-    def _find_leader(self, version: int = versions.UNAGREED) -> str | None:
-        """Return the client address of the leader, if one of the endpoints says that it leads, and that the cluster has
-        at least this version."""
+    def _find_leader(self) -> str | None:
+        """Return the client address of the leader, if one of the endpoints says that it leads."""
         for address in self.endpoints:
             try:
                 caller = Caller(address, files_of(self._certificates))
@@ -185,7 +182,7 @@ class Cluster:
             try:
                 caller.hello(self.secret)
                 status = caller.status()
-                if status.leader and status.leader == status.name and status.cluster_version >= version:
+                if status.leader and status.leader == status.name:
                     return address
             except BenchError:  # it closes connections while it starts
                 continue

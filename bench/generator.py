@@ -191,8 +191,7 @@ class Connection(asyncio.Protocol):
         # uvloop's transports have asyncio's methods but not its base class.
         self._transport = cast(asyncio.Transport, transport)
         secret = self._generator.spec.secret
-        version = codec.PROTOCOL_VERSION
-        hello = codec.HelloAs(1, version, "", "bench", secret) if secret else codec.Hello(1, version)
+        hello = codec.Hello(1, codec.PROTOCOL_VERSION, "", "bench" if secret else "", secret)
         self._transport.write(
             codec.encode_frame(hello)
             + codec.encode_frame(codec.Write(2, 0, 0, 0, Raw(codec.encode_request(OpenSession()))))

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgpack
 
-HELLO, WRITE, READ, HELLO_AS, WELCOME, ANSWER, FAILURE = 1, 2, 3, 12, 1, 2, 3  # the tags of frames
+HELLO, WRITE, READ, WELCOME, ANSWER, FAILURE = 12, 2, 3, 1, 2, 3  # the tags of frames
 PUT, RANGE, ADD, TXN, OPEN_SESSION, ERROR_RESULT = 1, 3, 4, 5, 16, 127  # the tags of requests, and of a refusal
 TRY_AGAIN = {"not_leader", "no_leader", "unavailable", "overloaded", "shutting_down", "storage_failed", "timeout"}
 TRY_AGAIN |= {"closed", "upgrade_pending", "session_full", "outcome_unknown"}
@@ -75,7 +75,7 @@ class Client:
     def connect(self) -> Any:
         host, _, port = self.addresses[0].rpartition(":")
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout=2.0)
-        answer = self.exchange([HELLO_AS if self.key else HELLO, 1, 1, self.cluster_id, *self.key])
+        answer = self.exchange([HELLO, 1, 2, self.cluster_id, *self.key])
         self.cluster_id = answer[3] if answer[0] == WELCOME else self.cluster_id  # a session is for one cluster
         return answer
 

@@ -172,12 +172,7 @@ class Follower:
         """Return a page, and a time by the node's clock at which the request was not sent yet."""
         now = asyncio.get_running_loop().time
         sent = now()
-        try:
-            cluster_id, page = await self._client.changes(replace(request, follower=self._number))
-        except Refused as error:
-            if error.code != "invalid_request":
-                raise
-            raise Unavailable("a node is too old for `backup --follow`: upgrade it", code="upgrade_pending") from error
+        cluster_id, page = await self._client.changes(replace(request, follower=self._number))
         self._check_id(cluster_id)
         return page, page.clock_ms - int((now() - sent) * 1000) - 1
 

@@ -35,10 +35,8 @@ from kvstore.protocol.packing import pack
 T = TypeVar("T")
 
 FORMAT = 6
-# The format for a cluster before version 10. The programs of such a cluster can restore it.
-FORMAT_WITHOUT_REDIS_TIME = 5
-# Formats from this one on differ only in what they may hold.
-_OLDEST = 2
+# Release 1.0.0 also wrote this format, whose header has no `redis_leapt_ms`.
+_OLDEST = 5
 _MAGIC_STEM = b"kvstore backup "
 _MAGIC_BYTES_MAX = 32  # enough for the number of any later format
 _FRAME = struct.Struct(">II")

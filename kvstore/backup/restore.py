@@ -63,7 +63,6 @@ class Restoring:
         self._storage = storage
         self._batch = storage.batch()
         self._in_batch = self._batch_bytes = 0
-        self._version = versions.OLDEST
         self._last_owner = NODE
 
     def records(self, records: tuple[Record, ...]) -> None:
@@ -102,13 +101,10 @@ class Restoring:
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
         """Call it after `leases`. A new key must not get the number of a removed key that still owns a lease."""
-        if any(key.append or key.retention_ms for key in keys):
-            self._version = max(self._version, versions.WITH_APPEND)
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(self._last_owner, *numbers)).prepare(self._batch, Access({}, 0))
 
     def revoked(self, before_s: dict[str, int]) -> None:
-        self._version = max(self._version, versions.WITH_REVOCATION)
         for name, time_s in before_s.items():
             self._batch.put(layout.REVOKED + name.encode(), b"%d" % time_s)
 
@@ -122,12 +118,10 @@ class Restoring:
         """Make the storage a durable state, which belongs to a backup of `revision` that was made at `log_time_ms`.
 
         Leases go on from that time. `members` is the configuration, as consensus encodes it. The cluster's version is
-        the lowest that the backup's content needs. The members may be restored by different programs, so each must
-        know it. The leader raises it soon. `redis_leapt_ms` is None if the backup is from before version 10.
+        `OLDEST`, because the members may be restored by different programs. `redis_leapt_ms` is None if the backup has
+        no Redis time.
         """
-        time = None
-        if redis_leapt_ms is not None:  # older rules would misread and damage the records of Redis keys
-            self._version, time = versions.WITH_REDIS_LOAD, redis_time.restored(redis_leapt_ms)
+        time = None if redis_leapt_ms is None else redis_time.restored(redis_leapt_ms)
         index, newest = first_index(revision), revision + RESTORED_AHEAD
         epoch = Epoch(0, newest + 1, log_time_ms)
         position = Position(
@@ -135,7 +129,7 @@ class Restoring:
         )
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)
-        self._batch.put(M_FORMAT, b"%d" % self._version)
+        self._batch.put(M_FORMAT, b"%d" % versions.OLDEST)
         self._write()
         self._storage.flush()
 

@@ -16,7 +16,7 @@ from typing import Any, BinaryIO, Protocol, cast
 from msgspec.structs import replace
 
 from kvstore.backup.encryption import encrypting
-from kvstore.backup.format import FORMAT, FORMAT_WITHOUT_REDIS_TIME, BackupWriter, Header, SavedLease
+from kvstore.backup.format import FORMAT, BackupWriter, Header, SavedLease
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import (
     LEASE_TTL_MS_MIN,
@@ -206,7 +206,7 @@ async def back_up(
     """
     status = await client.status()
     access_keys = await client.access_list()
-    revoked = await _revoked(client)
+    revoked = await client.certificates_revoked()
     # Followers first, because the leader has the most to do. An empty address means any node that the client can reach.
     alive = {peer.name for peer in status.peers if peer.connected} | {status.name}
     followers = [m.client_address for m in status.members if m.client_address and m.name in alive - {status.leader}]
@@ -221,8 +221,7 @@ async def back_up(
                 raise
             continue
         try:
-            format = FORMAT_WITHOUT_REDIS_TIME if leapt_ms is None else FORMAT
-            header = Header(format, status.cluster_id, 0, made_ms, version, status.ancestors, leapt_ms)
+            header = Header(FORMAT, status.cluster_id, 0, made_ms, version, status.ancestors, leapt_ms)
             return await _write(client, file, header, access_keys, revoked, pages, progress, in_thread)
         except (Refused, Unavailable):
             if attempt == _ATTEMPTS_MAX or start is None:
@@ -230,15 +229,6 @@ async def back_up(
             file.seek(start)
             file.truncate()
     raise AssertionError("a cycle does not end")
-
-
-async def _revoked(client: Source) -> dict[str, int]:
-    try:
-        return await client.certificates_revoked()
-    except Refused as error:
-        if error.code != "invalid_request":
-            raise
-        return {}  # a node of version 6. As long as one is a member, nothing can be revoked
 
 
 async def _exported(client: Source, page: ExportPage, address: str) -> AsyncGenerator[ExportPage, None]:

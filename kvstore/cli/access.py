@@ -37,7 +37,6 @@ from kvstore.client.transport.url import VARIABLES, Cluster, Credentials, parse_
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import ANYBODY, LEASE_TTL_MS_MAX, AccessKey
 from kvstore.protocol.secret import hash_of, new_secret
-from kvstore.protocol.versions import WITH_APPEND
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -235,11 +234,13 @@ def change(
     rights = _Rights(read, write, read_write, append, retention_s, encoding)
 
     async def replace_rights(client: Client) -> None:
-        # During an upgrade, no key has the right to append yet. Other rights must be taken away without waiting for it.
-        is_named = bool(rights.append) or (await client.status()).cluster_version >= WITH_APPEND
-        append, retention_s = (rights.append, rights.retention_s) if is_named else (None, None)
         await client.access_change(
-            name, read=rights.read, write=rights.write, append=append, retention_s=retention_s, admin=admin
+            name,
+            read=rights.read,
+            write=rights.write,
+            append=rights.append,
+            retention_s=rights.retention_s,
+            admin=admin,
         )
 
     connection.call(replace_rights)

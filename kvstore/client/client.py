@@ -30,7 +30,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import replace
 
 from kvstore.client.arguments import (
     Level,
@@ -109,7 +109,6 @@ from kvstore.protocol.model import (
     RevokedList,
     RevokeLease,
     SetAccess,
-    SetAppendAccess,
     SortBy,
     Txn,
     TxnResult,
@@ -1027,8 +1026,6 @@ class Client:
 
         The backup has the store as it was `age_s` seconds ago. `following` is true for a follower of backups. The nodes
         export the age of the newest backup. A note takes no revision, and needs the right to read all records.
-
-        Raises `Unavailable` with the code `upgrade_pending` while the cluster has a member that cannot keep notes.
         """
         expect(await self._write(model.NoteBackup(revision, round(age_s * 1000), following), timeout), DoneResult)
 
@@ -1123,8 +1120,8 @@ class Client:
         """
         secret = "" if certificate or name == ANYBODY else check_secret(secret or new_secret())
         hashed = hash_of(secret) if secret else b""
-        request = SetAccess(name, True, _prefixes(read), _prefixes(write), bool(admin), hashed)
-        request = _with_append(request, append or None, retention_s or None)
+        appending = _prefixes(append or ()), _retention_ms(retention_s)
+        request = SetAccess(name, True, _prefixes(read), _prefixes(write), bool(admin), hashed, *appending)
         expect(await self._write(request, timeout), DoneResult)
         return secret
 
@@ -1153,8 +1150,10 @@ class Client:
             None if read is None else _prefixes(read),
             None if write is None else _prefixes(write),
             None if admin is None else bool(admin),
+            append=None if append is None else _prefixes(append),
+            retention_ms=None if retention_s is None else _retention_ms(retention_s),
         )
-        expect(await self._write(_with_append(request, append, retention_s), timeout), DoneResult)
+        expect(await self._write(request, timeout), DoneResult)
 
     async def access_remove(self, name: str, *, timeout: float | None = None) -> None:
         """Remove an access key. Every node refuses it from then on, and ends its connections and watches.
@@ -1423,15 +1422,8 @@ def _encode(request: model.Mutation | model.Read) -> bytes:
         raise Refused(f"this request cannot be encoded: {error}", code="invalid_request") from None
 
 
-def _with_append(request: SetAccess, append: Iterable[Key] | None, retention_s: float | None) -> SetAccess:
-    """Return the request that also sets these rights. If both are None, it works with clusters before version 8."""
-    if append is None and retention_s is None:
-        return request
-    return SetAppendAccess(
-        **asdict(request),
-        append=None if append is None else _prefixes(append),
-        retention_ms=None if retention_s is None else ttl_ms(retention_s) if retention_s else 0,
-    )
+def _retention_ms(retention_s: float) -> int:
+    return ttl_ms(retention_s) if retention_s else 0
 
 
 def _prefixes(prefixes: Iterable[Key]) -> tuple[bytes, ...]:

@@ -4,7 +4,7 @@ There are three formats:
 
 1. **Requests and results** (`encode_request`, `decode_mutation`, `encode_result`, …).
 2. **Batches**: the payload of a log entry, `[version, log_time_ms, [[session, seq, acked_below, request, actor], …]]`.
-   Since version 10, a `ClockStamp` may follow.
+   A `ClockStamp` may follow.
 3. **Frames** of the native protocol: a length (4 bytes, big-endian), then one of the frame structs below. A frame
    carries its request still encoded (`Raw`). So the server puts it into a batch without encoding it again. Answers come
    in any order; the `id` says to which frame they belong.
@@ -25,7 +25,9 @@ from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.limits import request_too_large
 
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
+# Clients of protocol 1 may begin with a frame of this tag. It must never be used again.
+_RETIRED_HELLO_TAG = 1
 # The largest thing that either side sends is an event with the largest record and the one before it. This is the size
 # of both, with their keys and the rest of the frame.
 FRAME_BYTES_MAX = 2 * 1024 * 1024 + 64 * 1024
@@ -67,7 +69,7 @@ class Batch(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     version: int
     log_time_ms: int
     items: tuple[BatchItem, ...]
-    clocks: ClockStamp | None = None  # since version 10
+    clocks: ClockStamp | None = None
 
 
 class RawBatchItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -92,12 +94,23 @@ class RawActorItem(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 # --- frames, client to server ----------------------------------------------------------------------------------------
 
 
-class Hello(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=1):
-    """The first frame on a connection. An empty `cluster_id` accepts any cluster; the answer, `Welcome`, has its id."""
+class Hello(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=12):
+    """The first frame on a connection. An empty `cluster_id` accepts any cluster; the response, `Welcome`, has its id.
+
+    `name` and `secret` are those of the client's access key. Both are empty if it has none, or shows a certificate.
+    """
 
     id: int
     protocol: int
     cluster_id: str = ""
+    name: str = ""
+    secret: str = ""
+
+    def __repr__(self) -> str:
+        return f"Hello({self.id}, {self.protocol}, {self.cluster_id!r}, {self.name!r}, '…')"
+
+    def __rich_repr__(self) -> list[tuple[str, Any]]:
+        return [("name", self.name), ("secret", "…")]
 
 
 class Write(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
@@ -170,7 +183,7 @@ class Watch(Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=T
     events the node may send before a `WatchCredit` gives some back.
 
     A watch that continues an earlier one shows the last `fingerprint` that it has got. If the history does not have it,
-    the watch is refused with `revision_compacted`. Nodes send fingerprints since version 12.
+    the watch is refused with `revision_compacted`.
     """
 
     id: int
@@ -198,23 +211,14 @@ class WatchCancel(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     id: int
 
 
-class HelloAs(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=12):
-    """A `Hello` of a client with an access key."""
+class Intent(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=14):
+    """Begin or end a write intent at the leader. `request` is an `intents.IntentRequest`."""
 
     id: int
-    protocol: int
-    cluster_id: str
-    name: str
-    secret: str
-
-    def __repr__(self) -> str:
-        return f"HelloAs({self.id}, {self.protocol}, {self.cluster_id!r}, {self.name!r}, '…')"
-
-    def __rich_repr__(self) -> list[tuple[str, Any]]:
-        return [("name", self.name), ("secret", "…")]
+    request: Raw
 
 
-RelayableFrame = Union[Write, Read, StatusRequest, MemberAdd, MemberPromote, MemberRemove, TransferLeader]
+RelayableFrame = Union[Write, Read, Intent, StatusRequest, MemberAdd, MemberPromote, MemberRemove, TransferLeader]
 """A frame that has exactly one answer, so another node can pass it on."""
 
 
@@ -232,9 +236,9 @@ class Relayed(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
 ClientFrame = Union[
     Hello,
-    HelloAs,
     Write,
     Read,
+    Intent,
     StatusRequest,
     MemberAdd,
     MemberPromote,
@@ -499,13 +503,21 @@ def encode_frame(frame: Frame) -> bytes:
 
 
 def decode_client_frame(body: Buffer) -> ClientFrame:
-    """Return the frame. Raises `Refused`: `unknown_request` for a kind that this version does not know, otherwise
-    `malformed_frame`."""
+    """Return the frame. Raises `Refused`: `unknown_request` for a kind that this version does not know,
+    `version_mismatch` for the hello of protocol 1, otherwise `malformed_frame`."""
     try:
         return _client_frame_decoder.decode(body)
     except (msgspec.DecodeError, RecursionError, UnicodeDecodeError) as error:
         code = "unknown_request" if "Invalid value" in str(error) and "`$[0]`" in str(error) else "malformed_frame"
+        if code == "unknown_request" and _tag_of(body) == _RETIRED_HELLO_TAG:
+            raise other_protocol(1) from None
         raise Refused(f"not a valid frame: {error}", code=code) from None
+
+
+def other_protocol(protocol: int) -> Refused:
+    """Return the refusal of a client that speaks another version of the protocol."""
+    message = f"this node speaks protocol {PROTOCOL_VERSION}, and the client {protocol}; upgrade the older side"
+    return Refused(message, code="version_mismatch")
 
 
 def decode_server_frame(body: Buffer) -> ServerFrame:

@@ -1,7 +1,7 @@
-"""The requests with which transactions take turns after a conflict. `server/writes/intents.py` has the rules.
+"""The requests for write intents. After a conflict, a transaction names its keys, and other writes of them wait.
 
-They travel to the leader in a `Read` frame, and never reach the log. The answer to each is a `DoneResult`. A node that
-does not know them refuses them with `invalid_request`.
+The requests travel to the leader in an `Intent` frame, and never reach the log. The response to each is a `DoneResult`.
+`server/writes/intents.py` has the rules.
 """
 
 from __future__ import annotations
@@ -15,42 +15,40 @@ from msgspec import Meta, Raw, Struct
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Add, Append, Delete, Put, Txn
 
-# Writes of other clients wait for a turn. They must still be done within their default timeout, 5 s.
+# Writes of other clients wait for an intent. They must still be done within their default timeout, 5 s.
 HOLD_MS_MAX = 2_000
 # The longest timeout of a call.
 WAIT_MS_MAX = 3_600_000
-# The leader compares each new turn with all others. A transaction that uses more gets a turn for a part of its keys.
-TURN_KEYS_MAX, TURN_RANGES_MAX, TURN_BYTES_MAX = 256, 8, 64 * 1024
+# The leader compares each new intent with all others. A transaction that uses more gets one for a part of its keys.
+INTENT_KEYS_MAX, INTENT_RANGES_MAX, INTENT_BYTES_MAX = 256, 8, 64 * 1024
 
-_Keys = Annotated[tuple[bytes, ...], Meta(max_length=TURN_KEYS_MAX)]
+_Keys = Annotated[tuple[bytes, ...], Meta(max_length=INTENT_KEYS_MAX)]
 
 
-class TakeTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=70):
-    """Wait for a turn. `count` in the answer is 1 if the turn has begun, and 0 if the client has lost its place.
+class IntentBegin(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=70):
+    """Wait for a write intent. `count` in the response is 1 if it has begun, and 0 if the client has lost its place.
 
-    - `session`, `number`: the client's session, and a number of its choice. Together they name the turn.
+    - `session`, `number`: the client's session, and a number of its choice. Together they name the intent.
     - `reads`, `ranges`, `writes`: the keys and ranges that the transaction reads, and the keys that it writes.
-    - `wait_ms`: how long to wait for the turn. `hold_ms`: how long the turn may last.
+    - `wait_ms`: how long to wait for the intent. `hold_ms`: how long the intent may last.
+    - `early`: respond before the earlier writes are applied. Local reads of `RunCommands` on this connection wait for
+      these writes instead, so a gateway can start its scripts meanwhile.
     """
 
     session: int
     number: int
     reads: _Keys
-    ranges: Annotated[tuple[tuple[bytes, bytes], ...], Meta(max_length=TURN_RANGES_MAX)]
+    ranges: Annotated[tuple[tuple[bytes, bytes], ...], Meta(max_length=INTENT_RANGES_MAX)]
     writes: _Keys
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
     hold_ms: Annotated[int, Meta(ge=0, le=HOLD_MS_MAX)]
+    early: bool = False
 
 
-class TakeTurnEarly(TakeTurn, frozen=True, tag=72):
-    """Like `TakeTurn`, but the answer may come before the earlier writes are applied. Local reads of Redis commands on
-    this connection wait for these writes instead. So a gateway can start its scripts meanwhile."""
+class IntentEnd(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=71):
+    """End an intent, or stop waiting for it. `seq` is the number of the commit that was sent just before, or 0.
 
-
-class EndTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=71):
-    """End a turn, or stop waiting for it. `seq` is the number of the commit that was sent just before, or 0.
-
-    `count` in the answer is 1 if the turn has held back a write or another turn.
+    `count` in the response is 1 if the intent has held back a write or another intent.
     """
 
     session: int
@@ -58,29 +56,23 @@ class EndTurn(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
     seq: int = 0
 
 
-TurnRequest = Union[TakeTurn, EndTurn, TakeTurnEarly]
+IntentRequest = Union[IntentBegin, IntentEnd]
 
-_TAGS = (bytes([70]), bytes([71]), bytes([72]))
-_decoder: msgspec.msgpack.Decoder[TurnRequest] = msgspec.msgpack.Decoder(TurnRequest)
+_decoder: msgspec.msgpack.Decoder[IntentRequest] = msgspec.msgpack.Decoder(IntentRequest)
 
 
-def encode_turn(request: Struct) -> bytes:
+def encode_intent(request: Struct) -> bytes:
     return msgspec.msgpack.encode(request)
 
 
-def is_turn(request: Raw) -> bool:
-    """Return True if an encoded request is a `TurnRequest`. Looks only at its tag."""
-    return memoryview(request)[1:2] in _TAGS
-
-
-def decode_turn(request: Raw) -> TurnRequest:
+def decode_intent(request: Raw) -> IntentRequest:
     """Return the request. Raises `Refused`: `request_too_large`, `invalid_request`."""
-    if len(request) > TURN_BYTES_MAX:
-        raise Refused(f"a request for a turn has at most {TURN_BYTES_MAX} bytes", code="request_too_large")
+    if len(request) > INTENT_BYTES_MAX:
+        raise Refused(f"a request for a write intent has at most {INTENT_BYTES_MAX} bytes", code="request_too_large")
     try:
         return _decoder.decode(request)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise Refused(f"not a valid request for a turn: {error}") from None
+        raise Refused(f"not a valid request for a write intent: {error}") from None
 
 
 def written_keys(request: object) -> Iterator[bytes]:

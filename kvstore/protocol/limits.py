@@ -185,11 +185,9 @@ def _check_access(request: SetAccess | model.AddSecret) -> None:
         lengths = {_SHA256_BYTES}
     else:
         lengths = {0, _SHA256_BYTES} if request.is_new and request.name != model.ANYBODY else {0}
-        prefixes = (*(request.read or ()), *(request.write or ()))
-        if isinstance(request, model.SetAppendAccess):
-            prefixes += request.append or ()
-            if not 0 <= (request.retention_ms or 0) <= model.LEASE_TTL_MS_MAX:
-                raise Refused(f"a retention is 0 to {model.LEASE_TTL_MS_MAX} ms, not {request.retention_ms}")
+        prefixes = (*(request.read or ()), *(request.write or ()), *(request.append or ()))
+        if not 0 <= (request.retention_ms or 0) <= model.LEASE_TTL_MS_MAX:
+            raise Refused(f"a retention is 0 to {model.LEASE_TTL_MS_MAX} ms, not {request.retention_ms}")
         longest = max(map(len, prefixes), default=0)
         if len(prefixes) > model.ACCESS_PREFIXES_MAX or longest > model.ACCESS_PREFIX_BYTES_MAX:
             raise Refused(

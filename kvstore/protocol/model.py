@@ -510,6 +510,7 @@ class SetAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
       Without `is_new`, the key must exist, and a right of None stays as it is.
     - `read`, `write`: the prefixes of the records that the key may read and write. The prefix `b""` is all records.
     - `admin`: whether the key may do everything.
+    - `append`, `retention_ms`: as in `AccessKey`.
 
     The key `ANYBODY` is for clients that show no key. It has no secret.
     """
@@ -520,14 +521,6 @@ class SetAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
     write: tuple[bytes, ...] | None = None
     admin: bool | None = None
     secret: bytes = b""
-
-
-class SetAppendAccess(SetAccess, frozen=True, gc=False, tag=36):
-    """A `SetAccess` that also sets `append` and `retention_ms` of the `AccessKey`. None leaves each as it is.
-
-    It is a request of its own, so that nodes before version 8 can still read a plain `SetAccess`.
-    """
-
     append: tuple[bytes, ...] | None = None
     retention_ms: int | None = None
 
@@ -576,7 +569,7 @@ class Digest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
     """Read a hash over the first page of the records of `[start, end)` at a revision.
 
     The page ends with the record that makes it `limit` records, or `limit_bytes` of keys and records. So it ends at the
-    same record on every replica. A node that does not know `limit_bytes` refuses the request.
+    same record on every replica.
     """
 
     start: bytes
@@ -688,16 +681,15 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     """Run Redis commands on the records whose keys begin with `root`. The blocks may come from different clients:
     whatever happens to one of them does not affect the others.
 
-    If a block writes a key during the turn of another client, the whole request waits. But if the last block is
-    `DEFERS`, only the one that would wait is left out, and its answer says so (`kvstore/server/writes/intents.py`).
+    If a block writes a key during the turn of another client, the whole request waits. But with `defers`, only
+    the block that would wait is left out, and its answer says so (`kvstore/server/writes/intents.py`).
     """
 
     root: bytes
     blocks: tuple[Block, ...]
+    defers: bool = False
 
 
-DEFERS = Block(0, 3, ())
-"""A block that does nothing. It marks a request in a way that nodes before version 10 accept as well."""
 DEFERRED_BLOCK = 0
 """The `protocol` of a block that the leader has put in the place of a deferred one. Its only argument is the key of the
 record that has a turn. Clients cannot send such a block."""
@@ -734,7 +726,6 @@ Mutation = Union[
     RaiseVersion,
     SkipRevisions,
     SetAccess,
-    SetAppendAccess,
     RemoveAccess,
     AddSecret,
     EndSecret,

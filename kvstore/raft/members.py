@@ -50,8 +50,6 @@ class Credential(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Stored(msgspec.Struct, array_like=True, frozen=True):
-    """Programs before version 7 ignore the last three fields."""
-
     format: int
     members: tuple[Member, ...]
     number: int = 0

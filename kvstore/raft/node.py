@@ -25,7 +25,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from kvstore.protocol import versions
 from kvstore.protocol.errors import InternalError, KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
@@ -360,7 +359,7 @@ class RaftNode:
                 self._send_clock(member.name, request)
 
     def _send_clock(self, peer: str, message: ClockRequest | ClockReply) -> None:
-        if self._roster.version_of(peer, "") >= versions.WITH_REDIS_LOAD and self._refusal() is None:
+        if self._refusal() is None:
             self._transport.send(peer, messages.encode(message))
 
     def real_time(self) -> Bounds | None:
@@ -679,7 +678,7 @@ class RaftNode:
             except (OSError, MemoryError):
                 raise
             except StartupError as error:
-                self._fail(error)  # the entry is of a newer version
+                self._fail(error)  # this program lacks the rules of the entry
                 return
             except Exception as error:
                 # A bug. Without this entry, this replica would differ from the others, so it must not go on.

@@ -35,4 +35,4 @@ def build_node(
         )
         return RaftNode(config, env, data_dir, lambda path: Machine(opening, path, options.retention), log)
 
-    return ServerNode(options, env, log, open_raft)
+    return ServerNode(options, env, log, open_raft, opening)

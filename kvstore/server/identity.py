@@ -15,7 +15,7 @@ from collections.abc import Callable
 import google_crc32c
 import msgspec
 
-from kvstore.protocol import addresses, versions
+from kvstore.protocol import addresses
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
@@ -27,8 +27,8 @@ from kvstore.raft.wire.connection import UNBORN
 from kvstore.system.env import Chance, Files
 from kvstore.system.shortage import lacked_by
 
-# A META without founders and ancestors is written in format 2.
-DATA_FORMAT = 3
+# `upgrade.py` converts directories of the formats 2 and 3.
+DATA_FORMAT = 4
 # A program that was stopped for more restores than this must be told its cluster by a person.
 ANCESTORS_MAX = 64
 # The cluster id in a directory that is being restored. No cluster has this id, so no node starts there.
@@ -93,14 +93,14 @@ class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
         founders: tuple[str, ...] = (),
         first_members: tuple[Member, ...] = (),
     ) -> Meta:
-        more = (ancestors[:ANCESTORS_MAX], founders, first_members)
-        data_format, rest = (DATA_FORMAT, msgspec.json.encode(more)) if any(more) else (2, b"")
-        checksum = google_crc32c.value(f"{data_format} {name} {cluster_id}".encode() + rest)
-        return Meta(data_format, name, cluster_id, f"{checksum:08x}", *more)
+        meta = Meta(DATA_FORMAT, name, cluster_id, "", ancestors[:ANCESTORS_MAX], founders, first_members)
+        return msgspec.structs.replace(meta, checksum=meta.right_checksum)
 
     @property
-    def is_whole(self) -> bool:
-        return self == Meta.of(self.name, self.cluster_id, self.ancestors, self.founders, self.first_members)
+    def right_checksum(self) -> str:
+        more = (self.ancestors, self.founders, self.first_members)
+        covered = f"{self.format} {self.name} {self.cluster_id}".encode() + msgspec.json.encode(more) * any(more)
+        return f"{google_crc32c.value(covered):08x}"
 
     @property
     def is_born(self) -> bool:
@@ -113,8 +113,8 @@ class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def read_meta(files: Files, path: str) -> Meta:
-    """Return whose directory this is. Raises `StartupError`: `data_format_newer`, `data_format_older`,
-    `state_damaged`, or `startup_failed` if the system has too little memory or too few descriptors."""
+    """Return whose directory this is. Raises `StartupError`: `data_format_newer`, `state_damaged`, or
+    `startup_failed` if the system has too little memory or too few descriptors."""
     meta_path = f"{path}/META"
     try:
         raw = files.read(meta_path)
@@ -126,9 +126,7 @@ def read_meta(files: Files, path: str) -> Meta:
                 code="data_format_newer",
             )
         meta = msgspec.json.decode(raw, type=Meta)
-        if meta.format == 1 and not meta.checksum:
-            raise versions.too_old(path)
-        if not meta.is_whole:
+        if meta.checksum != meta.right_checksum:
             raise ValueError("its checksum is wrong")
         return meta
     except (OSError, ValueError) as error:

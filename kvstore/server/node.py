@@ -9,7 +9,7 @@ calls `reply` exactly once with the answer, at once or later on the loop:
   request on (`relay.py`);
 - a write that only reads is served as a linearizable read (`read_only.py`);
 - reads are checked here, and go to `Reads`;
-- requests for a turn go to `Turns`, which may also make a write wait;
+- write intents go to `Turns`, which may also make a write wait;
 - watches go to the `WatchHub`, which sends their events through the client's connection;
 - status, membership and hand-over of leadership go to consensus.
 
@@ -43,7 +43,6 @@ from msgspec import Struct
 from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.protocol.intents import is_turn
 from kvstore.raft.log.storage_failure import StorageFailure, check_room
 from kvstore.raft.membership.bootstrap import Birth, born_id
 from kvstore.raft.node import RaftNode
@@ -63,6 +62,7 @@ from kvstore.server.recovery import Recovery
 from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
 from kvstore.server.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
+from kvstore.server.upgrade import upgrade
 from kvstore.server.writes.batcher import Batcher, line_of, operations_in
 from kvstore.server.writes.intents import Turns
 from kvstore.server.writes.log_clock import LogClock
@@ -75,6 +75,7 @@ from kvstore.state.access.keys import NOBODY, Access
 from kvstore.state.backup_notes import BACKUP_FAILED
 from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
+from kvstore.state.storage.storage import OpenStorage, RocksStorage
 from kvstore.system.env import Environment, Log
 from kvstore.system.meters import Meter
 from kvstore.system.tls.certificates import CertificateFiles
@@ -139,14 +140,21 @@ RaftFactory = Callable[[ServerOptions, Environment, str, Log], RaftNode]
 class ServerNode:
     """One node. Call `start`, then `handle` for each request, then `stop`."""
 
-    def __init__(self, options: ServerOptions, env: Environment, log: Log, open_raft: RaftFactory) -> None:
+    def __init__(
+        self,
+        options: ServerOptions,
+        env: Environment,
+        log: Log,
+        open_raft: RaftFactory,
+        open_storage: OpenStorage = RocksStorage,
+    ) -> None:
         """`open_raft(options, env, data_dir, log)` builds consensus. `assembly.build_node` passes the real one."""
         self.options = options
         self._env = env
         self._log = RecentEvents(log, env.clock)
         self._slow = SlowRequests(env.clock, lambda: self.machine.access)
         self.time = TimeShares(env.clock.monotonic, env.scheduler.call_later)
-        self._open_raft = open_raft
+        self._open_raft, self._open_storage = open_raft, open_storage
         self._running = False  # true while requests are taken
         self._started = self._stopped = False
         self._directory: DataDirectory
@@ -209,6 +217,8 @@ class ServerNode:
     async def _open(self) -> None:
         options = self.options
         meta = self._directory.check(options.name, options.cluster_id, options.founding_id)
+        if meta is not None:
+            upgrade(self._env.files, self._open_storage, self._directory, meta)
         joins = meta is None and bool(options.cluster_id)
         if joins:
             self._directory.first_log(self._env.chance)
@@ -329,9 +339,11 @@ class ServerNode:
             self._write(cast(codec.Write, frame), reply, connection)
         elif kind is codec.Read:
             self._read(cast(codec.Read, frame), reply, connection)
+        elif isinstance(frame, codec.Intent):
+            self._intent(frame, reply, connection)
         elif isinstance(frame, (codec.Watch, codec.WatchCredit, codec.WatchCancel)):
             self._watch(frame, reply, connection)
-        elif isinstance(frame, (codec.Hello, codec.HelloAs)):
+        elif isinstance(frame, codec.Hello):
             self._greet(frame, reply, connection)
         elif isinstance(frame, codec.StatusRequest):
             self._tell_status(frame, reply, NOBODY if connection is None else connection.actor)
@@ -431,7 +443,7 @@ class ServerNode:
                 self._quota.check(mutation)
             if (frame.session | frame.seq | frame.acked_below) >> 63:  # not 0 if one of them is negative or too large
                 raise Refused("session, seq and acked_below are numbers from 0 to 2^63 - 1")
-            if self._batcher.entry_version < versions.NEWEST_NEED:
+            if self._batcher.entry_version < versions.VERSION:
                 versions.check(mutation, self._batcher.entry_version)
         except Refused as error:
             kept = self.machine.kept_answer(frame, actor)  # an earlier attempt may have come before the store was full
@@ -446,7 +458,7 @@ class ServerNode:
             self._read_only.serve(frame, actor, read)
             return
         if self._turns.begun:
-            if type(mutation) is model.RunCommands and mutation.blocks[-1:] == (model.DEFERS,):
+            if type(mutation) is model.RunCommands and mutation.defers:
                 sent, mutation = mutation, self._turns.defer(mutation, actor)
                 if mutation is not sent:
                     frame = msgspec.structs.replace(frame, request=msgspec.Raw(codec.encode_request(mutation)))
@@ -482,12 +494,7 @@ class ServerNode:
             if frame.level not in (codec.ReadLevel.LINEARIZABLE, codec.ReadLevel.LOCAL):
                 raise Refused(f"there is no read level {frame.level}")
         except Refused as error:
-            if not is_turn(frame.request):  # asked only here, so that reads do not pay for it
-                reply(refusal(frame.id, error))
-            elif self._raft.is_leader:
-                self._turns.handle(frame, reply, connection)
-            else:
-                reply(self._failure(frame.id, not_leading(self._raft)))
+            reply(refusal(frame.id, error))
             return
         if type(request) is model.ReadChanges:
             if not self._raft.is_leader:
@@ -502,6 +509,12 @@ class ServerNode:
             connection, partial(self._reads.local, read, frame.min_revision)
         ):
             self._reads.local(read, frame.min_revision)
+
+    def _intent(self, frame: codec.Intent, reply: Reply, connection: ClientConnection | None) -> None:
+        if self._raft.is_leader:
+            self._turns.handle(frame, reply, connection)
+        else:
+            reply(self._failure(frame.id, not_leading(self._raft)))
 
     def _watch(
         self,
@@ -518,7 +531,7 @@ class ServerNode:
         else:
             self._watches.cancel(frame, connection)
 
-    def _greet(self, hello: codec.Hello | codec.HelloAs, reply: Reply, connection: ClientConnection | None) -> None:
+    def _greet(self, hello: codec.Hello, reply: Reply, connection: ClientConnection | None) -> None:
         own, tls = self.options.cluster_id, self._env.tls
 
         def admitted(error: KvError | None) -> None:
@@ -530,7 +543,7 @@ class ServerNode:
                 )
                 reply(welcome)
 
-        needs_proof = tls is not None and not tls.accepts_plain and isinstance(hello, codec.Hello)
+        needs_proof = tls is not None and not tls.accepts_plain and not hello.name
         if needs_proof and connection is not None and not (connection.certificate and connection.certificate.name):
             message = (
                 "this node only serves clients that show a certificate or an access key: `kvstore certs client NAME` "
@@ -538,8 +551,7 @@ class ServerNode:
             )
             admitted(Refused(message, code="certificate_missing"))
         elif hello.protocol != codec.PROTOCOL_VERSION:
-            message = f"this node speaks protocol {codec.PROTOCOL_VERSION}, not {hello.protocol}; update the older side"
-            admitted(Refused(message, code="version_mismatch"))
+            admitted(codec.other_protocol(hello.protocol))
         elif hello.cluster_id and hello.cluster_id != own:
             message = f"this is cluster {own}, not {hello.cluster_id}; check the endpoints"
             admitted(Refused(message, code="wrong_cluster"))
@@ -683,6 +695,7 @@ class ServerNode:
         self._redis_clock.leadership_changed()
         if leading:
             self._reads.followers.began_to_lead()
+            self._maintenance.began_to_lead()
         else:
             self._turns.end_all(not_leading(self._raft))
         self._batcher.leadership_changed(leading)
@@ -709,7 +722,7 @@ class ServerNode:
         self._reads.applied()
         self._watches.applied()
         self._quota.look()
-        self._batcher.entry_version = max(machine.version, versions.OLDEST)
+        self._batcher.entry_version = machine.version
 
     def _access_changed(self, access: Access) -> None:
         """End the connections and watches of clients that have lost their access."""
@@ -815,7 +828,7 @@ class ServerNode:
         )
         self._quota = Quota(self.options.quota_bytes, lambda: self.machine, self._log)
         self._quota.look()
-        self._batcher.entry_version = max(self.machine.version, versions.OLDEST)
+        self._batcher.entry_version = self.machine.version
         raft.on_leadership = self._leadership_changed
         raft.on_applied = self._applied
         raft.on_entry = self._charge_entry

@@ -17,7 +17,7 @@ from kvstore.backup.changes import Replay
 from kvstore.backup.restore import FIRST_TERM, Restoring, first_index
 from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import Refused, StartupError
-from kvstore.protocol.model import AccessKey, Member, RaiseVersion, SkipRevisions
+from kvstore.protocol.model import AccessKey, Member, SkipRevisions
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration, newest_configuration
@@ -25,6 +25,7 @@ from kvstore.raft.membership.bootstrap import born_id, founding_id, from_backup
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import UNBORN
 from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, read_meta
+from kvstore.server.upgrade import upgrade
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
 from kvstore.state.storage.storage import OpenStorage, Storage
@@ -277,6 +278,8 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
         raise StartupError(f"there is no node's data in {data_dir}")
     with closing(DataDirectory(files, data_dir)) as directory:
         meta = directory.check(name)
+        if meta is not None:
+            upgrade(files, open_storage, directory, meta)
         ancestors = () if meta is None else meta.lineage  # without META, nobody knows whose data this is
         with _opened(files, open_storage, data_dir) as (wal, machine):
             applied, applied_at = _applied(machine)
@@ -305,10 +308,9 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
 
 
 def _skipping_revisions() -> bytes:
-    """Return the payload of a log entry that skips revisions. The only member may raise the version for that."""
-    requests = (RaiseVersion(versions.WITH_APPEND), SkipRevisions())
-    items = [codec.RawActorItem(0, 0, 0, Raw(codec.encode_request(request)), NODE) for request in requests]
-    return codec.encode_batch(0, items, versions.WITH_APPEND)
+    """Return the payload of a log entry that skips revisions."""
+    item = codec.RawActorItem(0, 0, 0, Raw(codec.encode_request(SkipRevisions())), NODE)
+    return codec.encode_batch(0, [item], versions.OLDEST)
 
 
 def replay(

@@ -23,7 +23,7 @@ request.
 
 **Work** is the time that a request takes, in all that it does (`kvstore/work.py`). A request may do `WORK_US_MAX`.
 When an entry has done a third of that, it only takes cheap requests, and sends the others back. So a costly request
-cannot keep the cheap ones of other clients out. Entries below `versions.WITH_WORK` have no limit on work.
+cannot keep the cheap ones of other clients out.
 """
 
 from __future__ import annotations
@@ -90,19 +90,17 @@ class Budget:
     __slots__ = (
         "_ahead",
         "_has_begun",
-        "_is_entry",
         "_limits_counts",
-        "_limits_work",
         "_only_cheap",
         "_replaced",
         "_scanned",
+        "is_entry",
         "work",
         "written_bytes",
     )
 
-    def __init__(self, *, is_entry: bool, limits_work: bool = True) -> None:
-        self._is_entry = is_entry
-        self._limits_work = limits_work
+    def __init__(self, *, is_entry: bool) -> None:
+        self.is_entry = is_entry
         self._only_cheap = False
         self.work = Work()
         self.written_bytes = 0
@@ -112,18 +110,12 @@ class Budget:
 
     def next_request(self) -> None:
         self._has_begun, self._limits_counts = False, True
-        if self._limits_work:
-            done_us = self.work.done_us
-            self._only_cheap = self._is_entry and done_us > work.WORK_US_MAX // 3
-            if not self._only_cheap:
-                self.work.allow(work.WORK_US_MAX)
-            else:
-                self.work.allow(_CHEAP_US if done_us < 3 * work.WORK_US_MAX // 2 else 0)
-
-    @property
-    def limits_entry(self) -> bool:
-        """True if this is the budget of a log entry whose work has a limit."""
-        return self._is_entry and self._limits_work
+        done_us = self.work.done_us
+        self._only_cheap = self.is_entry and done_us > work.WORK_US_MAX // 3
+        if not self._only_cheap:
+            self.work.allow(work.WORK_US_MAX)
+        else:
+            self.work.allow(_CHEAP_US if done_us < 3 * work.WORK_US_MAX // 2 else 0)
 
     def too_much_work(self) -> Refused | Unavailable:
         """Return the error for a request that has raised `TooMuchWork`."""
@@ -138,7 +130,7 @@ class Budget:
         if self._has_begun:
             return
         self._has_begun = True
-        if self._is_entry and self.spent:
+        if self.is_entry and self.spent:
             raise sent_back()
         self._scanned.begin(model.SCANNED_MAX, model.SCANNED_BYTES_MAX)
         self._ahead.begin(model.COUNT_AHEAD_MAX, model.COUNT_AHEAD_BYTES_MAX)
@@ -231,7 +223,7 @@ class Budget:
             )
         replaced = self._replaced
         is_too_many = self._limits_counts and replaced.records > _ENTRY_REPLACED
-        if self._limits_work and (is_too_many or replaced.size_bytes > _ENTRY_REPLACED_BYTES):
+        if is_too_many or replaced.size_bytes > _ENTRY_REPLACED_BYTES:
             raise sent_back()
         self.work.spend(records * _SCANNED_US + size_bytes // BYTES_PER_US)
 

@@ -534,7 +534,7 @@ class LeaseMoves:
         changes = self._changes
         lease = changes.need(lease_id)
         records, more_bytes = self._moved.get(lease_id, (0, 0))
-        # A lease from a backup, or from before version 9, may have the id and another deadline.
+        # A lease from a backup may have the id and another deadline.
         if lease.owner or lease.deadline_ms != deadline_ms:
             return False
         return (

@@ -6,7 +6,6 @@ Rules:
   other times.
 - If a request is wrong, its result is an `ErrorResult`. An exception from `apply` means a bug, a damaged or newer
   entry, or a failing disk. Reads then see nothing of the entry, and the machine takes no further entry.
-- An entry is judged by the rules of its own version, even if the cluster's version is newer when it is applied.
 - A request needs the rights for all that it does (`rights.py`), by the access keys at its own place in the log. A read
   needs them by the state from which it is answered.
 - Each entry is one write batch of the storage. The batch also has the position: applied index, terms, revisions, log
@@ -65,7 +64,7 @@ from kvstore.state.access.keys import Access, AccessRequest, is_change_lost, las
 from kvstore.state.access.rights import Rights, could_forge
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
-from kvstore.state.entries import NAMES_ACTORS_SINCE, check_early_entry, decode_entry, newer_entry
+from kvstore.state.entries import decode_entry
 from kvstore.state.export import Export, is_oversized
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
@@ -166,8 +165,8 @@ class Machine:
     )
 
     def __init__(self, open_storage: OpenStorage, path: str, retention: Retention = _RETENTION) -> None:
-        """Open the state. Raises `StartupError` (`data_dir_in_use`, `state_damaged`, `data_format_newer`) or
-        `StorageFailed`."""
+        """Open the state. Raises `StartupError` (`data_dir_in_use`, `state_damaged`, `data_format_newer`,
+        `data_format_older`) or `StorageFailed`."""
         self._exports: list[Export] = []
         self._readers: WeakSet[Generator[Changed, None, None]] = WeakSet()
         self.paused_read = Slices()
@@ -180,7 +179,7 @@ class Machine:
         storage = self._open_storage(path)
         try:
             position, members, epochs = _read_position(storage, path)
-            version = int(storage.get(M_FORMAT) or versions.UNAGREED)
+            version = int(storage.get(M_FORMAT) or versions.OLDEST)
             sessions = Sessions.load(storage, position.outcomes_from)
             leases = Leases.load(storage)
             access = Access.load(storage)
@@ -234,9 +233,9 @@ class Machine:
         return self._position.revision
 
     @property
-    def fingerprint(self) -> model.Fingerprint | None:
-        """That of the newest revision. None before version 12."""
-        return (self._position.revision, self._records.checksum) if self._version >= versions.WITH_CHECKSUM else None
+    def fingerprint(self) -> model.Fingerprint:
+        """That of the newest revision."""
+        return self._position.revision, self._records.checksum
 
     def has_lost(self, fingerprint: model.Fingerprint) -> bool:
         """Return whether the history has not reached this revision, or has reached it by other writes. Returns False if
@@ -321,48 +320,43 @@ class Machine:
         redis_time = self._position.redis_time
         if entry.clocks is not None:
             redis_time = advance(redis_time, entry.clocks, log_time_ms)
-        rules = max(entry.version, versions.OLDEST)
-        view = Overlay(self._records, self._leases, self._access, self._version, rules)
-        if self._version >= versions.WITH_CHECKSUM:
-            view.checksum = zlib.crc32(payload, self._records.checksum % 2**32)
+        view = Overlay(self._records, self._leases, self._access, self._version, is_entry=True)
+        view.checksum = zlib.crc32(payload, self._records.checksum % 2**32)
         sessions = self._sessions
         sessions.begin(index, log_time_ms)
         view.leases.now_ms = log_time_ms
         admit, settle, execute = sessions.admit, sessions.settle, txn.execute
         view.prefetch(named_keys([item.request for item in entry.items]))
-        # A leader that did not know the access keys yet has left out who sent each request.
-        names_actors = entry.version >= NAMES_ACTORS_SINCE or self._access.is_open
-        has_shares = rules >= versions.WITH_SHARES
         rights: Rights | None = None
         actor, access = -1, self._access  # of the request before
         results: list[bytes] = []
         answered = results.append
         size_bytes = sent_back = 0
-        changes, changes_max = view.changes, CHANGES_PER_ENTRY_MAX if view.budget.limits_entry else model.INT64_MAX
+        changes = view.changes
         for item in paced(entry.items, _REQUEST_US):
             request = item.request
             kind = type(request)
             if size_bytes > ANSWERS_BYTES_PER_ENTRY_MAX:
                 answered(_OVERLOADED)  # not executed and not kept: the same request may succeed in a later entry
                 continue
-            if sent_back >= SENT_BACK_PER_ENTRY_MAX or len(changes) > changes_max:
+            if sent_back >= SENT_BACK_PER_ENTRY_MAX or len(changes) > CHANGES_PER_ENTRY_MAX:
                 answered(SENT_BACK)
                 continue
             if item.actor != actor or view.access is not access or kind is KeepLease:
                 actor, access = item.actor, view.access
-                rights = access.rights(actor) if names_actors else None
+                rights = access.rights(actor)
                 if access.by_name:  # in an open cluster, nobody is charged
                     account = access.account(actor)
                     if kind is KeepLease:
                         actor, account = -1, keep_alives_of(account)
                     self.worked.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
             if rights is None:
-                answered(UNAUTHENTICATED if names_actors else SENT_BACK)
+                answered(UNAUTHENTICATED)
                 continue
             view.leases.rights = rights
             session: Session | None = None
             if item.session and kind not in _SESSION_REQUESTS:
-                admitted = admit(item, rights.number, has_shares and not rights.is_admin)
+                admitted = admit(item, rights.number, not rights.is_admin)
                 if isinstance(admitted, bytes):
                     size_bytes += len(admitted)
                     answered(admitted)
@@ -394,8 +388,6 @@ class Machine:
             answered(answer)
         if len(self.worked) > 1:
             self.worked.append((0, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
-        if entry.version < rules and names_actors:
-            check_early_entry(index, entry, results, view, self._leases)
         self._commit(index, term, log_time_ms, redis_time, view, None)
         self._stamped_index = index
         self._unflushed_requests += len(results)
@@ -422,8 +414,7 @@ class Machine:
         batch = self._storage.batch()
         epochs, records_bytes = records.prepare(view, batch, log_time_ms)
         redis_counts = view.redis_counts()
-        if self._version >= versions.WITH_REDIS_LOAD:  # an older program could not undo the steps after a crash
-            self._storage.write_ahead(batch)
+        self._storage.write_ahead(batch)
         replaced_bytes = epochs[-1].size_bytes
         if epochs[-1].id == records.epochs[-1].id:
             replaced_bytes -= records.epochs[-1].size_bytes
@@ -432,8 +423,7 @@ class Machine:
         access_change = self._access_change
         if view.access is not self._access:
             view.access.prepare(batch, self._access)
-            if self._version >= versions.WITH_CHECKSUM:
-                access_change = note_change(batch, access_change, view.checksum)
+            access_change = note_change(batch, access_change, view.checksum)
             if view.access.may_end_rights_of(self._access):
                 # Flush soon. Otherwise a restarted node would grant these rights again until it hears from a leader.
                 self._unflushed_requests += FLUSH_REQUESTS
@@ -486,11 +476,11 @@ class Machine:
                 return expired_answer
             return codec.encode_result(SessionResult(item.session, TTL_MS))
         if isinstance(request, OpenSession):
-            if not sessions.has_room(owner, _has_share(view)):
+            if not sessions.has_room(owner, not view.leases.rights.is_admin):
                 return TOO_MANY
             return codec.encode_result(SessionResult(sessions.open(at, owner).id, TTL_MS))
         if isinstance(request, ExpireSessions):
-            abandoned = sessions.abandoned(view.access.is_removed) if view.rules >= versions.WITH_SHARES else []
+            abandoned = sessions.abandoned(view.access.is_removed)
             return codec.encode_result(DoneResult(view.revision, sessions.expire(abandoned)))
         if isinstance(request, Compact):
             return _compact(view, request.revision)
@@ -504,14 +494,12 @@ class Machine:
             view.revision = view.compacted_revision = view.revision + model.RESTORED_AHEAD
             return codec.encode_result(DoneResult(view.revision))
         if isinstance(request, model.RaiseVersion):
-            if request.version > versions.VERSION:
-                raise newer_entry(self._position.index + 1, request.version)
+            versions.check_known(f"entry {self._position.index + 1}", request.version)
             view.version = max(view.version, request.version)
             return codec.encode_result(DoneResult(view.revision))
         try:
             if isinstance(request, AccessRequest):
-                revision = view.revision if self._version >= versions.WITH_CHECKSUM else None
-                view.access = view.access.after(request, sessions.now_ms, revision)
+                view.access = view.access.after(request, sessions.now_ms, view.revision)
                 return codec.encode_result(DoneResult(view.revision))
             return codec.encode_result(self._change_leases(view, at, request))
         except Refused as refusal:
@@ -524,17 +512,17 @@ class Machine:
     def _change_leases(self, view: Overlay, at: int, request: model.Mutation) -> LeaseResult | DoneResult:
         now_ms = self._sessions.now_ms
         view.budget.next_request()
-        if view.rules >= versions.WITH_TTL and isinstance(request, (GrantLease, KeepLease, RevokeLease)):
+        if isinstance(request, (GrantLease, KeepLease, RevokeLease)):
             view.leases.check_not_shared(request.lease)
         if isinstance(request, GrantLease):
             lease_id = request.lease or _index_for_ids(view, self._position.index + 1) << POSITION_BITS | at
             # A client may have chosen this id, or a lease of a restored backup may have it.
             while not request.lease and view.leases.find(lease_id) is not None:
                 lease_id += 1
-            view.leases.grant(lease_id, request.ttl_ms, now_ms, _has_share(view))
+            view.leases.grant(lease_id, request.ttl_ms, now_ms, not view.leases.rights.is_admin)
             return LeaseResult(view.revision, lease_id, request.ttl_ms)
         if isinstance(request, KeepLease):
-            if view.rules >= versions.WITH_REVOCATION and not view.leases.rights.is_admin:
+            if not view.leases.rights.is_admin:
                 view.leases.check_writable(request.lease, view.budget.work)
             kept = view.leases.keep(request.lease, now_ms)
             return LeaseResult(view.revision, kept.id, kept.ttl_ms)
@@ -554,7 +542,7 @@ class Machine:
             count += 1
             if count >= EXPIRED_PER_ENTRY_MAX or deleted >= EXPIRED_RECORDS_PER_ENTRY_MAX or view.budget.spent:
                 break
-        if not count and view.rules >= versions.WITH_SHARES:
+        if not count:
             for lease_id in self._leases.abandoned(view.access.is_removed):
                 if lease_id not in view.leases.changed:  # otherwise this entry has ended it, or put a record under it
                     view.leases.end(lease_id)
@@ -672,7 +660,7 @@ class Machine:
         """
         self._exports = [export for export in self._exports if export.is_open]
         pairs = (pair for pair in self._records.scan(b"", b"") if not is_oversized(*pair))
-        export = Export(pairs, (self.revision, self._records.checksum), self._records.records_bytes)
+        export = Export(pairs, self.fingerprint, self._records.records_bytes)
         self._exports.append(export)
         return export
 
@@ -731,9 +719,7 @@ class Machine:
 
     def lease_expiry_due(self, log_time_ms: int) -> bool:
         """Return True if an ExpireLeases would end a lease at `log_time_ms`. Cheap enough to ask often."""
-        return self._leases.expiry_due(log_time_ms) or (
-            self._version >= versions.WITH_SHARES and bool(self._leases.abandoned(self._access.is_removed))
-        )
+        return self._leases.expiry_due(log_time_ms) or bool(self._leases.abandoned(self._access.is_removed))
 
     def stamp_due(self, log_time_ms: int) -> bool:
         """Return True if an entry should write down log time, because the last entry is long ago, and there are leases,
@@ -746,9 +732,7 @@ class Machine:
 
     def expiry_due(self, log_time_ms: int) -> bool:
         """Return True if an ExpireSessions would end a session at `log_time_ms`. Cheap enough to ask often."""
-        return self._sessions.expiry_due(log_time_ms) or (
-            self._version >= versions.WITH_SHARES and bool(self._sessions.abandoned(self._access.is_removed))
-        )
+        return self._sessions.expiry_due(log_time_ms) or bool(self._sessions.abandoned(self._access.is_removed))
 
     def compaction_due(self, log_time_ms: int) -> int | None:
         """Return the revision for an automatic Compact at `log_time_ms`, or None if there is nothing to compact."""
@@ -782,21 +766,15 @@ class Machine:
         state = hashlib.blake2b(digest_size=16)
         position = self._position
         stands = (position.revision, position.compacted_revision, position.log_time_ms, self._members)
-        state.update(layout.encode(stands if self._version == versions.UNAGREED else (*stands, self._version)))
+        state.update(layout.encode((*stands, self._version)))
         state.update(layout.encode(self._sessions.observable()))
         state.update(layout.encode(self._leases.observable()))
-        if not self._access.is_open:
-            keys, last_number = self._access.observable(), self._access.last_number
-            state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
+        keys, last_number = self._access.observable(), self._access.last_number
+        state.update(layout.encode((keys, last_number, self._sessions.owners(), self._leases.owners())))
         if position.redis_time is not None:
             state.update(layout.encode(position.redis_time))
-        if self._access.revoked:
-            state.update(layout.encode(sorted(self._access.revoked.items())))
-        if self._version >= versions.WITH_CHECKSUM:
-            changed_at = sorted(self._access.changed_at.items())
-            state.update(layout.encode((self._records.checksum, self._access_change, changed_at)))
-        if self._backups != BackupNotes():
-            state.update(layout.encode(self._backups))
+        revoked, changed_at = sorted(self._access.revoked.items()), sorted(self._access.changed_at.items())
+        state.update(layout.encode((revoked, changed_at, self._access_change, self._records.checksum, self._backups)))
         for key, packed in self._records.scan(b"", b""):
             state.update(b"%d %d " % (len(key), len(packed)))
             state.update(key)
@@ -898,12 +876,7 @@ def _index_for_ids(view: Overlay, index: int) -> int:
     """Return the index that the ids of an entry's leases are made of. A recovery skips revisions, but its log uses the
     indexes of the lost entries again. Clients may still have the leases of these, so the ids skip as well."""
     skips = view.revision // model.RESTORED_AHEAD - index // model.RESTORED_AHEAD
-    return index + skips * model.RESTORED_AHEAD if skips > 0 and view.rules >= versions.WITH_APPEND else index
-
-
-def _has_share(view: Overlay) -> bool:
-    """Return whether the client whose request is being executed may use only its share of a pool."""
-    return view.rules >= versions.WITH_SHARES and not view.leases.rights.is_admin
+    return index + skips * model.RESTORED_AHEAD if skips > 0 else index
 
 
 def _compact(view: Overlay, revision: int) -> bytes:
@@ -927,12 +900,7 @@ def _read_position(storage: Storage, path: str) -> tuple[Position, bytes, list[E
         first = Epoch(0, 1, 0)
         return Position(FORMAT, 0, 0, 0, 0, 0, 0, 1, first), b"", [first]
     try:
-        if int(stored_format) > versions.VERSION:
-            raise StartupError(
-                f"the state in {path} is of version {int(stored_format)}, and this program knows versions up to "
-                f"{versions.VERSION}: run a newer one",
-                code="data_format_newer",
-            )
+        versions.check_known(f"the state in {path}", int(stored_format))
         position = layout.decode_position(encoded)
         check_format(position.format)
         stored_epochs = storage.get(M_EPOCHS)

@@ -23,7 +23,7 @@ from typing import Any
 from cachetools import FIFOCache
 from msgspec import Struct
 
-from kvstore.protocol import defaults, versions
+from kvstore.protocol import defaults
 from kvstore.protocol.model import prefix_end
 from kvstore.redis.node import redis_counts
 from kvstore.redis.storage.database import REDIS_ROOT
@@ -304,8 +304,8 @@ class Records:
     def checksum_at(self, revision: int) -> int:
         """Return the checksum of history up to a revision, which must be readable.
 
-        It covers all log entries with changes, up to the one that made the revision. Before version 12, it is the log
-        time of that entry. From a restore or recovery to the next change, it is 0.
+        It covers all log entries with changes, up to the one that made the revision. If that entry was stored without a
+        checksum, it is its log time. From a restore or recovery to the next change, it is 0.
         """
         return self.checksum if revision == self.revision else self._stored_checksum(revision)
 
@@ -475,8 +475,7 @@ class Records:
             if first != change.revision:
                 entry = replaced + escape(key) + TERMINATOR + pack_u64(first)
                 put(entry, pack_ended(FORMAT, WITHIN_BATCH, change.revision))
-        checksum = overlay.checksum
-        encoded = layout.encode((FORMAT, log_time_ms, events, checksum) if checksum else (FORMAT, log_time_ms, events))
+        encoded = layout.encode((FORMAT, log_time_ms, events, overlay.checksum))
         put(HISTORY + pack_u64(first_revision), encoded)
         grown = Epoch(
             epoch.id,
@@ -586,8 +585,7 @@ class _Known(dict[bytes, bytes | None]):
 class Overlay:
     """The state while an entry is applied: `Records`, with the changes of the entry on top.
 
-    Its revisions are ahead of the committed ones. `rules` is the version of the entry, by which requests are judged.
-    Reads between entries use an empty overlay, and the newest rules.
+    Its revisions are ahead of the committed ones. Reads between entries use an empty overlay.
     """
 
     __slots__ = (
@@ -606,19 +604,17 @@ class Overlay:
         "get",
         "leases",
         "revision",
-        "rules",
         "version",
     )
 
-    def __init__(self, base: Records, leases: Leases, access: Access, version: int, rules: int | None = None) -> None:
+    def __init__(self, base: Records, leases: Leases, access: Access, version: int, *, is_entry: bool = False) -> None:
         self._base = base
         self.access = access
         self.leases = LeaseChanges(leases)
         self._base_revision, self._base_counts = base.revision, base.redis_counts
         self.revision = base.revision
         self.version = version
-        self.rules = versions.VERSION if rules is None else rules
-        self.budget = Budget(is_entry=rules is not None, limits_work=self.rules >= versions.WITH_WORK)
+        self.budget = Budget(is_entry=is_entry)
         self.compacted_revision = base.compacted_revision
         self.checksum = 0  # of history with this entry
         self.changes: dict[bytes, Change] = {}
@@ -722,7 +718,7 @@ class Overlay:
 
     def scan_at(self, start: bytes, end: bytes, revision: int, reverse: bool = False) -> Pairs:
         if revision <= self._base_revision:
-            if self.budget.limits_entry:
+            if self.budget.is_entry:
                 # The scan passes what has changed since then. Replicas differ in how much of it they pass, so all
                 # changes count. A read is simply ended when it takes too long (`server/reads/reads.py`).
                 for size_bytes in self._base.changes_since(revision):

@@ -25,7 +25,7 @@ from itertools import chain
 from typing import NamedTuple
 
 from kvstore.backup.format import RecordsHash
-from kvstore.protocol import codec, model, versions
+from kvstore.protocol import codec, model
 from kvstore.protocol.counter import parse_number, sum_after
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import (
@@ -95,7 +95,7 @@ def execute(view: Overlay, request: Operation) -> bytes:
     """
     kind = type(request)
     try:
-        if kind is Put and not (request.lease and _may_be_shared(view, request.lease)):  # type: ignore[union-attr]
+        if kind is Put and not (request.lease and _may_be_shared(request.lease)):  # type: ignore[union-attr]
             return _encode(_put_alone(view, request))  # type: ignore[arg-type]
         view.budget.next_request()
         if kind is Txn:
@@ -116,9 +116,9 @@ def execute(view: Overlay, request: Operation) -> bytes:
         return too_much_work(view)
 
 
-def _may_be_shared(view: Overlay, lease: int) -> bool:
+def _may_be_shared(lease: int) -> bool:
     """Return True if this `lease` of a write is a time to live, or an id that shared leases have."""
-    return lease < 0 or (lease in SHARED_IDS and view.rules >= versions.WITH_TTL)
+    return lease < 0 or lease in SHARED_IDS
 
 
 def too_much_work(view: Overlay) -> bytes:
@@ -272,7 +272,7 @@ class _Run:
                 if lease > 0 or (not lease and before is not None):
                     if appends and key.startswith(appends):
                         self._view.leases.check_append(before, lease)
-                    if lease and before is not None and _may_be_shared(self._view, lease):
+                    if lease and before is not None and _may_be_shared(lease):
                         packed = self._with_same_end(before, operation, len(packed))
                     elif lease or (before is not None and before[RECORD_LEASE] != NO_LEASE):
                         self._move_to_lease(lease, key, before, len(packed))
@@ -419,14 +419,13 @@ def _result_too_large() -> Refused:
 def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
     """Raise `Refused(duplicate_key)` if a branch of the transaction may write a key twice. `count` gets the work."""
     # Most transactions write or delete single keys on success, and none on failure. They need no closer look.
-    keys, deletes = [], 0
+    keys = []
     for operation in txn.success:
         kind = type(operation)
         if kind is Put or kind is Add:
             keys.append(operation.key)  # type: ignore[union-attr]
         elif kind is Delete and operation.end is None:  # type: ignore[union-attr]
             keys.append(operation.start)  # type: ignore[union-attr]
-            deletes += 1
         elif kind is not Range and kind is not Append:
             _written(txn, count)
             return
@@ -436,8 +435,6 @@ def check_written_once(txn: Txn, count: Callable[[int], None] = pace) -> None:
             return
     if len(set(keys)) != len(keys):
         _written(txn, count)
-    elif deletes:  # `_written` would count this. The work of a request is a rule of the cluster's version
-        count(3 * (len(txn.success) + len(txn.failure)) + (deletes if deletes < len(keys) else 0))
 
 
 class _Written(NamedTuple):

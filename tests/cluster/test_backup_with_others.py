@@ -13,7 +13,6 @@ import pytest
 import kvstore
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
-from kvstore.protocol import versions
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ClusterProcesses, run_command, until
 
@@ -83,10 +82,6 @@ async def test_a_client_that_runs_through_a_rollback_is_told_and_goes_on(tmp_pat
     async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as kv, cluster.client() as reader:
         data_dir, copy = cluster.nodes["n1"].data_dir, tmp_path / "copy"
 
-        async def is_upgraded() -> bool:
-            return (await kv.status()).cluster_version == versions.VERSION
-
-        await until(is_upgraded, PATIENCE_S, "the cluster's version is raised")
         await kv.put(b"key", b"kept")
         cluster.kill("n1")
         shutil.copytree(data_dir, copy)

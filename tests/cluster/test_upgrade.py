@@ -1,46 +1,38 @@
-"""A rolling upgrade: members of this version and of the previous one work together under load.
-
-The previous version is `previous_version.py`, or with KVSTORE_PREVIOUS=DIRECTORY the checkout there (`make verify`).
-"""
+"""A rolling upgrade to the next cluster version, which `programs/next_version.py` pretends."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import os
 from pathlib import Path
 
 import pytest
 
 from kvstore import Client, OutcomeUnknown, Unavailable
-from kvstore.backup.format import BackupWriter, Header
+from kvstore.backup.format import FORMAT, BackupWriter, Header
 from kvstore.protocol import versions
 from kvstore.protocol.model import Record
 from tests.support import patience
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, run_command, until
+from tests.support.rig.cluster import COMMAND, ClusterProcesses, run_command, until
 
-CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
-PREVIOUS = "tests.cluster.programs.previous_version"
+NEXT = "tests.cluster.programs.next_version"
+NEXT_VERSION = versions.VERSION + 1
 WRITERS = 4
 # Between two writes. Without it, the writers take all cores.
-REST_S = 0.0 if CHECKOUT else length(short=0.01, long=0.0)
+REST_S = length(short=0.01, long=0.0)
 
 
 class MixedCluster(ClusterProcesses):
-    """A cluster that begins with the previous version on all nodes."""
+    """A cluster that begins with this version on all nodes."""
 
-    def __init__(self, path: Path, checkout: str = CHECKOUT) -> None:
+    def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self._checkout = checkout
         self.new: set[str] = set()
 
     def start(self, name: str) -> None:
-        is_old = name not in self.new
-        root = Path(self._checkout) if is_old and self._checkout else ROOT
-        main = PREVIOUS if is_old and not self._checkout else COMMAND
-        self.nodes[name].run(main, self.serve_arguments(name), {}, root)
+        self.nodes[name].run(NEXT if name in self.new else COMMAND, self.serve_arguments(name), {})
 
     async def restart_as(self, name: str, *, new: bool) -> None:
         assert self.stop(name) == 0
@@ -100,29 +92,24 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
     async with MixedCluster(tmp_path) as cluster, cluster.client() as kv:
         load = Load(kv)
         first, second, third = cluster.nodes
-        if not CHECKOUT:
-            await new_requests_wait(kv)
         await cluster.restart_as(first, new=True)
         # And back again, because nothing of the new version has been used yet.
         await cluster.restart_as(first, new=False)
         await cluster.restart_as(first, new=True)
         await cluster.restart_as(second, new=True)
-        if not CHECKOUT:
-            await new_requests_wait(kv)
         leader = await cluster.leader()
         if leader == third:  # in the mixed cluster, one member of each version leads in turn
             await kv.transfer_leader(first)
             await cluster.leader(other_than=third)
-        if not CHECKOUT:
-            await new_requests_wait(kv)
+        await new_requests_wait(kv)
         look = await cluster.status(first)
         assert look is not None
-        assert CHECKOUT or look.cluster_version == versions.OLDEST
+        assert look.cluster_version == versions.OLDEST
         await cluster.restart_as(third, new=True)
 
         async def raised() -> bool:
             looks = [await cluster.status(name) for name in cluster.nodes]
-            return all(look is not None and look.cluster_version == versions.VERSION for look in looks)
+            return all(look is not None and look.cluster_version == NEXT_VERSION for look in looks)
 
         await until(raised, PATIENCE_S, "the cluster's version is raised")
         await kv.certificates_revoke("gone", 1)
@@ -130,8 +117,6 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         await load.stop()
         await load.check()
         await cluster.converged()
-        if CHECKOUT:
-            return
 
         # Now a member cannot go back to the old version. It reports that, and the others go on.
         assert cluster.stop(first) == 0
@@ -145,7 +130,7 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
 async def alone_at_the_new_version(cluster: ClusterProcesses) -> None:
     async def raised() -> bool:
         look = await cluster.status("n1")
-        return look is not None and look.cluster_version == versions.VERSION
+        return look is not None and look.cluster_version == NEXT_VERSION
 
     await until(raised, PATIENCE_S, "the cluster's version is raised")
 
@@ -153,9 +138,9 @@ async def alone_at_the_new_version(cluster: ClusterProcesses) -> None:
 async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
     """Otherwise it would get a vote and stop at the next write. A cluster that has grown from one node
     would then have no quorum."""
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as kv:
+    async with ClusterProcesses(tmp_path, nodes=1, main=NEXT) as cluster, cluster.client() as kv:
         await alone_at_the_new_version(cluster)
-        cluster._main = PREVIOUS
+        cluster._main = COMMAND
         node = cluster.join("n2")
         assert await asyncio.to_thread(node.reap) == 5
         assert "[data_format_newer]" in node.log()
@@ -164,15 +149,15 @@ async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
 
 
 async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster:
+    async with ClusterProcesses(tmp_path, nodes=1, main=NEXT) as cluster:
         await alone_at_the_new_version(cluster)
         cluster.kill("n1")  # its state on the disk is older
-        cluster._main = PREVIOUS
+        cluster._main = COMMAND
         cluster.start("n1")
         assert await asyncio.to_thread(cluster.nodes["n1"].reap) == 5
         assert "[data_format_newer]" in cluster.nodes["n1"].log()
         assert "bug" not in cluster.nodes["n1"].log()
-        cluster._main = COMMAND
+        cluster._main = NEXT
         cluster.start("n1")
         await cluster.leader()
         await alone_at_the_new_version(cluster)
@@ -181,16 +166,16 @@ async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: 
 async def test_members_restored_by_two_versions_form_one_cluster(tmp_path: Path) -> None:
     with (tmp_path / "backup").open("wb") as file:
         writer = BackupWriter(file)
-        writer.header(Header(2, "cluster", 7, 1_700_000_000_000, "1.0"))
+        writer.header(Header(FORMAT, "cluster", 7, 1_700_000_000_000, "1.0"))
         writer.record(Record(b"k", b"v", 7, 7, 1))
         writer.leases(())
         writer.end()
-    cluster = MixedCluster(tmp_path, checkout="")  # each node runs the program that has restored its directory
+    cluster = MixedCluster(tmp_path)  # each node runs the program that has restored its directory
     cluster.new.add("n1")
     for name, node in cluster.nodes.items():
         code, _, err = await run_command(
             "restore", str(tmp_path / "backup"), "--name", name, "--data-dir", str(node.data_dir),
-            "--peers", cluster.peers, main=COMMAND if name in cluster.new else PREVIOUS,
+            "--peers", cluster.peers, main=NEXT if name in cluster.new else COMMAND,
         )  # fmt: skip
         assert code == 0, err
         cluster.knowing.add(name)

@@ -108,7 +108,6 @@ def test_sessions_and_leases_have_shares_and_end_with_their_key(monkeypatch: pyt
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 16)
     monkeypatch.setattr(leases, "LEASES_MAX", 16)
     node = Setup()
-    node.sent(model.RaiseVersion(7), NODE)
     assert granted(node, asked, node.shop) == 7
     node.restart()
     assert [granted(node, asked, actor) for actor in (node.shop, node.mail, node.ops)] == [0, 4, 5]
@@ -120,16 +119,6 @@ def test_sessions_and_leases_have_shares_and_end_with_their_key(monkeypatch: pyt
     assert not node.machine.lease_expiry_due(node.now_ms)
     assert granted(node, asked, node.ops) == 7
     assert granted(Setup(is_open=True), asked, 0) == 16
-
-
-def test_older_entries_know_no_shares(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "SESSIONS_MAX", 16)
-    node = Setup()
-    answers = node.apply(*[Call(OpenSession(), 0, 0, 1, node.shop)] * 17, version=6)
-    assert [code_of(answer) for answer in answers] == [""] * 16 + ["too_many_sessions"]
-    node.sent(RemoveAccess("shop"), node.ops)
-    node.apply(Call(model.ExpireSessions(), 0, 0, 1, NODE), version=6)
-    assert node.machine.describe(False)["sessions"] == 16
 
 
 def test_to_remove_a_key_deletes_no_record_under_its_leases() -> None:

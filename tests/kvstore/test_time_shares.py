@@ -221,7 +221,7 @@ def send_at_once(cluster: Slow, frames: Iterable[Any]) -> Any:
     """Connect to the leader as `reader`, and send the frames together with the Hello. Returns the connection."""
     connection = cast(Any, cluster.nodes["n1"].listener)._accept()
     connection.connection_made(MagicMock(get_extra_info=lambda _: None, get_write_buffer_size=int, is_closing=bool))
-    hello = codec.HelloAs(1, codec.PROTOCOL_VERSION, "", "reader", SECRET)
+    hello = codec.Hello(1, codec.PROTOCOL_VERSION, "", "reader", SECRET)
     connection.data_received(b"".join(map(codec.encode_frame, [hello, *frames])))
     return connection
 

@@ -16,14 +16,14 @@ import pytest
 
 import kvstore
 from kvstore import work
-from kvstore.protocol import codec, model, versions
+from kvstore.protocol import codec, model
 from kvstore.protocol.model import Block, Delete, Put, Range, RunCommands, Txn
 from kvstore.redis import answers
 from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
 from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import decoded, entry
-from tests.support.patience import PATIENCE_S, until
+from tests.support.patience import PATIENCE_S
 
 TOO_MUCH = answers.REFUSED + b"ERR this needs too much time"
 
@@ -43,8 +43,8 @@ def sliced(job: Callable[[], Any], between: Callable[[], object] = lambda: None)
     return result, pauses
 
 
-def applying(node: Node, *requests: Any, version: int = versions.VERSION) -> Callable[[], list[bytes]]:
-    payload = entry(node.now_ms, requests, version)
+def applying(node: Node, *requests: Any) -> Callable[[], list[bytes]]:
+    payload = entry(node.now_ms, requests)
     return partial(node.machine.apply, node.machine.applied_index + 1, 1, DATA, payload)
 
 
@@ -130,15 +130,6 @@ def test_thousands_of_ordinary_commands_in_one_transaction_take_effect() -> None
 
 
 @pytest.mark.usefixtures("little_work")
-def test_entries_of_version_6_pause_but_are_not_refused() -> None:
-    node = Node()
-    node.run(block("SADD set " + numbers(500)))
-    results, pauses = sliced(applying(node, RunCommands(ROOT, (block("SINTERCARD 99" + " set" * 99),)), version=6))
-    assert decoded(results)[0].answers == (b":500\r\n",)
-    assert pauses > 10
-
-
-@pytest.mark.usefixtures("little_work")
 def test_a_costly_entry_still_takes_cheap_requests() -> None:
     node = Node()
     node.run(block("SADD set " + numbers(500)))
@@ -156,8 +147,8 @@ def test_native_requests_count_as_well() -> None:
         compared = Txn(success=(compared,))
     assert node.do(compared).code == "range_too_large"
     node.do(Txn(success=puts))
-    for _ in range(3):
-        node.apply(*[Txn(success=puts)] * 6, version=6)
+    for _ in range(18):
+        node.do(Txn(success=puts))
     assert node.do(Txn(success=(Range(b"", b"", revision=1), Put(b"a", b"")))).code == "range_too_large"
     assert len(node.read(Range(b"", b"", revision=1)).records) == 500
 
@@ -234,8 +225,6 @@ def test_a_paused_read_stays_at_its_revision(kind: str, monkeypatch: pytest.Monk
 async def test_a_node_answers_others_during_long_work(tmp_path: Path) -> None:
     async with kvstore.open_embedded(tmp_path, timeout_s=PATIENCE_S) as kv:
         node = kv._connector_here.node
-        # Reads need a Redis time. The first entry after the new cluster has raised its version brings it.
-        await until(lambda: node.machine.version == versions.VERSION)
         await kv.run_commands(RunCommands(ROOT, (block("SADD s " + numbers(1000)),)), writes=True)
         for writes in (True, False):
             request = RunCommands(ROOT, (block("SINTERCARD 50" + " s" * 50), *[block("DEL none")] * writes))
@@ -264,18 +253,6 @@ def test_many_messages_become_several_records() -> None:
     assert node.run(block("PUBLISH a " + "b" * model.VALUE_BYTES_MAX))[0].startswith(answers.REFUSED)
 
 
-def test_a_store_with_too_large_a_record_of_messages_can_be_backed_up() -> None:
-    node = Node()
-    node.do(RunCommands(ROOT, (block("_SET_EVENTS AKE", LONG_KEYS),)), version=6)
-    assert len(node.value(ROOT + b"*messages") or b"") > codec.FRAME_BYTES_MAX
-    export, more, count = node.machine.begin_export(), True, 0
-    while more:
-        records, more = export.page(1000)
-        assert len(codec.encode_result(model.ExportPage(0, 0, 0, records, more))) < codec.FRAME_BYTES_MAX
-        count += len(records)
-    assert count == 401
-
-
 @pytest.mark.parametrize(
     ("making", "before", "cleanup"),
     [
@@ -291,7 +268,6 @@ def test_large_values_do_not_stop_the_cleaning_for_ever(making: str, before: str
         node.run(block(*making.format(number).split(";")))
     node.run(block(before))
     node.now_ms += 10
-    assert node.do(RunCommands(ROOT, (block(cleanup),)), version=6).answers[0].startswith(answers.REFUSED)
     for _ in range(19):
         assert node.run(block(cleanup))[0].startswith(b":")
     assert node.keys() == []

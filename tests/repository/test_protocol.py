@@ -17,8 +17,7 @@ from msgspec import NODEFAULT, Raw, Struct
 from msgspec.structs import fields
 
 from kvstore.client.transport.session import _REFUSED_BEFORE_THE_LOG
-from kvstore.protocol import codec, errors, model
-from kvstore.protocol import intents as turns
+from kvstore.protocol import codec, errors, intents, model
 from kvstore.protocol.keys import key_bytes
 from tests.kvstore.server.access.test_access import served
 from tests.support.imports import ROOT
@@ -80,7 +79,7 @@ def reference() -> Iterator[str]:
         yield "\n| tag | name | fields after the tag |\n|---:|---|---|"
         for struct in sorted(set(structs) - set(_ONLY_NODES), key=lambda each: each.__struct_config__.tag):
             kinds = {
-                "turn": turns.TurnRequest,
+                "intent": intents.IntentRequest,
                 "read": model.Read,
                 "write": model.Mutation,
                 "operation": model.Operation,
@@ -94,7 +93,7 @@ def reference() -> Iterator[str]:
     yield "\n### Frames of a node"
     yield from table(get_args(codec.ServerFrame))
     yield "\n### Requests and results\n\nAn *operation* may also stand in a `Txn`."
-    requests = model.Read, model.Mutation, turns.TurnRequest
+    requests = model.Read, model.Mutation, intents.IntentRequest
     yield from table([struct for union in requests for struct in get_args(union)], is_request=True)
     yield from table(get_args(model.Result))
     yield "\n### Parts without a tag\n\n| name | the fields of the array, or the numbers |\n|---|---|"

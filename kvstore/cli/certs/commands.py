@@ -30,11 +30,9 @@ from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_op
 from kvstore.cli.text import print_json, print_result, print_table, say
 from kvstore.client.client import Client
 from kvstore.client.transport.url import parse_cluster
-from kvstore.protocol import versions
 from kvstore.protocol.addresses import check_address, split_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import is_node_name
-from kvstore.protocol.model import RevokeCertificates
 from kvstore.system import disk
 from kvstore.system.private import make_private_directories, private
 from kvstore.system.tls.transport import HANDSHAKE_S
@@ -430,7 +428,6 @@ def revoke(
         if own and (mine := read_certificate(Path(own))).name == name and mine.made < before:
             raise Refused(f"{own} is the certificate with which you ask: renew it, and use --older")
         status = await client.status()
-        versions.check(RevokeCertificates(name, 1), status.cluster_version)  # an older leader could not say why
         for member in status.members:
             if member.name == name and not force and not await _shows_newer(member.client_address, before):
                 raise Refused(

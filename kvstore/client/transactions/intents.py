@@ -4,8 +4,8 @@ The first attempt asks nobody. After a conflict, the client tells the leader wha
 waits for its turn. During the turn, other writes of those keys wait, so the next attempt commits.
 `server/writes/intents.py` has the rules, and what a turn cannot prevent.
 
-If the leader is too old to know turns, or if a turn did not help, the client also waits for a random time. After an
-attempt that took longer than a turn may last, it does only that: a turn would hold up other writers in vain.
+If a turn did not help, the client also waits for a random time. After an attempt that took longer than a turn may last,
+it does only that: a turn would hold up other writers in vain.
 """
 
 from __future__ import annotations
@@ -21,22 +21,21 @@ from typing import Protocol, cast
 from kvstore.client.arguments import check_int
 from kvstore.client.loop_state import LoopState
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.client.transport.call import Call, ReadCall
+from kvstore.client.transport.call import Call, IntentCall, ReadCall
 from kvstore.client.transport.pool import Route
 from kvstore.client.transport.session import WriteCall
 from kvstore.protocol import codec
 from kvstore.protocol.errors import Conflict, KvError, Refused, Unavailable
 from kvstore.protocol.intents import (
     HOLD_MS_MAX,
-    TURN_BYTES_MAX,
-    TURN_KEYS_MAX,
-    TURN_RANGES_MAX,
+    INTENT_BYTES_MAX,
+    INTENT_KEYS_MAX,
+    INTENT_RANGES_MAX,
     WAIT_MS_MAX,
-    EndTurn,
-    TakeTurn,
-    TakeTurnEarly,
-    TurnRequest,
-    encode_turn,
+    IntentBegin,
+    IntentEnd,
+    IntentRequest,
+    encode_intent,
     written_keys,
 )
 from kvstore.protocol.model import (
@@ -56,10 +55,10 @@ from kvstore.protocol.model import (
 
 # A turn may last this long, plus twice the time of the last attempt. Others wait so long for a client that hangs.
 HOLD_S_MIN = 0.5
-# The leader answers a `TakeTurn` when its time is over. The client waits this much longer for that answer.
+# The leader answers an `IntentBegin` when its time is over. The client waits this much longer for that answer.
 _ANSWER_S = 1.0
-# The bytes of the keys in each of the three lists of a `TakeTurn`. The last quarter is for their lengths.
-_LIST_BYTES_MAX = TURN_BYTES_MAX // 4
+# The bytes of the keys in each of the three lists of an `IntentBegin`. The last quarter is for their lengths.
+_LIST_BYTES_MAX = INTENT_BYTES_MAX // 4
 # The requests of one `Turn`. They have room for 10,000 short keys, and fill about half of an access key's share.
 _PARTS_MAX = 40
 
@@ -97,7 +96,7 @@ class Attempts:
         self._began: float | None = None  # when this attempt first read
         self._took_s = 0.0
         self._failed: Txn | None = None  # the last commit whose conditions did not hold
-        self._turn: TakeTurn | None = None
+        self._turn: IntentBegin | None = None
 
     @property
     def has_turn(self) -> bool:
@@ -165,25 +164,21 @@ class Attempts:
             return False
         state = self._client._loop_state()
         ranges = {each.key: each.end for each in failed.compare if each.end is not None}
-        starts = _first(ranges, TURN_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
-        self._turn = TakeTurn(
+        starts = _first(ranges, INTENT_RANGES_MAX, lambda start: len(start) + len(ranges[start]))
+        self._turn = IntentBegin(
             state.sessions.id,
             state.pool.next_id(),
-            _first((each.key for each in failed.compare if each.end is None), TURN_KEYS_MAX),
+            _first((each.key for each in failed.compare if each.end is None), INTENT_KEYS_MAX),
             tuple((start, ranges[start]) for start in starts),
-            _first(written_keys(failed), TURN_KEYS_MAX),
+            _first(written_keys(failed), INTENT_KEYS_MAX),
             min(int(wait_s * 1000) + 1, WAIT_MS_MAX),
             _hold_ms(self._took_s),
         )
         try:
             answer = await self._client._answer(_send(self._client, self._turn, wait_s + _ANSWER_S))
-        except Refused as refusal:
+        except Refused:
             self._turn = None
-            if refusal.code != "invalid_request":
-                raise
-            if self._made == 1:  # this leader does not know turns
-                await self._client.wait_for_others(self._made)
-            return True
+            raise
         if not cast(DoneResult, answer).count:
             self._turn = None
         return self.has_turn
@@ -209,7 +204,7 @@ class Turn:
         self._was_needed = was_needed
         self._client = client
         self._chance = chance
-        self._parts: list[TakeTurn] = []
+        self._parts: list[IntentBegin] = []
         self.keys: set[bytes] = set()
         """The records whose writes wait."""
 
@@ -219,7 +214,7 @@ class Turn:
         The writes before the turn may still be under way. Only `read` waits for them.
         """
         loop = self._client._loop_state().loop
-        some, until = _first(keys, TURN_KEYS_MAX), loop.time() + wait_s
+        some, until = _first(keys, INTENT_KEYS_MAX), loop.time() + wait_s
         while (left_s := until - loop.time()) > 0:
             if await self._ask(some, some, left_s, took_s) is not False:
                 return
@@ -228,7 +223,7 @@ class Turn:
         """Let the writes of further keys wait as well. Returns True if there were new ones among them."""
         left, parts = [key for key in keys if key not in self.keys], list[tuple[bytes, ...]]()
         while left and len(self._parts) + len(parts) < _PARTS_MAX:
-            parts.append(_first(left, TURN_KEYS_MAX))
+            parts.append(_first(left, INTENT_KEYS_MAX))
             del left[: len(parts[-1])]
         return any(await asyncio.gather(*[self._ask(part, (), 0, took_s) for part in parts]))
 
@@ -258,8 +253,8 @@ class Turn:
         """Return whether the turn has begun, or None if the leader has not said so."""
         session = self._client._loop_state().sessions.id
         # Gateways that have not written yet all have the session 0.
-        take = TakeTurnEarly if writes else TakeTurn
-        part = take(session, self._chance.getrandbits(62), reads, (), writes, ceil(wait_s * 1000), _hold_ms(took_s))
+        number, wait_ms = self._chance.getrandbits(62), ceil(wait_s * 1000)
+        part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(took_s), early=bool(writes))
         self._parts.append(part)
         try:
             answer = await self._client._answer(_send(self._client, part, wait_s + _ANSWER_S))
@@ -276,16 +271,16 @@ def _hold_ms(took_s: float) -> int:
     return min(round((HOLD_S_MIN + 2 * took_s) * 1000), HOLD_MS_MAX)
 
 
-def _send(client: TurnCalls, request: TurnRequest, timeout_s: float) -> ReadCall:
+def _send(client: TurnCalls, request: IntentRequest, timeout_s: float) -> IntentCall:
     state = client._loop_state()
     deadline, level = state.loop.time() + timeout_s, codec.ReadLevel.LINEARIZABLE
-    call = ReadCall(state.dispatcher, state.loop, deadline, encode_turn(request), level, 0, Route.LEADER)
+    call = IntentCall(state.dispatcher, state.loop, deadline, encode_intent(request), level, 0, Route.LEADER)
     state.dispatcher.submit_read(call)
     return call
 
 
 def _end(
-    client: TurnCalls, turn: TakeTurn, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
+    client: TurnCalls, turn: IntentBegin, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
 ) -> None:
     def ended(done: asyncio.Future[object]) -> None:
         if not done.cancelled() and not done.exception() and cast(DoneResult, done.result()).count:
@@ -294,7 +289,7 @@ def _end(
     seq = commit.seq if commit and commit.session and commit.session.id == turn.session else 0
     # If this fails, the turn ends when its time is over.
     with suppress(Unavailable):
-        call = _send(client, EndTurn(turn.session, turn.number, seq), HOLD_MS_MAX / 1000)
+        call = _send(client, IntentEnd(turn.session, turn.number, seq), HOLD_MS_MAX / 1000)
         call.future.add_done_callback(ended)
 
 
@@ -314,6 +309,6 @@ async def changed_key(client: TurnCalls, compares: Sequence[Compare], timeout: f
 
 
 def _first(keys: Iterable[bytes], count: int, size: Callable[[bytes], int] = len) -> tuple[bytes, ...]:
-    """Return as many of the first keys as fit into one list of a `TakeTurn`."""
+    """Return as many of the first keys as fit into one list of an `IntentBegin`."""
     some = list(islice(keys, count))
     return tuple(key for key, total in zip(some, accumulate(map(size, some)), strict=True) if total <= _LIST_BYTES_MAX)

@@ -31,7 +31,7 @@ from msgspec import Raw
 from kvstore.client.transport.deadlines import Deadlines
 from kvstore.client.transport.pool import Link, Pool, Reason, Route
 from kvstore.protocol import codec
-from kvstore.protocol.codec import Answer, ClientFrame, Failure, Read, RelayableFrame, Relayed, ServerFrame
+from kvstore.protocol.codec import Answer, ClientFrame, Failure, Intent, Read, RelayableFrame, Relayed, ServerFrame
 from kvstore.protocol.errors import UNAVAILABLE_CODES, KvError, OutcomeUnknown, Refused, Unavailable, error_for
 from kvstore.protocol.model import ErrorResult
 from kvstore.system.backoff import backoff_s
@@ -274,6 +274,15 @@ class ReadCall(Call):
 
     def frame(self, frame_id: int) -> ClientFrame:
         return Read(frame_id, self._level, self._min_revision, Raw(self._request))
+
+
+class IntentCall(ReadCall):
+    """A request that begins or ends a write intent. Like a read, it changes no record, so it can be repeated."""
+
+    __slots__ = ()
+
+    def frame(self, frame_id: int) -> ClientFrame:
+        return Intent(frame_id, Raw(self._request))
 
 
 class AdminCall(Call):

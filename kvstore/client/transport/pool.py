@@ -47,7 +47,6 @@ from kvstore.protocol.codec import (
     ClientFrame,
     Failure,
     Hello,
-    HelloAs,
     ServerFrame,
     StatusAnswer,
     StatusRequest,
@@ -299,8 +298,6 @@ class Link:
 
     def _refused(self, code: str, message: str) -> None:
         """The node has refused the handshake. Remember it if the next handshake would also be refused."""
-        if code == "unknown_request" and self._pool.credentials is not None:
-            code, message = "version_mismatch", "this node does not know access keys: upgrade it"
         if code in HOPELESS_CODES:
             self._is_refused = True
             self.refusal = error_for(code, f"{self.address}: {message}")
@@ -472,7 +469,7 @@ class Pool:
         key = self.credentials
         if key is None:
             return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id)
-        return HelloAs(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id, key.name, key.newest_secret)
+        return Hello(self.next_id(), codec.PROTOCOL_VERSION, self.wanted_cluster_id, key.name, key.newest_secret)
 
     def admit(self, cluster_id: str, ancestors: tuple[str, ...], may_replace: bool) -> str:
         """Return why a node of this cluster must not be used. Empty if it may. `may_replace`: the node answered at a

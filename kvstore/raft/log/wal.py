@@ -479,13 +479,14 @@ class Wal:
         log: Callable[[str], None] | None = None,
         in_thread: Callable[[Callable[[], None]], None] | None = None,
         applied_index: int = 0,
+        read_only: bool = False,
     ) -> Wal:
         """Open the log in `directory`, or create it there.
 
         `node_id` is stored when the log is created. Later it is ignored, and `.node_id` is the stored one. `log` gets a
         line if a torn tail was cut off. `in_thread` runs a function in a thread; the log uses it to remove old
         segments, which takes milliseconds. Without it, they are removed on the loop. If the log is very long, payloads
-        below `applied_index` are unloaded.
+        below `applied_index` are unloaded. With `read_only`, the log must exist; no file is changed or stays open.
 
         Raises `StartupError` (`wal_damaged`, `data_format_newer`), and OSError if the disk is full or fails.
         """
@@ -493,7 +494,7 @@ class Wal:
         files.sync_dir(directory.rpartition("/")[0] or ".")
         segments = []
         for name in files.list_dir(directory):
-            if name == _TEMPORARY:
+            if name == _TEMPORARY and not read_only:
                 files.remove(f"{directory}/{name}")
             elif name.endswith(_SUFFIX) and (stem := name[: -len(_SUFFIX)]).isdecimal():
                 segments.append(_Segment(int(stem), f"{directory}/{name}"))
@@ -502,7 +503,9 @@ class Wal:
             newest = _read_segment(files, segments[-1], None)
             wal = cls(files, directory, newest.header.node_id, segment_bytes)
             try:
-                wal._load(segments, newest, log, applied_index)
+                wal._load(segments, newest, applied_index)
+                if not read_only:
+                    wal._prepare_writing(segments, newest, log)
             except BaseException:
                 wal.release()
                 raise
@@ -529,9 +532,7 @@ class Wal:
         self._body_start = batch.offset
         self._end_offset, self._zeroed_until = batch.end_offset, batch.zeroed_until
 
-    def _load(
-        self, segments: list[_Segment], newest: _Loaded, log: Callable[[str], None] | None, applied_index: int
-    ) -> None:
+    def _load(self, segments: list[_Segment], newest: _Loaded, applied_index: int) -> None:
         kept = newest.header.kept_position
         for record in newest.records:
             if record.kind == RecordKind.KEEP:
@@ -546,6 +547,7 @@ class Wal:
             self.unload_before(applied_index)
         self._replay(self._segments[-1], newest)
 
+    def _prepare_writing(self, segments: list[_Segment], newest: _Loaded, log: Callable[[str], None] | None) -> None:
         tail = newest.tail
         self.position = self.synced_position = self._batch_start = tail.position
         self.durable_index = self.last_index

@@ -116,7 +116,7 @@ def certified(
     """Return the members of `after` with their credentials, as the successor of `before`; `before` if nothing is new.
 
     `reported` has the public keys that members have shown, by name. The first keys are recorded only when all members
-    have shown one. Until then, an older program may lead, and it would drop them. A recorded key is never replaced.
+    have shown one. A recorded key is never replaced.
     """
     if not before.number and any(member.name not in reported for member in after.members):
         return after

@@ -12,10 +12,9 @@ that was committed before, including the removal of its predecessor. So its vote
 
 **Everybody else** is refused in the handshake. A removed node learns of its removal from that refusal.
 
-**A configuration without keys** is that of a cluster in its first moments, or of one with a member that runs a program
-older than version 7. Nobody can prove anything then. So an unknown name is accepted, and a known name with another id
-if it claims to be newer than our configuration (`member_at`). But an unknown name is only listened to while this node
-hears no other leader.
+**A configuration without keys** is that of a cluster in its first moments. Nobody can prove anything then. So an
+unknown name is accepted, and a known name with another id if it claims to be newer than our configuration
+(`member_at`). But an unknown name is only listened to while this node hears no other leader.
 
 The log of a recovered cluster begins with the configurations of its ancestor. A node that joins passes through them.
 They count as configurations without keys, because no admission of the new cluster leads back to them.
@@ -107,8 +106,7 @@ class Roster:
             if credential is None or (identity.key == credential.key and proofs.is_signed(identity, self.own.name)):
                 return None
             return "node_identity_changed", (
-                f"{name} does not prove that it has the key of member {name}: its file KEY was lost, or it runs a "
-                "program that is too old for this cluster"
+                f"{name} does not prove that it has the key of member {name}: its file KEY was lost"
             )
         if self._is_admitted(identity):
             return None

@@ -36,12 +36,12 @@ from kvstore.protocol.codec import oversized
 from kvstore.protocol.errors import CODES, KvError, Refused, Unavailable, error_for
 from kvstore.raft.members import Admission
 
-PROTOCOL_VERSION = 1
+PROTOCOL_VERSION = 2
 MAGIC = b"kvpeer"
 # The beginning of `Identity.cluster_id` of a node that has no cluster yet (`raft/membership/bootstrap.py`).
 UNBORN = "unborn-"
 
-# An append has 2 MiB (4 MiB from earlier versions), and one more entry of up to 1.6 MiB. This is well above that.
+# An append has 2 MiB, and one more entry of up to 1.6 MiB. This is well above that.
 FRAME_BYTES_MAX = 8 * 1024 * 1024
 # For names, ids and addresses, and for a chain of admissions.
 HANDSHAKE_BYTES_MAX = 4 * 1024
@@ -88,7 +88,7 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
       own log and state do not say so.
     - `version`: the version that its state machine understands.
     - `founders`: the node ids from which its cluster was born. Empty if this node was not a founder.
-    - `key`, `signature`, `admissions`: its public key, and its proofs (`proofs.py`). Empty before version 7.
+    - `key`, `signature`, `admissions`: its public key, and its proofs (`proofs.py`).
     """
 
     cluster_id: str

@@ -25,7 +25,7 @@ def term_max(wall_ms: int) -> int:
 
     Each election needs a higher term, so the terms must never run out. A fixed limit could be reached with one message.
     This one rises by a million each second, and reaches `NUMBER_MAX` after 146,000 years. It is the same on all nodes,
-    so a node that is far behind catches up in one step. It begins above all terms that earlier programs accepted.
+    so a node that is far behind catches up in one step.
     """
     return (1 << 62) + 1000 * wall_ms
 
@@ -126,7 +126,7 @@ class ReadReply(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class ClockRequest(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=13):
-    """What does your wall clock show? The terms of this message and its reply change nothing. Since version 10."""
+    """What does your wall clock show? The terms of this message and its reply change nothing."""
 
     term: Number
     round: Number

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 from kvstore.client.client import Client
 from kvstore.client.transactions.intents import Turn
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
-from kvstore.protocol.model import DEFERS, RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
+from kvstore.protocol.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis import answers
 from kvstore.redis.errors import RequestRefused
 from kvstore.redis.internal import uploads
@@ -288,7 +288,7 @@ class _Lane:
     """Blocks that write, or blocks that read. With `defers`, no request waits for a turn. A write ends `turn`."""
 
     def __init__(self, store: Store, *, writes: bool, defers: bool = False, turn: Turn | None = None) -> None:
-        self._mark = (DEFERS,) if defers else ()
+        self._defers = defers
         self._turn = turn
         self._store = store
         self._writes = writes
@@ -313,7 +313,7 @@ class _Lane:
             sent = self._take(now, trouble)
             if not sent:
                 continue
-            request = RunCommands(store.root, tuple([one.block for one in sent]) + self._mark)
+            request = RunCommands(store.root, tuple([one.block for one in sent]), self._defers)
             timeout_s = min([one.until for one in sent]) - now
             try:
                 if self._turn is None:

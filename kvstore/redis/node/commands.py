@@ -115,8 +115,6 @@ def is_forbidden(request: RunCommands, rights: Rights) -> bool:
         return True
     words = 0
     for block in request.blocks if rights.uses_redis else ():
-        if block == model.DEFERS:
-            continue
         words += 4 + sum(map(len, block.commands[:4]))
         if words > _LOOKED_AT_MAX:
             return False
@@ -182,9 +180,7 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
 def _is_full(view: Overlay) -> bool:
     """Return True if an entry takes no further block, because it would take too much memory, or too long to write."""
     budget = view.budget
-    return budget.limits_entry and (
-        len(view.changes) > CHANGES_PER_ENTRY_MAX or budget.written_bytes > _ENTRY_BYTES_MAX
-    )
+    return budget.is_entry and (len(view.changes) > CHANGES_PER_ENTRY_MAX or budget.written_bytes > _ENTRY_BYTES_MAX)
 
 
 def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, rights: Rights, moment: Moment) -> bytes:
@@ -249,7 +245,7 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     """Run the commands of a block, write what they have changed, and return their replies."""
     if not rights.is_admin:
         _check_rights(rights, root, block, view.rules, records.work, writes=moment.writes)
-    if not (block.commands or block.watched):  # most requests end with such a block: `model.DEFERS`
+    if not (block.commands or block.watched):
         return b""
     # A page of a long read brings its time. The log could not answer it anyway.
     present_ms = block.at_ms if records.is_past and block.at_ms else moment.now_ms

@@ -1,6 +1,6 @@
 """Finds out who a client is, and ends its connection when its access key ends.
 
-A client proves an access key by its secret, in the first frame of its connection (`HelloAs`), or by a certificate with
+A client proves an access key by its secret, in the first frame of its connection (`Hello`), or by a certificate with
 the name of the key. From then on, the connection has a number, its *actor*. The state judges every request by that
 number (`state/access/keys.py`). So nothing here decides what a client may do.
 
@@ -37,7 +37,7 @@ class Admission:
         self._machine = machine
         self._needs_key = needs_key
 
-    def admit(self, hello: codec.Hello | codec.HelloAs, connection: ClientConnection, done: Admitted) -> None:
+    def admit(self, hello: codec.Hello, connection: ClientConnection, done: Admitted) -> None:
         """Call `done(None)` when the client may use the connection, otherwise `done(error)`: at once, or later."""
         if self._needs_key and self._machine().access.is_open and connection.actor != NODE:
             done(Unavailable("this cluster is about to get its first access key; try again in a moment"))
@@ -57,10 +57,10 @@ class Admission:
 
         self._raft.read_index(caught_up)
 
-    def _prove(self, hello: codec.Hello | codec.HelloAs, connection: ClientConnection) -> bool:
+    def _prove(self, hello: codec.Hello, connection: ClientConnection) -> bool:
         """Give the connection its actor. Return False if the client has not proved who it is."""
         access, actor = self._machine().access, connection.actor  # the program of an embedded store is `NODE` already
-        if isinstance(hello, codec.HelloAs):
+        if hello.name or hello.secret:
             proved = access.prove(hello.name, hello.secret)
             if proved is None:
                 return False
@@ -72,8 +72,8 @@ class Admission:
         connection.actor = actor
         return True
 
-    def _why_refused(self, hello: codec.Hello | codec.HelloAs, certified_name: str) -> Refused:
-        if isinstance(hello, codec.Hello):
+    def _why_refused(self, hello: codec.Hello, certified_name: str) -> Refused:
+        if not (hello.name or hello.secret):
             why = "this cluster serves only clients with an access key"
             if certified_name:
                 why += (

@@ -1,7 +1,7 @@
 """The native listener: clients send msgpack frames over TCP, many at a time, and get the answers in any order.
 
 Rules
-- The first frame is `Hello` or `HelloAs`. A client of another protocol version or cluster, or without a valid access
+- The first frame is `Hello`. A client of another protocol version or cluster, or without a valid access
   key, is told so, and its connection is closed. The same happens later if its access key ends.
 - A frame that cannot be read closes its connection, after a `Failure` with id 0 that says why. It is counted by its
   code, and logged now and then. Other connections notice nothing.
@@ -497,7 +497,7 @@ class _Connection(asyncio.Protocol):
         listener = self._listener
         listener.spend(_FRAME_US + len(body) // _FRAME_BYTES_PER_US)
         if not self._greeted:
-            if not isinstance(frame, (codec.Hello, codec.HelloAs)):
+            if not isinstance(frame, codec.Hello):
                 raise Refused("the first frame must be Hello, and the next one must wait for Welcome", code=_MALFORMED)
             if self._has_said_hello:
                 raise Refused("Hello came twice", code=_MALFORMED)
@@ -505,7 +505,7 @@ class _Connection(asyncio.Protocol):
             listener.handle(frame, self._welcome, self)
             self.update_reading()  # not yet: the client may ask for a sign of life before the node knows who it is
             return not self._closing
-        if isinstance(frame, (codec.Hello, codec.HelloAs)):
+        if isinstance(frame, codec.Hello):
             raise Refused("Hello came twice", code=_MALFORMED)
         if frame.id <= 0:
             raise Refused(f"request id {frame.id} is not positive", code=_MALFORMED)

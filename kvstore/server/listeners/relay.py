@@ -32,7 +32,6 @@ from msgspec import Struct
 
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
-from kvstore.protocol.intents import is_turn
 from kvstore.protocol.model import RESULT_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
@@ -53,7 +52,7 @@ LOOK_S = 0.5
 # In a hand-over, the old leader still answers, within milliseconds. One look may come right after the change.
 STALE_LOOKS = 2
 IDLE_LOOKS = 120
-# A node that could not be reached, or that does not know relays yet, is not tried again for this time.
+# A node that could not be reached is not tried again for this time.
 RETRY_S = 1.0
 
 _Handle = Callable[[codec.ClientFrame, Reply, ClientConnection | None], None]
@@ -207,9 +206,9 @@ class Relay:
 
 def _weight_bytes(frame: codec.RelayableFrame) -> int:
     """Return how much of the stream a request takes. A read is rare here, and counts as the largest answer."""
-    if isinstance(frame, codec.Read) and not is_turn(frame.request):
+    if isinstance(frame, codec.Read):
         return max(len(frame.request), RESULT_BYTES_MAX)
-    size_bytes = len(frame.request) if isinstance(frame, (codec.Write, codec.Read)) else len(_encoder.encode(frame))
+    size_bytes = len(frame.request) if isinstance(frame, (codec.Write, codec.Intent)) else len(_encoder.encode(frame))
     return max(size_bytes, UNANSWERED_BYTES_MAX // UNANSWERED_MAX)
 
 

@@ -1,7 +1,7 @@
 """Lets transactions and scripts that had a conflict take turns, so that each of them commits at its next attempt.
 
 Without turns, one of 200 transactions on the same key wins, and 199 begin again. A slow one never wins. So after a
-conflict, a client tells the leader what its transaction reads and writes (`TakeTurn`), and waits for the answer.
+conflict, a client tells the leader what its transaction reads and writes (`IntentBegin`), and waits for the answer.
 
 Rules
 - Two turns clash if one writes what the other reads. A turn begins when all earlier ones that clash with it have ended.
@@ -9,11 +9,11 @@ Rules
   Otherwise one access key could hold up keys outside its rights, through a transaction that uses both. When the passed
   turn is free, it waits only for those that have begun.
 - The client is told when the writes that came before its turn are applied. So its reads see them. A client that
-  has sent `TakeTurnEarly` is told at once, and its reads wait for these writes.
+  has asked with `early` is told at once, and its reads wait for these writes.
 - During a turn, a write of a key that the turn reads waits. It waits only for the turns that had begun when it came.
-  The holder's own commit waits as well, until its `EndTurn` names it. Then it goes first, unless it also writes
+  The holder's own commit waits as well, until its `IntentEnd` names it. Then it goes first, unless it also writes
   what the turn of somebody else reads.
-- A request with Redis commands carries those of many clients. If it ends with `DEFERS`, it never waits. The blocks that
+- A request with Redis commands carries those of many clients. If it has `defers`, it never waits. The blocks that
   would have to wait are replaced by a note before the request enters the log. So the answer that the session keeps says
   which blocks have run, even if the request was sent twice.
 - A *guard* is a turn that writes nothing and cannot wait (`wait_ms` is 0). It begins at once, beside all others. With
@@ -39,9 +39,9 @@ from itertools import islice
 
 from msgspec import Raw
 
-from kvstore.protocol import codec, model, versions
+from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused
-from kvstore.protocol.intents import EndTurn, TakeTurn, TakeTurnEarly, decode_turn, written_keys
+from kvstore.protocol.intents import IntentBegin, IntentEnd, decode_intent, written_keys
 from kvstore.redis.touched import written_records
 from kvstore.server.access.authentication import ended
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used
@@ -91,7 +91,7 @@ class _Waiter:
 
 class _Turn:
     def __init__(
-        self, request: TakeTurn, rights: Rights, actor: int, begin: Callable[[_Turn], None], timer: Countdown
+        self, request: IntentBegin, rights: Rights, actor: int, begin: Callable[[_Turn], None], timer: Countdown
     ) -> None:
         def is_own(start: bytes, end: bytes | None = None) -> bool:
             may_write = rights.writes.hold(start, end) and not rights.appends.overlap(start, end)
@@ -104,7 +104,7 @@ class _Turn:
         self.writes = self.reads if request.writes == request.reads else set(filter(is_own, request.writes))
         self._sorted_writes = sorted(self.writes)
         self.is_guard = not (request.wait_ms or request.writes)
-        self.is_early = type(request) is TakeTurnEarly
+        self.is_early = request.early
         self.has_deferred = False
         self.timer = timer
         self.place = _Waiter(partial(begin, self), is_turn=True)
@@ -158,13 +158,13 @@ class Turns:
         self.begun: set[_Turn] = set()
         """If this is empty, no write has to wait."""
 
-    def handle(self, frame: codec.Read, reply: Reply, connection: ClientConnection | None) -> None:
-        """Answer a `TakeTurn` or an `EndTurn`."""
+    def handle(self, frame: codec.Intent, reply: Reply, connection: ClientConnection | None) -> None:
+        """Answer an `IntentBegin` or an `IntentEnd`."""
         actor = NOBODY if connection is None else connection.actor
         access = self._machine().access
         rights = access.rights(actor)
         try:
-            request = decode_turn(frame.request)
+            request = decode_intent(frame.request)
             if rights is None:
                 raise ended()
         except Refused as error:
@@ -178,7 +178,7 @@ class Turns:
                 reply(codec.Answer(frame.id, Raw(codec.encode_result(model.DoneResult(0, int(outcome))))))
 
         known = self._turns.get((actor, request.session, request.number))
-        if isinstance(request, EndTurn):
+        if isinstance(request, IntentEnd):
             was_needed = False
             if known is not None:
                 commit = self._held.get((actor, request.session, request.seq))
@@ -256,7 +256,7 @@ class Turns:
     def defer(self, request: model.RunCommands, actor: int) -> model.RunCommands:
         """Return the request with a note in the place of each block that would have to wait, or the request itself."""
         notes = {at: model.Block(0, model.DEFERRED_BLOCK, ((key,),)) for at, key in self._guarded(request, actor)}
-        if not notes or self._batcher.entry_version < versions.WITH_REDIS_LOAD:  # older members do not know the notes
+        if not notes:
             return request
         for note in notes.values():
             for turn in self._readers[note.commands[0][0]]:
@@ -365,7 +365,7 @@ class Turns:
 
 
 def _tell(turn: _Turn, outcome: KvError | bool) -> None:
-    """Answer the `TakeTurn`, unless it has its answer."""
+    """Answer the `IntentBegin`, unless it has its answer."""
     answer, turn.answer = turn.answer, None
     if answer is not None:
         answer(outcome)

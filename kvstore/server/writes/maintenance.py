@@ -3,8 +3,7 @@ raises the cluster's version when all members understand a newer one, and create
 has asked for one.
 
 Each of these is a log entry, so all nodes do the same at the same place. This module only decides when to propose it.
-The leader looks once a second, and proposes a task only after the last one of its kind is done. While the cluster's
-version is below that of this program, it looks ten times a second, so that a new cluster soon has the newest version.
+The leader looks once a second, and proposes a task only after the last one of its kind is done.
 Once a second, every node also asks the voters for their clocks (`raft/clocks.py`).
 """
 
@@ -27,7 +26,8 @@ from kvstore.system.env import Environment, Log
 
 # A session or lease may live longer by this time. A look takes microseconds.
 _INTERVAL_S = 1.0
-_UPGRADE_INTERVAL_S = 0.1
+# A new leader looks sooner, because a new cluster may serve nobody until it has its first admin key.
+_FIRST_LOOK_S = 0.1
 
 _RAISING = "raising the cluster's version"
 _EXPIRE_SESSIONS = Raw(codec.encode_request(model.ExpireSessions()))
@@ -56,10 +56,13 @@ class Maintenance:
         self._followers = followers
         self._countdown = Countdown(env.scheduler.call_later)
         self._under_way: set[str] = set()
-        self._looked_at = 0.0
 
     def start(self) -> None:
-        self._countdown.start(_UPGRADE_INTERVAL_S, self._look)
+        self._countdown.start(_FIRST_LOOK_S, self._look)
+
+    def began_to_lead(self) -> None:
+        if self._countdown.runs:
+            self.start()
 
     def stop(self) -> None:
         self._countdown.stop()
@@ -70,18 +73,10 @@ class Maintenance:
         return _RAISING in self._under_way
 
     def _look(self) -> None:
-        is_newer = self._machine().version < versions.VERSION
-        self._countdown.start(_UPGRADE_INTERVAL_S if is_newer else _INTERVAL_S, self._look)
-        if is_newer and self._raft.accepting:
-            common = min(self._raft.status().common_version, versions.VERSION)
-            if common > self._machine().version:
-                self._begin(_RAISING, Raw(codec.encode_request(model.RaiseVersion(common))), self._care_for_access)
-        now = self._env.clock.monotonic()
-        if now - self._looked_at < _INTERVAL_S * 0.9:
-            return
-        self._looked_at = now
+        self._countdown.start(_INTERVAL_S, self._look)
         self._raft.ask_clocks()
         if self._raft.accepting:
+            self._raise_version()
             self._expire_leases()
             now_ms = self._log_clock.now_ms()
             if self._machine().stamp_due(now_ms):
@@ -92,10 +87,13 @@ class Maintenance:
                 self._begin("compacting history", Raw(codec.encode_request(model.Compact(revision))))
             self._care_for_access()
 
+    def _raise_version(self) -> None:
+        common = min(self._raft.status().common_version, versions.VERSION)
+        if common > self._machine().version:
+            self._begin(_RAISING, Raw(codec.encode_request(model.RaiseVersion(common))))
+
     def _care_for_access(self) -> None:
         """Create an admin key that is wanted, and end secrets whose time has passed."""
-        if not self._raft.accepting:
-            return
         access = self._machine().access
         wanted = self._admin_keys.wanted(access)
         if wanted is not None:

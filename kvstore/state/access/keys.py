@@ -23,9 +23,8 @@ from __future__ import annotations
 
 import hmac
 from copy import copy
-from typing import cast
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from kvstore.backup.access import access_digest
 from kvstore.protocol import model
@@ -69,7 +68,7 @@ class Access:
     for some names the time before which their certificates are revoked, in seconds since 1970.
 
     `changed_at` has for each key the store's revision and log time at its last change. From this, a restore learns
-    whether a key is older than its moment. It lacks the keys that are from a backup, or from before version 12.
+    whether a key is older than its moment. It lacks the keys that are from a backup, or from release 1.0.0.
     """
 
     __slots__ = ("_digest", "_hashes", "_rights", "_without", "by_name", "changed_at", "last_number", "revoked")
@@ -151,7 +150,7 @@ class Access:
             size_bytes += len(layout.encode(key))
             if keys and size_bytes > model.RESULT_BYTES_MAX:
                 return AccessList(tuple(keys), True)
-            keys.append(_shortest(key))
+            keys.append(key)
         return AccessList(tuple(keys))
 
     def digest(self) -> bytes:
@@ -169,9 +168,9 @@ class Access:
 
     # --- changing ---------------------------------------------------------------------------------------------------
 
-    def after(self, request: AccessRequest, log_time_ms: int, revision: int | None = None) -> Access:
-        """Return the access keys as the request leaves them. With the store's `revision`, the change is noted in
-        `changed_at`. Raises `Refused`."""
+    def after(self, request: AccessRequest, log_time_ms: int, revision: int) -> Access:
+        """Return the access keys as the request leaves them. The store's `revision` is noted in `changed_at`.
+        Raises `Refused`."""
         if isinstance(request, model.RevokeCertificates):
             return self._after_revoking(request)
         by_name, last = dict(self.by_name), self.last_number
@@ -219,7 +218,7 @@ class Access:
             )
         after = Access(by_name, last, self.revoked)
         after.changed_at = {name: at for name, at in self.changed_at.items() if name in by_name}
-        if revision is not None and by_name.get(request.name) not in (None, key):
+        if by_name.get(request.name) not in (None, key):
             after.changed_at[request.name] = revision, log_time_ms
         return after
 
@@ -256,7 +255,7 @@ class Access:
             if key is None:
                 batch.delete(ACCESS + name.encode())
             else:
-                record = AccessRecord(FORMAT, _shortest(key), self.changed_at.get(name))
+                record = AccessRecord(FORMAT, key, self.changed_at.get(name))
                 batch.put(ACCESS + name.encode(), layout.encode(record))
         if self.revoked is not before.revoked:
             for name in sorted(before.revoked.keys() - self.revoked.keys()):
@@ -267,7 +266,7 @@ class Access:
 
     def observable(self) -> list[AccessKey]:
         """Return all keys, in order."""
-        return [_shortest(key) for _, key in sorted(self.by_name.items())]
+        return [key for _, key in sorted(self.by_name.items())]
 
 
 def last_change(storage: Storage) -> model.Fingerprint:
@@ -293,24 +292,17 @@ def is_change_lost(storage: Storage, last: model.Fingerprint, seen: model.Finger
 
 def _with_append(key: AccessKey, request: SetAccess) -> AccessKey:
     """Return the key with the right to append that the request gives it. Raises `Refused` if that could not be kept."""
-    if isinstance(request, model.SetAppendAccess):
-        key = replace(
-            key,
-            append=key.append if request.append is None else request.append,
-            retention_ms=key.retention_ms if request.retention_ms is None else request.retention_ms,
-        )
+    key = replace(
+        key,
+        append=key.append if request.append is None else request.append,
+        retention_ms=key.retention_ms if request.retention_ms is None else request.retention_ms,
+    )
     if key.append and key.admin:
         raise Refused("an admin key may do everything, so it cannot be limited to appending: give only one of the two")
     # A Redis command also changes records that it does not name, such as the members of keys that have expired.
     if key.append and Prefixes(key.append).overlap(REDIS_ROOT, model.prefix_end(REDIS_ROOT)):
         raise Refused(f"Redis keys cannot be append-only: choose a prefix that has no keys of {REDIS_ROOT.decode()}")
     return key
-
-
-def _shortest(key: AccessKey) -> AccessKey:
-    """Return a key in the form in which it is encoded. If the fields of version 8 are unused, they are left out. So
-    earlier programs can read it, and compute the same digest."""
-    return key if key.append or key.retention_ms else cast(AccessKey, astuple(key)[:-2])
 
 
 def _cannot_rotate(key: AccessKey) -> Refused:

@@ -300,7 +300,6 @@ NATIVE: dict[str, Callable[[_Choices], Any]] = {
     "DescribeLease": lambda choose: model.DescribeLease(LEASE, keys=True),
     "RaiseVersion": lambda choose: model.RaiseVersion(1),
     "SetAccess": _access,
-    "SetAppendAccess": lambda choose: model.SetAppendAccess("narrow", False, append=_access(choose).write),
     "RemoveAccess": lambda choose: model.RemoveAccess("narrow"),
     "AddSecret": lambda choose: model.AddSecret("narrow", bytes(32), 1000),
     "EndSecret": lambda choose: model.EndSecret("narrow", 1),

@@ -70,7 +70,6 @@ def fill(path: Path, scale: float) -> bool:
     machine = Machine(RocksStorage, str(path))
     prefixes = (b"redis/", b"small/", b"fat/", b"hot/", b"gone/", b"leased/1", *[b"%d" % n for n in range(10)])
     narrow = [model.SetAccess(name, True, prefixes, prefixes) for name in (model.ANYBODY, "narrow")]
-    _applying(machine, [model.RaiseVersion(versions.VERSION)], NODE)()
     for requests in inputs.first_entries(scale):
         _applying(machine, requests, NOBODY)()
     _applying(machine, narrow, NODE)()

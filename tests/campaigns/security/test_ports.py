@@ -26,7 +26,7 @@ from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import codec, model
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import StartupError
-from kvstore.protocol.intents import TurnRequest
+from kvstore.protocol.intents import IntentRequest
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.tls.certificates import CertificateFiles, node_contexts
@@ -66,13 +66,14 @@ def cases(request: pytest.FixtureRequest) -> Cases:
 
 # --- clients ----------------------------------------------------------------------------------------------------------
 
-WRITES, READS, MESSAGES = map(msgspec.inspect.type_info, (model.Mutation, model.Read | TurnRequest, messages.Message))
+WRITES, READS, MESSAGES = map(msgspec.inspect.type_info, (model.Mutation, model.Read, messages.Message))
+INTENTS = msgspec.inspect.type_info(IntentRequest)
 LAST_ID: Final = 1_000_000
 
 
 def frame_of(number: int, chance: Random) -> codec.ClientFrame:
     """Return a request that may break every rule. Only requests that change the members of the cluster are left out."""
-    match chance.randrange(6):
+    match chance.randrange(7):
         case 0:
             level, revision = chance.choice((0, 0, 1, 9)), chance.choice((0, 0, 1, 2**63))
             return codec.Read(number, level, revision, Raw(codec.encode_request(value_of(READS, chance))))
@@ -80,6 +81,8 @@ def frame_of(number: int, chance: Random) -> codec.ClientFrame:
             return codec.Watch(number, b"a", chance.choice((None, b"", b"b")), 0, True, True, True, False, 2**20)
         case 2:
             return codec.WatchCredit(chance.randrange(1, 30), chance.choice((0, -1, 2**63)))
+        case 3:
+            return codec.Intent(number, Raw(codec.encode_request(value_of(INTENTS, chance))))
     session, seq = chance.choice((0, 0, 1, -1, 2**63)), chance.randrange(1, 9)
     write = codec.Write(number, session, seq, 1, Raw(codec.encode_request(value_of(WRITES, chance))))
     return codec.Relayed(write, chance.choice(("", "", "nowhere"))) if chance.random() < 0.3 else write

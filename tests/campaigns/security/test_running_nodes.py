@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from msgspec import Raw
 
-from kvstore.protocol import codec, model, versions
+from kvstore.protocol import codec, model
 from kvstore.raft.wire.connection import Hello, Identity, Purpose
 from kvstore.system.tls.certificates import client_context
 from tests.campaigns.security.test_ports import peer_frame
@@ -105,7 +105,7 @@ def greeting_of_n2(cluster: ClusterProcesses, to: str, purpose: Purpose) -> byte
 async def test_the_certificate_of_a_node_does_not_make_a_member(tls_cluster: ClusterProcesses, pki: Pki) -> None:
     async def all_were_heard() -> bool:
         status = await tls_cluster.status("n1")
-        return status is not None and status.cluster_version == versions.VERSION
+        return status is not None and all(member.node_id for member in status.members)
 
     await until(all_were_heard, PATIENCE_S, "the leader has heard all members")
     async with tls_cluster.client() as kv:

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import argparse
 import signal
-import subprocess
 import sys
 
 from tests.campaigns.verify import page
-from tests.campaigns.verify.code import git
 from tests.campaigns.verify.lines import LINES
 from tests.campaigns.verify.runner import Run, verify
 from tests.support.imports import ROOT
@@ -29,7 +27,6 @@ def parse(arguments: list[str]) -> Run | None:
     parser.add_argument("names", nargs="*", metavar="NAME", help="run these lines, also if they have a current proof")
     parser.add_argument("--size", type=float, help="in the unit of the line: seeds, minutes, jobs …")
     parser.add_argument("--seed", type=int, default=1, help="for the lines that have one (default: 1)")
-    parser.add_argument("--from", dest="previous", metavar="COMMIT", help="of `upgrade` (default: HEAD~1)")
     parser.add_argument("--options", default="", help="further options for the command of the line")
     parser.add_argument("--refresh", action="store_true", help="run nothing; only mark the lines that are not current")
     given = parser.parse_args(arguments)
@@ -42,11 +39,7 @@ def parse(arguments: list[str]) -> Run | None:
         parser.error("a size or options need the name of one line")
     if given.size is not None and not (given.size > 0 and sizes[given.names[0]]):
         parser.error(f"the size must be above 0, and the line one of: {', '.join(filter(sizes.get, sizes))}")
-    try:
-        previous = git(ROOT, "rev-parse", "--short=8", f"{given.previous or 'HEAD~1'}^{{commit}}").strip()
-    except subprocess.CalledProcessError:
-        parser.error("git does not know the commit to upgrade from; FROM=… chooses another")
-    return Run(given.names, given.size, given.seed, previous, given.options)
+    return Run(given.names, given.size, given.seed, given.options)
 
 
 def main(arguments: list[str]) -> int:

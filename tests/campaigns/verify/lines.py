@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 
 class Line(NamedTuple):
-    """One campaign or suite. `command` and `says` may name `{size}`, `{seed}` and `{previous}` (an earlier commit)."""
+    """One campaign or suite. `command` and `says` may name `{size}` and `{seed}`."""
 
     name: str
     says: str  # the size of a run, for the page
@@ -61,10 +61,10 @@ LINES: Final = (
         (*_SHOP, *_PYTEST, "tests/campaigns/stripe_world"), 2, install="make build/stripe/venv/installed",
     ),
     Line(
-        "upgrade", "from {previous}",
-        "rm -rf build/previous && mkdir build/previous && git archive {previous} kvstore | tar -x -C build/previous"
-        ' && KVSTORE_PREVIOUS="$PWD/build/previous" python -m pytest tests/cluster/test_upgrade.py',
-        (*_STORE, *_PYTEST, "tests/cluster/test_upgrade.py"), 3,
+        "upgrade", "from ec833804",
+        "rm -rf build/previous && mkdir build/previous && git archive ec833804 kvstore | tar -x -C build/previous"
+        ' && KVSTORE_PREVIOUS="$PWD/build/previous" python -m pytest tests/cluster/test_earlier_release.py',
+        (*_STORE, *_PYTEST, "tests/cluster/test_earlier_release.py"), 1,
     ),
     Line("deploy-drill", "the whole drill", "python -m tests.campaigns.drill",
          (*_SHOP, "deploy", "tests/campaigns/drill"), 2),

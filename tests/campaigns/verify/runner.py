@@ -32,7 +32,6 @@ class Run(NamedTuple):
     names: Sequence[str] = ()  # empty: all lines that have no current proof
     size: float | None = None  # None: that of a full run
     seed: int = 1
-    previous: str = ""
     options: str = ""  # added to the command. They may leave things out, so such a run is never a full one
     limit_s: float = LIMIT_S
     grace_s: float = GRACE_S
@@ -79,7 +78,7 @@ def _run(root: Path, line: Line, run: Run, log: Path) -> Row:
             if _execute(root, line.install, run, log) != 0:
                 return Row(f"{page.NOT_RUN}: its packages could not be installed", date=date)
     size = line.size if run.size is None or not line.size else run.size
-    values = {"size": f"{size:.15g}", "seed": run.seed, "previous": run.previous}
+    values = {"size": f"{size:.15g}", "seed": run.seed}
     share = size / line.size if line.size else 1.0
     checkout = Checkout(root)
     code, began_s = checkout.code_of(line), time.monotonic()

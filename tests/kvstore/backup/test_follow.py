@@ -22,17 +22,15 @@ from kvstore.backup import follow as backup_follower
 from kvstore.backup.changes import Replay, show_time
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
-from kvstore.backup.format import FORMAT_WITHOUT_REDIS_TIME, BackupWriter, Header, PagedHash
+from kvstore.backup.format import BackupWriter, Header, PagedHash
 from kvstore.cli.main import run
-from kvstore.protocol import model, versions
+from kvstore.protocol import model
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
-from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.redis.storage.database import REDIS_ROOT, Kind
 from kvstore.server import offline
 from kvstore.server.reads import backup_followers
 from kvstore.state import machine
-from kvstore.state.storage.layout import M_FORMAT
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system import disk
 from kvstore.system.env import SystemChance, SystemClock, SystemFiles
@@ -338,17 +336,12 @@ async def test_a_redis_key_from_before_the_upgrade_does_not_end_early_after_a_re
     log_time_ms = SystemClock.wall_ms() - 24 * HOUR_MS  # of a store of version 9 after long outages
     with (tmp_path / "old").open("wb") as file:
         writer = BackupWriter(file)
-        writer.header(Header(FORMAT_WITHOUT_REDIS_TIME, "cluster", 7, log_time_ms, "1.0"))
+        writer.header(Header(5, "cluster", 7, log_time_ms, "1.0"))
         value = msgpack.encode((Kind.STRING, b"value", log_time_ms + HOUR_MS))
         writer.record(model.Record(REDIS_ROOT + b"0/key", value, 7, 7, 1))
         writer.leases(())
         writer.end()
     async with kvstore.open_embedded(restored_file(tmp_path / "old", tmp_path / "store"), timeout_s=PATIENCE_S) as kv:
-
-        async def is_upgraded() -> bool:
-            return (await kv.status()).cluster_version == versions.VERSION
-
-        await until(is_upgraded, PATIENCE_S, "the cluster's version is raised")
         await kv.backup(tmp_path / "idle")  # Redis time has not begun yet
         assert 3000 < await ttl_s(kv) <= 3600
         await kv.backup(tmp_path / "new")
@@ -359,7 +352,5 @@ async def test_a_redis_key_from_before_the_upgrade_does_not_end_early_after_a_re
         site.restored,
         *(restored_file(tmp_path / name, tmp_path / f"{name}.d") for name in ("idle", "new")),
     ):
-        with closing(RocksStorage(StateDirectory(SystemFiles(), f"{directory}/state").current())) as storage:
-            assert storage.get(M_FORMAT) == b"%d" % versions.WITH_REDIS_LOAD  # no entry has older rules
         async with kvstore.open_embedded(directory, timeout_s=PATIENCE_S) as kv:
             assert 3000 < await ttl_s(kv) <= 3600

@@ -40,7 +40,7 @@ ALONE = (Member(EMBEDDED_NODE, "", "", "", True),)
 def written(records: int = 50, leases: int = 3) -> bytes:
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(2, "cluster", 77, 1_700_000_000_000, "1.0"))
+    writer.header(Header(FORMAT, "cluster", 77, 1_700_000_000_000, "1.0"))
     for number in range(records):
         writer.record(Record(b"k%04d" % number, b"value %d" % number * 3, number + 1, number + 2, 2, number % 2))
     writer.leases(tuple(SavedLease(number + 1, 60_000, 1_000 * number) for number in range(leases)))
@@ -62,7 +62,7 @@ def code_of(data: bytes) -> str:
 
 def test_a_backup_reads_back_as_it_was_written() -> None:
     header, records, leases, end = read_backup(io.BytesIO(written()))
-    assert header == Header(2, "cluster", 77, 1_700_000_000_000, "1.0")
+    assert header == Header(FORMAT, "cluster", 77, 1_700_000_000_000, "1.0")
     assert isinstance(records, Records)
     assert len(records.records) == 50
     assert records.records[7] == Record(b"k0007", b"value 7value 7value 7", 8, 9, 2, 1)
@@ -75,7 +75,7 @@ def test_a_backup_reads_back_as_it_was_written() -> None:
 def test_many_tiny_records_make_chunks_that_can_be_read() -> None:
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(2, "c", 1, 1, ""))
+    writer.header(Header(FORMAT, "c", 1, 1, ""))
     for number in range(150_000):
         writer.record(Record(b"%08d" % number, b"", 2**40, 2**40, 2**40, 2**40))
     writer.leases(())
@@ -103,7 +103,7 @@ def test_chunks_that_are_whole_but_out_of_place_are_refused() -> None:
     assert code_of(whole[: len(whole) // 2] + other[len(whole) // 2 :]) == "backup_damaged"
     file = io.BytesIO()
     writer = BackupWriter(file)
-    writer.header(Header(2, "c", 1, 1, ""))
+    writer.header(Header(FORMAT, "c", 1, 1, ""))
     writer.record(Record(b"b", b"", 1, 1, 1))
     writer.record(Record(b"a", b"", 1, 1, 1))
     writer.leases(())
@@ -124,8 +124,8 @@ def test_a_newer_format_must_be_named_by_the_line_and_the_header() -> None:
         assert code_of(begins(b"kvstore backup %d\n" % number, number, "other", ["fields"])) == "backup_format_newer"
     whole = written()
     for number in (0, 1, 3, 9):
-        assert code_of(whole.replace(b"backup 2\n", b"backup %d\n" % number, 1)) == "backup_damaged"
-    assert code_of(begins(b"kvstore backup 2\n", 9, "c", 1, 1, "")) == "backup_damaged"
+        assert code_of(whole.replace(b"backup 6\n", b"backup %d\n" % number, 1)) == "backup_damaged"
+    assert code_of(begins(b"kvstore backup 6\n", 9, "c", 1, 1, "")) == "backup_damaged"
     assert code_of(begins(b"kvstore backup 03\n", 3)) == "backup_damaged"
     assert code_of(begins(b"kvstore backup 3\n")) == "backup_damaged"
 
@@ -137,7 +137,7 @@ def test_any_changed_byte_of_the_first_line_is_refused() -> None:
             assert code_of(whole[:at] + bytes([byte]) + whole[at + 1 :]) == "backup_damaged", (at, byte)
 
 
-@pytest.mark.parametrize(("format", "code"), [(1, "backup_format_older"), (2, ""), (3, ""), (4, ""), (5, "")])
+@pytest.mark.parametrize(("format", "code"), [(4, "backup_format_older"), (5, "")])
 def test_which_earlier_formats_can_be_read(format: int, code: str) -> None:
     file = io.BytesIO()
     writer = BackupWriter(file)
@@ -493,8 +493,8 @@ def test_every_version_restores_the_same_state(tmp_path: Path, monkeypatch: pyte
         machine = Machine(disk.open, "/data/state/state-0")
         return machine.version, machine.digest()
 
-    assert state_of(written(), 6) == state_of(written(), 7)
-    assert state_of(written(), 7)[0] == versions.OLDEST
+    assert state_of(written(), versions.OLDEST) == state_of(written(), versions.OLDEST + 1)
+    assert state_of(written(), versions.OLDEST + 1)[0] == versions.OLDEST
 
 
 def contents(path: Path) -> dict[str, bytes]:

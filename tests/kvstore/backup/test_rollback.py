@@ -16,10 +16,8 @@ from kvstore import Add, Client, RevisionCompacted
 from kvstore.backup import follow as backup_follower
 from kvstore.backup.directory import DirectoryWriter
 from kvstore.cli.main import run
-from kvstore.protocol import versions
 from tests.kvstore.backup.test_follow import Site, quick_followers
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
 
 pytestmark = pytest.mark.usefixtures(quick_followers.__name__)
 
@@ -32,11 +30,7 @@ class Machine(Site):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[Client]:
-        async def is_upgraded() -> bool:
-            return (await self.kv.status()).cluster_version == versions.VERSION
-
         async with kvstore.open_embedded(self.path / "store", timeout_s=PATIENCE_S) as self.kv:
-            await until(is_upgraded, PATIENCE_S, "the cluster's version is raised")
             yield self.kv
 
     def copy(self) -> None:

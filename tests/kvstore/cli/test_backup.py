@@ -19,7 +19,7 @@ import pytest
 
 import kvstore
 from kvstore.backup import take as client_backup
-from kvstore.backup.format import BackupWriter, Header
+from kvstore.backup.format import FORMAT, BackupWriter, Header
 from kvstore.cli import backup as command
 from kvstore.cli.main import run
 from kvstore.protocol.errors import Refused, StartupError
@@ -30,7 +30,7 @@ from kvstore.system.env import SystemFiles
 
 async def one_made(_client: object, file: BinaryIO, *_: object, **__: object) -> BackupResult:
     writer = BackupWriter(file)
-    writer.header(Header(2, "c", 1, 1, ""))
+    writer.header(Header(FORMAT, "c", 1, 1, ""))
     writer.leases(())
     end = writer.end()
     return BackupResult(1, end.records, end.leases, writer.size_bytes, end.digest)
@@ -172,7 +172,7 @@ def test_a_backup_with_a_log_time_far_ahead_gives_a_warning(tmp_path: Path, caps
     for number, ahead_ms in enumerate((-3600_000, 3600_000)):
         with open(tmp_path / "file", "wb") as file:
             writer = BackupWriter(file)
-            writer.header(Header(2, "c", 1, time.time_ns() // 1_000_000 + ahead_ms, ""))
+            writer.header(Header(FORMAT, "c", 1, time.time_ns() // 1_000_000 + ahead_ms, ""))
             writer.leases(())
             writer.end()
         assert run(["restore", str(tmp_path / "file"), "--name", "n1", "--data-dir", str(tmp_path / f"{number}")]) == 0

@@ -11,18 +11,20 @@ from kvstore.raft.members import Configuration
 from kvstore.raft.membership.roster import Roster, own_identity
 from kvstore.raft.wire.transport import Identity
 from kvstore.state.machine import DATA, Machine
-from tests.kvstore.state.access.test_access import Setup
-from tests.kvstore.state.model import Call, code_of, entry
+from tests.kvstore.state.model import entry
 from tests.support.fakes.storage import MemoryDisk
 
 PUT = model.Put(b"k", b"")
+NEXT = versions.VERSION + 1
 
 
-def test_a_request_waits_for_the_version_that_it_needs() -> None:
+def test_a_request_waits_for_the_version_that_it_needs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(versions.SINCE, model.Delete, NEXT)
+    new = model.Txn(failure=(model.Delete(b"k"),))
     versions.check(PUT, versions.OLDEST)
-    versions.check(model.RevokeCertificates("n1", 1), 7)
+    versions.check(new, NEXT)
     with pytest.raises(Unavailable) as caught:
-        versions.check(model.RevokeCertificates("n1", 1), 6)
+        versions.check(new, versions.OLDEST)
     assert caught.value.code == "upgrade_pending"
 
 
@@ -59,17 +61,18 @@ def test_a_raised_version_is_kept_and_never_falls(monkeypatch: pytest.MonkeyPatc
     disk = MemoryDisk()
     machine = Machine(disk.open, "state")
     apply(machine, PUT)
-    assert machine.version == versions.UNAGREED
+    assert machine.version == versions.OLDEST
     before = machine.digest()
-    apply(machine, model.RaiseVersion(7))
-    apply(machine, model.RaiseVersion(6))
-    assert machine.version == 7
+    monkeypatch.setattr(versions, "VERSION", NEXT)
+    apply(machine, model.RaiseVersion(NEXT))
+    apply(machine, model.RaiseVersion(versions.OLDEST))
+    assert machine.version == NEXT
     assert machine.digest() != before
     machine.close()
-    assert Machine(disk.open, "state").version == 7
+    assert Machine(disk.open, "state").version == NEXT
     disk.crash()
-    monkeypatch.setattr(versions, "VERSION", 6)
-    with pytest.raises(StartupError, match="is of version 7") as caught:
+    monkeypatch.undo()
+    with pytest.raises(StartupError, match=f"is of version {NEXT}") as caught:
         Machine(disk.open, "state")
     assert caught.value.code == "data_format_newer"
 
@@ -81,41 +84,16 @@ def test_an_entry_of_an_unknown_version_does_not_change_the_version() -> None:
     with pytest.raises(StartupError, match=f"entry 2 is of version {versions.VERSION + 1}") as caught:
         apply(machine, model.RaiseVersion(versions.VERSION + 1))
     assert caught.value.code == "data_format_newer"
-    assert (machine.version, machine.applied_index) == (versions.UNAGREED, 1)
+    assert (machine.version, machine.applied_index) == (versions.OLDEST, 1)
     machine.close()
-    assert Machine(disk.open, "state").version == versions.UNAGREED
+    assert Machine(disk.open, "state").version == versions.OLDEST
 
 
-@pytest.mark.parametrize("differs", [model.Delete(b"", b""), model.RunCommands(b"redis/", ())])
-def test_an_early_entry_is_applied_only_if_its_result_is_surely_the_same(
-    monkeypatch: pytest.MonkeyPatch, differs: model.Mutation
-) -> None:
-    """The first rules deleted any number of records. To refuse that now would bring them back, on this node only."""
-    monkeypatch.setattr(model, "REPLACED_MAX", 1)
+def test_an_entry_of_an_earlier_release_is_never_applied() -> None:
     machine = Machine(MemoryDisk().open, "state")
-    machine.apply(1, 1, DATA, entry(1, [PUT, model.Put(b"l", b"")], versions.UNAGREED))
-    with pytest.raises(StartupError, match="entry 2 of the log is from before version 6") as caught:
-        machine.apply(2, 1, DATA, entry(1, [differs], versions.UNAGREED))
-    assert (caught.value.code, machine.revision) == ("data_format_older", 2)
-
-
-@pytest.mark.parametrize(
-    ("limit", "differs"), [("LEASE_KEYS_MAX", model.Put(b"k", b"", 1)), ("REPLACED_MAX", model.ExpireLeases())]
-)
-def test_an_early_entry_near_a_limit_is_not_applied_in_another_way(
-    monkeypatch: pytest.MonkeyPatch, limit: str, differs: model.Mutation
-) -> None:
-    """The first rules refused each put under a full lease, and ended both leases in one entry."""
-    machine = Machine(MemoryDisk().open, "state")
-    apply(machine, model.GrantLease(1000, 1), model.GrantLease(1000, 2), model.Put(b"k", b"", 1))
-    monkeypatch.setattr(model, limit, 1)
-    with pytest.raises(StartupError, match="from before version 6"):
-        machine.apply(2, 1, DATA, entry(5000, [differs], 2))
-
-
-def test_a_refusal_in_the_first_moments_after_a_restore_does_not_stop_the_replay() -> None:
-    node = Setup()
-    assert code_of(node.do(Call(PUT, actor=node.shop), version=4)) == "access_denied"
+    with pytest.raises(StartupError) as caught:
+        machine.apply(1, 1, DATA, entry(1, [PUT], versions.OLDEST - 1))
+    assert (caught.value.code, machine.revision) == ("data_format_older", 0)
 
 
 def test_an_entry_contains_its_version() -> None:

@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore.protocol import versions
 from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.protocol.model import Member
 from kvstore.raft.fsm import Checkpoint, EntryKind
@@ -36,17 +35,15 @@ def following() -> tuple[Cluster, ScriptedPeer]:
     return cluster, leader
 
 
-@pytest.mark.parametrize("version", [versions.WITH_REDIS_LOAD - 1, versions.WITH_REDIS_LOAD])
-def test_a_new_leader_knows_the_clocks_unless_its_voters_are_too_old_to_ask(version: int) -> None:
+def test_a_new_leader_knows_the_clocks() -> None:
     cluster = Cluster()
-    cluster.version = version
     cluster.start("a")
     cluster.time.advance(3.0)
     cluster.start("b")
     cluster.until(lambda: cluster.leader)
     now_ms = cluster.time.wall_ms()
     assert cluster.leader is not None
-    assert cluster.leader.real_time() == ((now_ms, now_ms) if version >= versions.WITH_REDIS_LOAD else None)
+    assert cluster.leader.real_time() == (now_ms, now_ms)
 
 
 # --- reads ------------------------------------------------------------------------------------------------------------

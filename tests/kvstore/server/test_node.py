@@ -204,8 +204,8 @@ async def test_a_new_member_must_understand_the_version_of_the_log(
 
 async def test_the_greeting_checks_protocol_and_cluster(served: tuple[ServerNode, FakeRaft]) -> None:
     node, _ = served
-    assert await ask(node, codec.Hello(1, 1, OURS)) == codec.Welcome(1, 1, OURS, "n1", "127.0.0.1:11")
-    for hello, code in ((codec.Hello(1, 2), "version_mismatch"), (codec.Hello(1, 1, "other"), "wrong_cluster")):
+    assert await ask(node, codec.Hello(1, 2, OURS)) == codec.Welcome(1, 2, OURS, "n1", "127.0.0.1:11")
+    for hello, code in ((codec.Hello(1, 9), "version_mismatch"), (codec.Hello(1, 2, "other"), "wrong_cluster")):
         answer = await ask(node, hello)
         assert isinstance(answer, codec.Failure)
         assert (answer.id, answer.code) == (0, code)
@@ -221,7 +221,7 @@ async def test_a_stopping_leader_hands_over_and_answers_pending_requests(tmp_pat
     assert node.listener is not None
     host, port = node.listener.address.rsplit(":", 1)
     reader, writer = await asyncio.open_connection(host, int(port))
-    writer.write(codec.encode_frame(codec.Hello(1, 1)) + codec.encode_frame(write(model.Put(b"k", b"v"))))
+    writer.write(codec.encode_frame(codec.Hello(1, 2)) + codec.encode_frame(write(model.Put(b"k", b"v"))))
     await until(lambda: raft.proposed)
     stopping = asyncio.create_task(node.stop())
     await until(lambda: raft.calls)
@@ -444,10 +444,9 @@ async def test_insecure_allows_any_address_with_a_warning(tmp_path: Path) -> Non
 def test_a_directory_of_another_format_or_with_a_damaged_meta_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "n1"
     for content, code in (
-        (b'{"format":4,"name":"n1","cluster_id":"x","more":1}', "data_format_newer"),
+        (b'{"format":5,"name":"n1","cluster_id":"x","more":1}', "data_format_newer"),
         (b'{"format":2,"name":"n1","cluster_id":"x"}', "state_damaged"),
         (b'{"format":2,"name":"n1","cluster_id":"y","checksum":"3f16bd10"}', "state_damaged"),
-        (b'{"format":1,"name":"n1","cluster_id":"x"}', "data_format_older"),
         (b'{"format":1', "state_damaged"),
         (b'{"format":1,"name":7,"cluster_id":"x"}', "state_damaged"),
     ):

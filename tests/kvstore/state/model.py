@@ -4,6 +4,7 @@ the real one with it. Also has helpers for all tests of the state."""
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
@@ -121,6 +122,7 @@ class Model:
         self.log_time_ms = 0
         self.members = b""
         self.index = 0
+        self._checksum = self._entry_checksum = 0  # of the entries with changes; and with the entry that runs
         self.sessions: dict[int, ModelSession] = {}
         self.leases: dict[int, ModelLease] = {}
 
@@ -137,9 +139,15 @@ class Model:
     def apply(self, log_time_ms: int, calls: Iterable[Call | Any]) -> list[Any]:
         self.index += 1
         self.log_time_ms = max(self.log_time_ms, log_time_ms)
-        return [
-            self._call(position, call if isinstance(call, Call) else Call(call)) for position, call in enumerate(calls)
-        ]
+        calls, revision = [call if isinstance(call, Call) else Call(call) for call in calls], self.revision
+        self._entry_checksum = zlib.crc32(entry(log_time_ms, calls), self._checksum)
+        results = [self._call(position, call) for position, call in enumerate(calls)]
+        if self.revision != revision:
+            self._checksum = self._entry_checksum
+        return results
+
+    def _new_id(self, position: int) -> int:
+        return self.index * 65536 + (position + self._entry_checksum) % 65536
 
     def apply_members(self, members: bytes) -> None:
         self.index += 1
@@ -174,7 +182,7 @@ class Model:
 
     def _execute(self, position: int, request: Any) -> Any:
         if isinstance(request, OpenSession):
-            session_id = self.index * 65536 + position
+            session_id = self._new_id(position)
             self.sessions[session_id] = ModelSession(self.log_time_ms)
             return SessionResult(session_id, TTL_MS)
         if isinstance(request, ExpireSessions):
@@ -200,7 +208,7 @@ class Model:
 
     def _lease(self, position: int, request: GrantLease | KeepLease | RevokeLease) -> Any:
         if isinstance(request, GrantLease):
-            lease_id = request.lease or self.index * 65536 + position
+            lease_id = request.lease or self._new_id(position)
             if lease_id in self.leases:
                 return ErrorResult("lease_exists", "")
             self.leases[lease_id] = ModelLease(request.ttl_ms, self.log_time_ms + request.ttl_ms)

@@ -42,15 +42,12 @@ def node() -> StateNode:
 
 
 def test_a_lease_id_is_its_place_in_the_log_or_chosen_by_the_client(node: StateNode) -> None:
-    assert node.apply(Put(b"a", b""), GrantLease(TTL_MS), GrantLease(TTL_MS, 7)) == [
-        model.PutResult(1),
-        LeaseResult(1, 1 << 16 | 1, TTL_MS),
-        LeaseResult(1, 7, TTL_MS),
-    ]
+    _, given, chosen = node.apply(Put(b"a", b""), GrantLease(TTL_MS), GrantLease(TTL_MS, 7))
+    assert (given.revision, given.lease >> 16, given.ttl_ms, chosen) == (1, 1, TTL_MS, LeaseResult(1, 7, TTL_MS))
     assert code_of(node.do(GrantLease(5_000, 7))) == "lease_exists"
-    assert node.read(ListLeases()) == LeaseList((7, 1 << 16 | 1))
+    assert node.read(ListLeases()) == LeaseList((7, given.lease))
     assert node.read(ListLeases(0, 1)) == LeaseList((7,), True)
-    assert node.read(ListLeases(7)) == LeaseList((1 << 16 | 1,))
+    assert node.read(ListLeases(7)) == LeaseList((given.lease,))
 
 
 def test_a_repeated_grant_creates_only_one_lease(node: StateNode) -> None:

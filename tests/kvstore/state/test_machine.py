@@ -125,7 +125,9 @@ def test_a_gap_in_the_log_stops_the_machine(node: Node, index: int) -> None:
         node.machine.apply(index, 1, NOOP, b"")
 
 
-@pytest.mark.parametrize("payload", [b"", b"\xc1", b"\x93", entry(1, [Put(b"a", b"1")])[:-1], b"\x93\x01\x02\x91\x05"])
+@pytest.mark.parametrize(
+    "payload", [b"", b"\xc1", b"\x93", entry(1, [Put(b"a", b"1")])[:-1], bytes([0x93, versions.VERSION, 2, 0x91, 5])]
+)
 def test_an_undecodable_entry_stops_the_machine(node: Node, payload: bytes) -> None:
     with pytest.raises(InternalError, match="entry 1 is damaged"):
         node.machine.apply(1, 1, DATA, payload)
@@ -253,8 +255,8 @@ def test_a_flush_is_due_after_one_request_with_many_commands_or_records(
 def test_a_checkpoint_is_the_whole_state(tmp_path: Path) -> None:
     ours = Machine(RocksStorage, str(tmp_path / "ours"))
     ours.apply(1, 1, MEMBERS, b"three of us")
-    ours.apply(2, 3, DATA, entry(50, [Put(b"a", b"1"), OpenSession(), Put(b"a", b"2")]))
-    session = 2 << 16 | 1
+    opened = ours.apply(2, 3, DATA, entry(50, [Put(b"a", b"1"), OpenSession(), Put(b"a", b"2")]))
+    session = decoded(opened)[1].session
     kept = ours.apply(3, 3, DATA, entry(60, [Call(Add(b"n", 1), session, 1, 1)]))
     path = str(tmp_path / "copy")
     assert ours.checkpoint(path) == Checkpoint(3, 3, b"three of us")

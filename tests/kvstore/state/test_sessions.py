@@ -39,12 +39,10 @@ def node() -> Node:
 
 
 def test_a_session_id_is_its_place_in_the_log(node: Node) -> None:
-    assert node.apply(OpenSession(), Put(b"a", b""), OpenSession()) == [
-        SessionResult(1 << 16, TTL_MS),
-        node.apply(Put(b"a", b""))[0].__class__(1),
-        SessionResult(1 << 16 | 2, TTL_MS),
-    ]
-    assert node.open() == 3 << 16
+    first, _, second = node.apply(OpenSession(), Put(b"a", b""), OpenSession())
+    assert (first.session >> 16, first.ttl_ms) == (1, TTL_MS)
+    assert second == SessionResult(1 << 16 | (first.session + 2) % (1 << 16), TTL_MS)
+    assert node.open() >> 16 == 2
 
 
 def test_a_repeat_gets_the_same_bytes_and_changes_nothing(node: Node) -> None:
@@ -169,10 +167,10 @@ def test_every_kind_of_request_renews_its_session(node: Node) -> None:
 def test_one_entry_ends_a_bounded_number_of_sessions(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "EXPIRED_PER_ENTRY_MAX", 2)
     node.apply(OpenSession(), OpenSession())
-    node.apply(OpenSession(), at_ms=1)
+    (youngest,) = node.apply(OpenSession(), at_ms=1)
     assert node.apply(ExpireSessions(), at_ms=TTL_MS + 1) == [DoneResult(0, 2)]
     assert node.machine.expiry_due(TTL_MS + 1)
-    assert code_of(node.apply(Call(INCREMENT, 2 << 16, 1, 1))[0]) == ""  # the youngest session is left
+    assert code_of(node.apply(Call(INCREMENT, youngest.session, 1, 1))[0]) == ""
     assert not node.machine.expiry_due(TTL_MS + 1)
 
 
@@ -183,7 +181,7 @@ def test_too_many_sessions(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
     answers = node.apply(OpenSession(), OpenSession(), OpenSession())
     assert [code_of(answer) for answer in answers] == ["", "", "too_many_sessions"]
-    node.apply(Call(CloseSession(), 1 << 16))
+    node.apply(Call(CloseSession(), answers[0].session))
     assert code_of(node.apply(OpenSession())[0]) == ""
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
-from kvstore import Unavailable, lease_for
-from kvstore.protocol import model, versions
+from kvstore import lease_for
+from kvstore.protocol import model
 from kvstore.protocol.model import (
     Add,
     Append,
@@ -16,7 +18,7 @@ from kvstore.protocol.model import (
     Put,
     Range,
     RevokeLease,
-    SetAppendAccess,
+    SetAccess,
     Txn,
 )
 from kvstore.state import leases
@@ -118,11 +120,12 @@ def test_no_client_changes_the_end_of_the_records_of_others() -> None:
             assert code_of(node.sent(request, actor)) == "invalid_request"
 
 
-def test_a_lease_that_took_the_id_before_the_upgrade_is_not_used() -> None:
+def test_a_lease_that_has_the_id_already_is_not_used() -> None:
     trial, node = Setup(), Setup()
     trial.sent(Put(b"order/1", b"", MINUTE), trial.shop)
     (lease,) = lease_ids(trial)
-    node.do(Call(GrantLease(60_000, lease), 0, 0, 1, node.mail), version=versions.WITH_TTL - 1)
+    with patch("kvstore.state.leases.LeaseChanges.check_not_shared"):  # as a lease from a backup may
+        node.sent(GrantLease(60_000, lease), node.mail)
     node.sent(Put(b"order/1", b"", MINUTE), node.shop)
     assert node.sent(RevokeLease(lease), node.mail).count == 0
     assert node.read(Range(b"order/1")).records
@@ -130,7 +133,7 @@ def test_a_lease_that_took_the_id_before_the_upgrade_is_not_used() -> None:
 
 def test_a_key_that_may_only_append_needs_a_ttl_of_its_retention() -> None:
     node = Setup()
-    node.sent(SetAppendAccess("shop", False, append=(b"log/",), retention_ms=60_000), node.ops)
+    node.sent(SetAccess("shop", False, append=(b"log/",), retention_ms=60_000), node.ops)
     for request, code in (
         (Put(b"log/1", b"", lease_for(59)), "access_denied"),
         (Append(b"log/", b"", lease_for(59)), "access_denied"),
@@ -139,8 +142,3 @@ def test_a_key_that_may_only_append_needs_a_ttl_of_its_retention() -> None:
         (Put(b"log/1", b"", MINUTE), "record_exists"),
     ):
         assert code_of(node.sent(request, node.shop)) == code, request
-
-
-def test_all_members_must_know_it() -> None:
-    with pytest.raises(Unavailable, match="needs version 9"):
-        versions.check(Txn((), (), (Put(b"a", b"", MINUTE),)), 8)

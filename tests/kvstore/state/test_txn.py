@@ -419,19 +419,3 @@ def test_a_read_of_a_few_keys_has_the_answer_of_any_other_transaction(store: Sto
     request = Txn((), tuple(map(Range, keys)))
     assert txn.is_few_keys(request)
     assert [store.machine.read(request)] == store.raw(request)
-
-
-@pytest.mark.parametrize(
-    "request_",
-    [
-        Txn((), (Delete(b"a"), Range(b"a"), Delete(b"b"))),
-        Txn((), (Put(b"a", b""), Delete(b"a\0"), Add(b"c", 1), Delete(b"b")), (Range(b"a"),)),
-    ],
-)
-def test_single_deletes_count_the_same_work_as_in_earlier_programs(request_: Txn) -> None:
-    """Otherwise replicas with different programs would refuse different requests."""
-    short: list[int] = []
-    general: list[int] = []
-    txn.check_written_once(request_, short.append)
-    txn._written(request_, general.append)
-    assert short == [sum(general)]

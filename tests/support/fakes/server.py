@@ -378,6 +378,8 @@ class FakeNode:
             )
         elif isinstance(frame, StatusRequest):
             connection.reply(StatusAnswer(frame.id, self.status()))
+        elif isinstance(frame, codec.Intent):  # it begins at once, and holds back no write
+            connection.reply(Answer(frame.id, Raw(codec.encode_result(model.DoneResult(0, 1)))))
         elif isinstance(frame, (Write, Read)):
             if self.script and not (isinstance(frame, Write) and is_session_affair(frame)):
                 self.script.popleft()(self, connection, frame)

@@ -25,7 +25,7 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from kvstore.protocol.intents import TURN_KEYS_MAX
+from kvstore.protocol.intents import INTENT_KEYS_MAX
 from kvstore.protocol.model import WatchedKey
 from kvstore.redis.gateway.requests import Command
 from kvstore.redis.gateway.scripts.runs import More, Part
@@ -38,7 +38,7 @@ _KEYS_MAX = 1024
 # With more lines, the batches would be small, and would wait for sandboxes during their turns.
 _LINES_MAX = 8
 # The other half of a turn is for the keys that the runs declare.
-_LINE_KEYS_MAX = TURN_KEYS_MAX // 2
+_LINE_KEYS_MAX = INTENT_KEYS_MAX // 2
 # Scripts in one batch. More would make the first of them wait long for the last.
 _TOGETHER_MAX = 64
 _TOGETHER_BYTES_MAX = 8 * 1024 * 1024
@@ -191,8 +191,8 @@ class Lines:
     def wanted(self, line: Line) -> list[bytes]:
         """Return the keys for the next turn of a line. The most important ones are first."""
         declared = chain.from_iterable(map(self._declared, islice(line.waiting, _TOGETHER_MAX)))
-        keys = list(dict.fromkeys(chain(line.contested, islice(declared, 4 * TURN_KEYS_MAX))))
-        line.last_turn = frozenset(keys[:TURN_KEYS_MAX])
+        keys = list(dict.fromkeys(chain(line.contested, islice(declared, 4 * INTENT_KEYS_MAX))))
+        line.last_turn = frozenset(keys[:INTENT_KEYS_MAX])
         for other in self._lines if line in self._lines else ():
             if other is not line and not line.last_turn.isdisjoint(other.last_turn):
                 self._merge(other, line)
@@ -208,9 +208,9 @@ class Lines:
 
     def note_loss(self, line: Line, runs: Sequence[ScriptRun], keys: Sequence[bytes]) -> None:
         """Note that a batch of this line could not commit because of these keys. They may be unknown."""
-        if len(self._by_key) + len(self._by_script) > _KEYS_MAX - TURN_KEYS_MAX:
+        if len(self._by_key) + len(self._by_script) > _KEYS_MAX - INTENT_KEYS_MAX:
             self._forget()
-        undeclared = dict.fromkeys(keys[:TURN_KEYS_MAX])
+        undeclared = dict.fromkeys(keys[:INTENT_KEYS_MAX])
         contested = frozenset(undeclared)
         for run in runs:
             own = [key for key in self._declared(run) if key in contested]
@@ -235,7 +235,7 @@ class Lines:
         """Yield the records of the first keys that a run declares. Further ones count as undeclared."""
         prefix = self.record(run.database, b"")
         keys = chain.from_iterable([part.keys for part in run.parts])
-        return (prefix + key for key in islice(keys, TURN_KEYS_MAX))
+        return (prefix + key for key in islice(keys, INTENT_KEYS_MAX))
 
     def _line_for(self, run: ScriptRun) -> Line:
         """Return the line of a run. In the place of the common line, return a new one if there is room."""

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from kvstore.embedded import LibraryLog
 from kvstore.protocol.errors import StartupError
-from kvstore.protocol.model import Checkpoint, Member
+from kvstore.protocol.model import Checkpoint
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import MEMBERS_MAX, Configuration
 from kvstore.raft.membership import proofs
@@ -258,17 +258,6 @@ def test_the_longest_chain_fits_into_a_handshake() -> None:
     identity = Identity("c" * 32, "n" * 64, "i" * 16, address, address, FAR, founders=("i" * 16,) * MEMBERS_MAX)
     identity = OWN_KEY.introduce(replace(identity, key=OWN_KEY.public, admissions=chain), "n")
     assert len(msgspec.msgpack.encode(Hello(identity, "n" * 64, Purpose.RELAY))) < HANDSHAKE_BYTES_MAX - 8
-
-
-def test_an_earlier_program_can_read_a_configuration_with_keys() -> None:
-    class Earlier(msgspec.Struct, array_like=True):
-        format: int
-        members: tuple[Member, ...]
-
-    _, leader = identified()
-    assert len(leader._members.credentials) == 3
-    assert msgspec.msgpack.decode(leader._members.encode(), type=Earlier) == Earlier(1, leader.members)
-    assert Configuration.decode(msgspec.msgpack.encode(Earlier(1, leader.members))) == Configuration(leader.members)
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])

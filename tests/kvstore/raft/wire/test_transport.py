@@ -325,16 +325,16 @@ def test_an_identity_that_the_handler_refuses_is_not_connected(world: World) -> 
 
 def test_a_peer_with_another_protocol_version_is_refused(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = world.add("n1", "n2")
-    monkeypatch.setattr(connection_module, "PROTOCOL_VERSION", 2)
+    monkeypatch.setattr(connection_module, "PROTOCOL_VERSION", 3)
     first.transport.set_peers({"n2": "n2:1"})
     accepted = None
     while accepted is None:
         assert world.time._step(5)
         accepted = next((s.protocol for s in world.network.streams if s.host == "n2"), None)
-    monkeypatch.setattr(connection_module, "PROTOCOL_VERSION", 1)
+    monkeypatch.setattr(connection_module, "PROTOCOL_VERSION", 2)
     world.time.run_until(lambda: first.transport.refused)
     assert first.transport.refused == second.transport.refused == Counter(version_mismatch=1)
-    assert any("protocols 2 and 1 met" in fields["message"] for _, fields in first.lines)
+    assert any("protocols 3 and 2 met" in fields["message"] for _, fields in first.lines)
 
 
 class Stranger(asyncio.Protocol):
@@ -360,7 +360,7 @@ class Stranger(asyncio.Protocol):
         self.is_closed = True
 
 
-PREFIX = b"kvpeer" + struct.pack(">H", 1)
+PREFIX = b"kvpeer" + struct.pack(">H", connection_module.PROTOCOL_VERSION)
 JUNK = [
     (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "frame_too_large"),
     (b"\xff" * 100, "frame_too_large"),

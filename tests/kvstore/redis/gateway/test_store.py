@@ -14,7 +14,7 @@ from kvstore.client.client import Client
 from kvstore.client.transport.call import Call, Dispatcher
 from kvstore.client.transport.session import FollowedCall
 from kvstore.protocol.errors import Refused, Unavailable
-from kvstore.protocol.model import DEFERS, Block, CommandsResult, RunCommands
+from kvstore.protocol.model import Block, CommandsResult, RunCommands
 from kvstore.redis.gateway.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.patience import until
@@ -60,7 +60,7 @@ async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> No
     assert b"store" not in answer
     assert revision == NO_REVISION
     request, timeout_s, future = client.sent[-1]
-    assert request.blocks == (block(b"in time"), DEFERS)
+    assert (request.blocks, request.defers) == ((block(b"in time"),), True)
     assert timeout_s <= 30
     future.set_result(CommandsResult(2, (b":2\r\n",)))
     assert await in_time == (b":2\r\n", 2)

@@ -18,7 +18,7 @@ from tests.support.fakes.files import FaultyFiles
 HASH = hash_of("s" * 32)
 FIRST = SetAccess("ops", True, admin=True, secret=HASH)
 OPEN = Access({}, NODE)
-CLOSED = OPEN.after(FIRST, 0)
+CLOSED = OPEN.after(FIRST, 0, 0)
 FILE = "data/admin-key.json"
 
 

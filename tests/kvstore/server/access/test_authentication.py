@@ -20,7 +20,7 @@ from tests.kvstore.server.fakes import FakeRaft, World, virtual_environment
 SECRET = "s" * 32
 KEY = model.SetAccess("ops", True, admin=True, secret=hash_of(SECRET))
 OPEN = Access({}, NODE)
-CLOSED = OPEN.after(KEY, 0)
+CLOSED = OPEN.after(KEY, 0, 0)
 
 
 class Setup:
@@ -36,7 +36,7 @@ class Setup:
         self.answers: list[KvError | None] = []
 
     def admit(self, name: str = "", secret: str = SECRET) -> None:
-        hello = codec.HelloAs(1, 1, "", name, secret) if name else codec.Hello(1, 1)
+        hello = codec.Hello(1, codec.PROTOCOL_VERSION, "", name, secret if name else "")
         self.admission.admit(hello, cast(ClientConnection, self.connection), self.answers.append)
 
     def codes(self) -> list[str]:

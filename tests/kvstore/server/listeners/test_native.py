@@ -148,10 +148,11 @@ def test_frames_may_arrive_byte_by_byte() -> None:
         (b"\x7f\xff\xff\xff", "frame_too_large"),
         (b"\x00\x00\x10\x01", "frame_too_large"),  # a stranger gets no room for more than a greeting
         (b"\x00\x00\x00\x03\x92\x63\x01", "unknown_request"),
+        (b"\x00\x00\x00\x05\x94\x01\x01\x01\xa0", "version_mismatch"),  # the hello of protocol 1
         (b"\x00\x00\x00\x02\xc1\xc1", "malformed_frame"),
         (b"\x00\x00\x00\x00", "malformed_frame"),
         (b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", "frame_too_large"),
-        (codec.encode_frame(codec.Hello(1, 1, "theirs")), "wrong_cluster"),
+        (codec.encode_frame(codec.Hello(1, 2, "theirs")), "wrong_cluster"),
     ],
 )
 def test_junk_closes_its_connection_and_no_other(data: bytes, code: str) -> None:
@@ -182,7 +183,7 @@ def test_a_client_that_comes_before_the_node_is_ready_has_sent_no_junk() -> None
     assert (setup.junk(), setup.log.events) == ({}, [])
 
 
-@pytest.mark.parametrize("frame", [codec.Hello(2, 1), write(0), write(-3)])
+@pytest.mark.parametrize("frame", [codec.Hello(2, 2), write(0), write(-3)])
 def test_a_second_hello_and_an_id_that_is_not_positive_are_junk(frame: codec.ClientFrame) -> None:
     setup = Setup()
     caller = setup.connect()
@@ -415,7 +416,7 @@ def test_throttled_requests_also_wait_while_the_node_is_under_pressure(monkeypat
 
 
 def test_junk_after_throttled_requests_ends_the_connection() -> None:
-    for junk in (codec.encode_frame(codec.Hello(1, 1)), codec.encode_frame(write(-1)), b"\x00\x00\x00\x02\xc1\xc1"):
+    for junk in (codec.encode_frame(codec.Hello(1, 2)), codec.encode_frame(write(-1)), b"\x00\x00\x00\x02\xc1\xc1"):
         setup = Throttled(20)
         caller = setup.connect()
         caller.send(*(write(request_id) for request_id in range(1, 10)))

@@ -300,7 +300,6 @@ def test_between_nodes_with_certificates_no_secret_is_shown(pki: Pki, monkeypatc
 
 def test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on(pki: Pki) -> None:
     with running(Cluster(pki)) as cluster:
-        cluster.until(lambda: cluster.nodes["n1"].machine.version >= 7)
         cluster.do(cluster.client("n1").certificates_revoke("thief", 100))
         answers: list[codec.ServerFrame] = []
         for made_s in (99, 100):
@@ -316,7 +315,7 @@ def test_a_revocation_that_comes_in_a_snapshot_holds_at_once(pki: Pki) -> None:
     """No further entry follows the snapshot."""
     with running(Cluster(pki)) as cluster:
         leader, away = cluster.nodes["n1"], cluster.nodes["n3"]
-        cluster.until(lambda: away.machine.version >= 7)
+        cluster.until(lambda: away.machine.applied_index == leader.raft.status().last_index)
         for other in ("n1", "n2"):
             cluster.network.cut(other, "n3")
         cluster.time.advance(10.0)

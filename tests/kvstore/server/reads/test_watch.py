@@ -60,9 +60,14 @@ def test_new_watches_share_one_barrier(setup: Setup) -> None:
     setup.put(b"k")
     assert setup.asker.sent == []
     setup.raft.barriers.pop(0)(None)
-    assert setup.asker.sent == [codec.Watching(1, 2)], "the first barrier had been requested before the others came"
+    assert setup.asker.sent == [codec.Watching(1, 2, setup.machine.fingerprint)], (
+        "the first barrier had been requested before the others came"
+    )
     setup.pass_barriers()
-    assert setup.asker.sent[1:] == [codec.Watching(2, 2), codec.Watching(3, 2)]
+    assert setup.asker.sent[1:] == [
+        codec.Watching(2, 2, setup.machine.fingerprint),
+        codec.Watching(3, 2, setup.machine.fingerprint),
+    ]
     setup.put(b"k")
     assert [setup.asker.seen(number) for number in (1, 2, 3)] == [[(2, b"k")]] * 3
 
@@ -113,7 +118,7 @@ def test_too_many_watches(setup: Setup, monkeypatch: pytest.MonkeyPatch) -> None
     assert other.failure() == (2, "overloaded")
     setup.hub.gone(setup.asker)
     setup.watch(2, b"k", None, asker=other)
-    assert other.sent[-1] == codec.Watching(2, 1)
+    assert other.sent[-1] == codec.Watching(2, 1, setup.machine.fingerprint)
 
 
 def test_a_future_revision_on_request(setup: Setup) -> None:
@@ -314,14 +319,14 @@ def test_progress_names_the_watches_that_are_behind(setup: Setup) -> None:
     setup.watch(1, b"quiet", None)
     setup.watch(2, b"k", None)
     setup.world.advance(PROGRESS_S)
-    assert setup.asker.sent[-1] == codec.WatchProgress(0, 0, ()), "a first sign of life"
+    assert setup.asker.sent[-1] == codec.WatchProgress(0, 0, (), setup.machine.fingerprint), "a first sign of life"
     told = len(setup.asker.sent)
     setup.world.advance(3 * PROGRESS_S)
     assert len(setup.asker.sent) == told, "nothing is said twice"
     setup.apply(Put(b"k", bytes(2 * WINDOW)))
     setup.put(b"k")
     setup.world.advance(PROGRESS_S)
-    assert setup.asker.sent[-1] == codec.WatchProgress(0, 2, (2,))
+    assert setup.asker.sent[-1] == codec.WatchProgress(0, 2, (2,), setup.machine.fingerprint)
 
 
 def test_a_node_without_a_leader_ends_its_watches_and_refuses_new_ones(setup: Setup) -> None:
@@ -336,7 +341,7 @@ def test_a_node_without_a_leader_ends_its_watches_and_refuses_new_ones(setup: Se
     setup.raft.leader = "n2"
     setup.world.advance(PROGRESS_S)
     setup.watch(3, b"k", None, first=1)
-    assert setup.asker.sent[-1] == codec.Watching(3, 1)
+    assert setup.asker.sent[-1] == codec.Watching(3, 1, setup.machine.fingerprint)
 
 
 def test_a_watch_that_ends_before_its_barrier_leaves_nothing_behind(setup: Setup) -> None:

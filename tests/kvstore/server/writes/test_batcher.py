@@ -469,7 +469,7 @@ def test_the_leader_raises_the_version_when_all_members_understand_it(monkeypatc
     setup.world.advance(2.0)
     assert setup.raft.proposed == [], "this node does not lead"
     setup.raft.is_leader = setup.raft.accepting = True
-    setup.world.advance(0.15)
+    setup.world.advance(1.0)
     ((payload, done),) = setup.raft.proposed
     assert [item.request for item in codec.decode_batch(payload).items] == [model.RaiseVersion(3)]
     setup.world.advance(1.0)

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore import Add, Client, Conflict, Delete, Transaction
 from kvstore.client.transactions.intents import HOLD_S_MIN, Turn, _send
-from kvstore.protocol.intents import EndTurn, TakeTurn
+from kvstore.protocol.intents import IntentBegin, IntentEnd
 from kvstore.protocol.model import Block, RunCommands
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 
@@ -161,11 +161,11 @@ def test_a_key_that_may_only_read_delays_no_write(cluster: Cluster) -> None:
         await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
         admin, reader = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="reader")
         await admin.access_add("reader", read=[""], write=["own/"], secret=SECRET)
-        await reader._answer(_send(reader, TakeTurn(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
+        await reader._answer(_send(reader, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
         began = cluster.time.monotonic()
         await admin.put(A, "1")
         assert cluster.time.monotonic() - began < 0.1
-        await reader._answer(_send(reader, EndTurn(1, 1), 5))
+        await reader._answer(_send(reader, IntentEnd(1, 1), 5))
 
     cluster.do(use())
 
@@ -177,7 +177,7 @@ def test_a_key_that_hoards_turns_delays_no_transaction_outside_its_rights(cluste
         await admin.access_add("eve", read=["eve"], write=["eve"], secret=SECRET)
 
         def ask(kv: Client, session: int, *keys: bytes) -> asyncio.Future[object]:
-            call = _send(kv, TakeTurn(session, 1, keys, (), keys, 60_000, 2000), 60)
+            call = _send(kv, IntentBegin(session, 1, keys, (), keys, 60_000, 2000), 60)
             return asyncio.ensure_future(kv._answer(call))
 
         hoarded = [ask(eve, session, b"eve") for session in range(4)]

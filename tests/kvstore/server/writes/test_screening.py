@@ -19,7 +19,6 @@ from tests.kvstore.server.access.test_access import ALL, Served, code_of, served
 from tests.kvstore.server.reads.watch_hub_setup import Asker
 from tests.kvstore.state.model import code_of as code_in
 from tests.support.fakes.server import FakeCluster, FakeNode
-from tests.support.patience import until
 
 LARGE = bytes(500_000)
 
@@ -41,7 +40,6 @@ async def test_refused_writes_do_not_reach_the_log(tmp_path: Path) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("none")
         await ops.access_add("narrow", read=[b"redis/0/own"], write=[b"redis/0/own"])
-        await until(lambda: cluster.node.machine.version >= 7)
         before = cluster.node.status().last_index
         commands = RunCommands(b"redis/", (Block(0, 3, ((b"SET", b"other", LARGE),)),))
         for name in ("none", "narrow"):

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.protocol import model, versions
+from kvstore.protocol import model
 from kvstore.protocol.model import (
     ANYBODY,
     Add,
@@ -339,14 +339,6 @@ def test_a_lease_cannot_be_revoked_without_the_right_to_write_its_records() -> N
     assert setup.sent(model.ExpireLeases(), NODE).count == 1, (
         "it was decided before that the records end with the lease"
     )
-
-
-def test_requests_of_a_leader_that_does_not_know_the_keys_yet_are_sent_back() -> None:
-    setup = Setup()
-    setup.sent(SetAccess(ANYBODY, True, admin=True), setup.ops)
-    [answer] = setup.apply(Put(b"order/1", b""), version=versions.UNAGREED)
-    assert answer.code == "overloaded"
-    assert setup.machine.revision == 0
 
 
 def test_the_keys_are_listed_page_by_page(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,12 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import pytest
 
-from kvstore import Refused, Unavailable
+from kvstore import Refused
 from kvstore.backup.restore import Restoring
-from kvstore.protocol import limits, versions
+from kvstore.protocol import limits
 from kvstore.protocol.model import (
     AccessKey,
     Add,
@@ -21,18 +20,15 @@ from kvstore.protocol.model import (
     ExpireLeases,
     GrantLease,
     KeepLease,
-    ListAccess,
     Put,
     Range,
     RevokeLease,
     RunCommands,
     SetAccess,
-    SetAppendAccess,
     Txn,
     append_key,
 )
 from kvstore.state.access.keys import NODE, Access
-from kvstore.state.machine import Machine
 from tests.kvstore.state.access.test_access import Setup
 from tests.kvstore.state.model import Call, code_of
 from tests.support.fakes.storage import MemoryDisk
@@ -47,7 +43,7 @@ LONG, SHORT = 1, 2
 def node() -> Setup:
     """The key `shop` may write everything, except its log. That has one entry, under the lease `LONG`."""
     node = Setup()
-    node.sent(SetAppendAccess("shop", False, (b"",), (b"",), append=(LOG,), retention_ms=RETENTION_MS), node.ops)
+    node.sent(SetAccess("shop", False, (b"",), (b"",), append=(LOG,), retention_ms=RETENTION_MS), node.ops)
     for request in (GrantLease(RETENTION_MS + 5000, LONG), GrantLease(5000, SHORT), Put(ENTRY, b"1", LONG)):
         assert code_of(node.sent(request, node.shop)) == ""
     return node
@@ -82,7 +78,7 @@ def test_no_request_changes_an_entry(node: Setup) -> None:
 
 def test_an_append_is_judged_by_the_key_that_it_creates(node: Setup) -> None:
     assert code_of(node.sent(Append(LOG, b"", LONG), node.shop)) == ""
-    node.sent(SetAppendAccess("shop", False, append=(b"order/0",)), node.ops)
+    node.sent(SetAccess("shop", False, append=(b"order/0",)), node.ops)
     assert code_of(node.sent(Append(b"order/", b"", SHORT), node.shop)) == "access_denied"
 
 
@@ -113,36 +109,28 @@ def test_an_entry_ends_with_its_lease_and_never_within_the_retention(node: Setup
 def test_a_change_of_other_rights_keeps_the_limit(node: Setup) -> None:
     node.sent(SetAccess("shop", False, write=(LOG,)), node.ops)
     assert code_of(node.sent(Delete(ENTRY), node.shop)) == "access_denied"
-    node.sent(SetAppendAccess("shop", False, write=(), retention_ms=0), node.ops)
+    node.sent(SetAccess("shop", False, write=(), retention_ms=0), node.ops)
     assert code_of(node.sent(Put(NEW, b"", LONG), node.shop)) == "access_denied", "no retention, so no lease"
     assert code_of(node.sent(Put(NEW, b""), node.shop)) == ""
     assert code_of(node.sent(Delete(ENTRY), node.ops)) == ""
 
 
 def test_a_limit_that_could_not_be_kept_is_refused(node: Setup) -> None:
-    in_redis = [SetAppendAccess("mail", False, append=(prefix,)) for prefix in (b"", b"red", b"redis/0/log")]
-    for request in (*in_redis, SetAccess("shop", False, admin=True), SetAppendAccess("ops", False, append=(LOG,))):
+    in_redis = [SetAccess("mail", False, append=(prefix,)) for prefix in (b"", b"red", b"redis/0/log")]
+    for request in (*in_redis, SetAccess("shop", False, admin=True), SetAccess("ops", False, append=(LOG,))):
         assert code_of(node.sent(request, node.ops)) == "invalid_request"
-    for request in (SetAppendAccess("a", False, retention_ms=-1), SetAppendAccess("a", False, append=(bytes(999),))):
+    for request in (SetAccess("a", False, retention_ms=-1), SetAccess("a", False, append=(bytes(999),))):
         with pytest.raises(Refused):
             limits.check_mutation(request, 1)
 
 
-def test_earlier_programs_get_only_keys_that_they_can_read(node: Setup) -> None:
-    with pytest.raises(Unavailable, match="upgrade_pending"):
-        versions.check(SetAppendAccess("shop", False), 7)
-    _, listed, *_ = msgspec.msgpack.decode(node.machine.read(ListAccess()))
-    assert {fields[0]: len(fields) for fields in listed} == {"mail": 6, "ops": 6, "shop": 8}
-
-
-def test_a_restored_store_keeps_the_limit_and_needs_its_version() -> None:
+def test_a_restored_store_keeps_the_limit() -> None:
     key, disk = AccessKey("shop", 2, (), (b"",), False, (), (LOG,), RETENTION_MS), MemoryDisk()
     restoring = Restoring(storage := disk.open("state"))
     restoring.access((key,))
     restoring.end(1, 1, b"")
     assert Access.load(storage).by_name == {"shop": key}
     storage.close()
-    assert Machine(disk.open, "state").version == versions.WITH_APPEND
 
 
 async def test_the_client_gives_and_takes_the_right(tmp_path: Path) -> None:

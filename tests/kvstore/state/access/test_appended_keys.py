@@ -8,8 +8,8 @@ import pytest
 
 import kvstore
 from kvstore.cli.data import txn_text
-from kvstore.protocol import limits, model, versions
-from kvstore.protocol.errors import Refused, Unavailable
+from kvstore.protocol import limits, model
+from kvstore.protocol.errors import Refused
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Add, Append, AppendResult, Delete, Put, Txn, append_key, append_position
 from kvstore.server.writes import quota
@@ -71,8 +71,6 @@ def test_it_is_checked_like_a_put(in_transaction: bool) -> None:
         with pytest.raises(Refused) as caught:
             limits.check_mutation(sent(append), 0)
         assert caught.value.code == code
-    with pytest.raises(Unavailable, match="needs version 8"):
-        versions.check(sent(LOG), 7)
     assert quota._may_grow(sent(LOG))
     assert [quota._only_adds(sent(Append(b"", b"", lease))) for lease in (0, 1)] == [True, False]
     assert [could_forge(sent(Append(prefix, b""))) for prefix in (b"redis/", b"redis/0/", b"redis")] == [1, 1, 0]

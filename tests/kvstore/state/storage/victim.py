@@ -7,6 +7,7 @@ python -m tests.kvstore.state.storage.victim PATH SEED ENTRIES
 from __future__ import annotations
 
 import sys
+import zlib
 from random import Random
 from threading import Thread
 from typing import Any
@@ -17,13 +18,14 @@ from kvstore.state.storage.storage import RocksStorage
 from tests.kvstore.state.model import Call, entry
 
 SESSIONS = 8
+_OPENING = entry(1000, [OpenSession()] * SESSIONS)  # the ids of the sessions depend on its checksum
 
 
 def payload_of(seed: int, index: int) -> bytes:
     """Return the entry at an index. It depends only on the seed and the index."""
     chance = Random(seed << 32 | index)
     if index == 1:
-        return entry(1000, [OpenSession()] * SESSIONS)
+        return _OPENING
     calls: list[Any] = []
     for _ in range(chance.randrange(1, 40)):
         key = b"key/%d" % chance.randrange(200)
@@ -38,7 +40,14 @@ def payload_of(seed: int, index: int) -> bytes:
         )
         # Sequence numbers are sometimes repeated, and run ahead of the acknowledged ones.
         seq = index * 20 + chance.randrange(30)
-        calls.append(Call(request, 1 << 16 | chance.randrange(SESSIONS), seq, max(1, index * 20 - 40)))
+        calls.append(
+            Call(
+                request,
+                1 << 16 | (zlib.crc32(_OPENING) + chance.randrange(SESSIONS)) % (1 << 16),
+                seq,
+                max(1, index * 20 - 40),
+            )
+        )
     return entry(1000 + index, calls)
 
 

@@ -49,7 +49,6 @@ def own(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Pki:
 @asynccontextmanager
 async def node(path: Path, files: CertificateFiles) -> AsyncIterator[Served]:
     async with served(path, certificates=files, http_listen="127.0.0.1:0") as cluster:
-        await until(lambda: cluster.node.machine.version >= 7)
         yield cluster
 
 
@@ -209,12 +208,16 @@ async def test_only_an_admin_revokes(tmp_path: Path, pki: Pki) -> None:
 
 def test_revocations_only_grow_and_are_bounded() -> None:
     access = Access({}, NODE, {str(number): 5 for number in range(model.REVOKED_NAMES_MAX)})
-    assert access.after(model.RevokeCertificates("7", 3), 0).revoked["7"] == 5
-    assert access.after(model.SetAccess("ops", True, admin=True), 0).revoked == access.revoked
+    assert access.after(model.RevokeCertificates("7", 3), 0, 0).revoked["7"] == 5
+    assert access.after(model.SetAccess("ops", True, admin=True), 0, 0).revoked == access.revoked
     with pytest.raises(Refused) as caught:
-        access.after(model.RevokeCertificates("new", 9), 0)
+        access.after(model.RevokeCertificates("new", 9), 0, 0)
     assert caught.value.code == "too_many_revocations"
-    assert access.after(model.RevokeCertificates("7", 0), 0).after(model.RevokeCertificates("new", 9), 0).revoked["new"]
+    assert (
+        access.after(model.RevokeCertificates("7", 0), 0, 0)
+        .after(model.RevokeCertificates("new", 9), 0, 0)
+        .revoked["new"]
+    )
 
 
 def test_a_revoked_node_is_cut_off_in_both_directions(pki: Pki) -> None:

@@ -1,0 +1,58 @@
+"""The upgrade of a directory, tried on that of release 1.0.0. `tests/cluster/test_earlier_release.py` has a cluster."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from unittest.mock import Mock, patch
+
+import pytest
+
+import kvstore
+from kvstore.raft.fsm import EntryKind
+from kvstore.raft.log.wal import Wal
+from kvstore.server.identity import DataDirectory
+from kvstore.server.upgrade import upgrade
+from kvstore.state.storage.storage import RocksStorage
+from kvstore.system.env import SystemFiles
+from tests.compatibility.archive import RELEASES, unpack
+from tests.support.patience import PATIENCE_S
+
+FILES = SystemFiles()
+APPLIED, REVISION = 331, 286
+
+
+def store_with_unapplied(kind: EntryKind, path: Path) -> Path:
+    unpack(RELEASES / "1.0.0.zip", path)
+    with closing(Wal.open(FILES, f"{path}/store/wal", node_id="")) as log:
+        log.append(bytes([kind]), APPLIED + 1, log.term)
+    return path / "store"
+
+
+def run_upgrade(store: Path) -> None:
+    with closing(DataDirectory(FILES, str(store))) as directory:
+        upgrade(FILES, RocksStorage, directory, directory.meta())
+
+
+@pytest.mark.parametrize("step", [(SystemFiles, "rename"), (RocksStorage, "write"), (DataDirectory, "claim")])
+async def test_an_interrupted_upgrade_is_repeated_and_keeps_a_no_op(tmp_path: Path, step: tuple[type, str]) -> None:
+    store = store_with_unapplied(EntryKind.NOOP, tmp_path)
+    with patch.object(*step, Mock(side_effect=OSError("killed"))), pytest.raises(OSError, match="killed"):
+        run_upgrade(store)
+    run_upgrade(store)
+    log = Wal.open(FILES, f"{store}/wal", node_id="", read_only=True)
+    assert [index for _, index, _ in log.entries] == [APPLIED, APPLIED + 1]
+    async with kvstore.open_embedded(store, timeout_s=PATIENCE_S) as kv:
+        assert (await kv.put("new", "")).revision > REVISION
+
+
+def test_an_unapplied_request_is_refused_and_not_even_a_torn_tail_is_cut(tmp_path: Path) -> None:
+    store = store_with_unapplied(EntryKind.DATA, tmp_path)
+    (segment,) = (store / "wal").iterdir()
+    with segment.open("ab") as file:
+        file.write(b"torn")
+    before = {path: path.read_bytes() for path in store.rglob("*") if path.is_file()}
+    with pytest.raises(kvstore.StartupError, match="not stopped cleanly") as caught:
+        run_upgrade(store)
+    assert caught.value.code == "data_format_older"
+    assert {path: path.read_bytes() for path in store.rglob("*") if path.is_file()} == before
