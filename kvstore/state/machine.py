@@ -10,7 +10,7 @@ Rules:
   needs them by the state from which it is answered.
 - Each entry is one write batch of the storage. The batch also has the position: applied index, terms, revisions, log
   time. So data and position agree after a crash at any moment.
-- Log time is the greatest stamp so far. Redis commands have their own time (`redis_time.py`).
+- Log time is the greatest stamp so far. Redis commands have their own time (`node/time.py`).
 - A result is encoded once. The same bytes answer the client and are kept in its session.
 - `apply` and reads count their work, and pause if they run as a job of `Slices` (`kvstore/work.py`). While an entry is
   paused, reads and checkpoints have nothing of it. While a read is paused, it stays at its revision.
@@ -55,9 +55,9 @@ from kvstore.protocol.model import (
     SessionResult,
     Txn,
 )
+from kvstore.redis.node.changes import Source
 from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
-from kvstore.redis.node.redis_changes import Source
-from kvstore.redis.node.redis_time import RedisTime, advance, of_log_time
+from kvstore.redis.node.time import RedisTime, advance, of_log_time
 from kvstore.shares import keep_alives_of
 from kvstore.state import txn
 from kvstore.state.access.keys import Access, AccessRequest, is_change_lost, last_change, note_change
@@ -65,7 +65,7 @@ from kvstore.state.access.rights import Rights, could_forge
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.state.budget import BYTES_PER_US, CHANGES_PER_ENTRY_MAX
 from kvstore.state.entries import decode_entry
-from kvstore.state.export import Export, is_oversized
+from kvstore.state.export import Export
 from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
@@ -364,7 +364,7 @@ class Machine:
                 session = admitted
             if not rights.is_admin and (denied := _denied(rights, request)) is not None:
                 answer = denied
-            elif entry.version >= rights.only_commands_since and could_forge(request):
+            elif rights.only_commands and could_forge(request):
                 answer = _ONLY_BY_COMMANDS
             elif kind in _OPERATIONS:
                 answer = execute(view, request)  # type: ignore[arg-type]
@@ -585,7 +585,7 @@ class Machine:
         denied = _denied(rights, request)
         if denied is not None:
             return denied
-        if max(self._version, versions.OLDEST) >= rights.only_commands_since and could_forge(request):
+        if rights.only_commands and could_forge(request):
             return _ONLY_BY_COMMANDS
         return _FORBIDDEN if type(request) is RunCommands and is_forbidden(request, rights) else None
 
@@ -659,7 +659,7 @@ class Machine:
         Close the export after use. `restore` and `close` of the machine close it as well.
         """
         self._exports = [export for export in self._exports if export.is_open]
-        pairs = (pair for pair in self._records.scan(b"", b"") if not is_oversized(*pair))
+        pairs = self._records.scan(b"", b"")
         export = Export(pairs, self.fingerprint, self._records.records_bytes)
         self._exports.append(export)
         return export

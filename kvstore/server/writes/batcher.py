@@ -32,7 +32,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
-from kvstore.redis.node.redis_clock import RedisClock
+from kvstore.redis.node.clock import RedisClock
 from kvstore.server.replies import Reply, not_leading, share_used, shutting_down
 from kvstore.server.slow_requests import SLOW_S, SlowRequests
 from kvstore.server.writes.log_clock import LogClock
@@ -279,7 +279,7 @@ class Batcher:
         return entry, taken
 
     def _propose(self, entry: _Entry, callers: list[int]) -> None:
-        clocks = self._redis_clock.stamp() if self.entry_version >= versions.WITH_REDIS_LOAD else None
+        clocks = self._redis_clock.stamp()
         payload = codec.encode_batch(self._log_clock.stamp(), entry.items, self.entry_version, clocks)
         self._in_flight += 1
         for caller in callers:

@@ -30,11 +30,9 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 
-from kvstore.protocol import versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
     ANYBODY,
-    INT64_MAX,
     AccessKey,
     Add,
     Append,
@@ -126,7 +124,7 @@ class Rights:
         "is_admin",
         "name",
         "number",
-        "only_commands_since",
+        "only_commands",
         "puts",
         "reads",
         "retention_ms",
@@ -157,12 +155,8 @@ class Rights:
         reads_all = self.reads.hold(REDIS_ROOT, prefix_end(REDIS_ROOT))
         self.has_all_redis_keys = has_all and reads_all and not self.appends.overlap(REDIS_ROOT, prefix_end(REDIS_ROOT))
         """Whether the key may read, change and delete all records of a gateway."""
-        self.only_commands_since = INT64_MAX
-        """From this version of the cluster on, the key may not send requests that `could_forge`."""
-        if self.has_some_redis_keys:
-            self.only_commands_since = versions.OLDEST
-        elif not reads_all and any(map(_is_redis_key, key.read)):
-            self.only_commands_since = versions.WITH_WORK
+        self.only_commands = self.has_some_redis_keys or (not reads_all and any(map(_is_redis_key, key.read)))
+        """Whether the key may not send requests that `could_forge`."""
 
     def owns(self, owner: int) -> bool:
         """Return True if the key may use the leases of the key with the number `owner`."""
