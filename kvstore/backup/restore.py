@@ -62,7 +62,6 @@ class Restoring:
         self._storage = storage
         self._batch = storage.batch()
         self._in_batch = self._batch_bytes = 0
-        self._version = versions.OLDEST
         self._last_owner = NODE
 
     def records(self, records: tuple[Record, ...]) -> None:
@@ -101,13 +100,10 @@ class Restoring:
 
     def access(self, keys: tuple[AccessKey, ...]) -> None:
         """Call it after `leases`. A new key must not get the number of a removed key that still owns a lease."""
-        if any(key.append or key.retention_ms for key in keys):
-            self._version = max(self._version, versions.WITH_APPEND)
         numbers = [key.number for key in keys] + [secret.number for key in keys for secret in key.secrets]
         Access({key.name: key for key in keys}, max(self._last_owner, *numbers)).prepare(self._batch, Access({}, 0))
 
     def revoked(self, before_s: dict[str, int]) -> None:
-        self._version = max(self._version, versions.WITH_REVOCATION)
         for name, time_s in before_s.items():
             self._batch.put(layout.REVOKED + name.encode(), b"%d" % time_s)
 
@@ -121,11 +117,9 @@ class Restoring:
         """Make the storage a durable state, which belongs to a backup of `revision` that was made at `log_time_ms`.
 
         Leases go on from that time. `members` is the configuration, as consensus encodes it. The cluster's version is
-        the lowest that the backup's content needs. The members may be restored by different programs, so each must
-        know it. The leader raises it soon. `command_time` is from the extension, or None if the backup has none.
+        `OLDEST`, because the members may be restored by different programs. `command_time` is from the extension, or
+        None if the backup has none.
         """
-        if command_time is not None:
-            self._version = versions.VERSION
         index, newest = first_index(revision), revision + RESTORED_AHEAD
         epoch = Epoch(0, newest + 1, log_time_ms)
         position = Position(
@@ -133,7 +127,7 @@ class Restoring:
         )
         self._batch.put(M_POSITION, layout.encode(position))
         self._batch.put(M_MEMBERS, members)
-        self._batch.put(M_FORMAT, b"%d" % self._version)
+        self._batch.put(M_FORMAT, b"%d" % versions.OLDEST)
         self._write()
         self._storage.flush()
 

@@ -206,7 +206,7 @@ async def back_up(
     """
     status = await client.status()
     access_keys = await client.access_list()
-    revoked = await _revoked(client)
+    revoked = await client.certificates_revoked()
     # Followers first, because the leader has the most to do. An empty address means any node that the client can reach.
     alive = {peer.name for peer in status.peers if peer.connected} | {status.name}
     followers = [m.client_address for m in status.members if m.client_address and m.name in alive - {status.leader}]
@@ -229,15 +229,6 @@ async def back_up(
             file.seek(start)
             file.truncate()
     raise AssertionError("a cycle does not end")
-
-
-async def _revoked(client: Source) -> dict[str, int]:
-    try:
-        return await client.certificates_revoked()
-    except Refused as error:
-        if error.code != "invalid_request":
-            raise
-        return {}  # a node of version 6. As long as one is a member, nothing can be revoked
 
 
 async def _exported(client: Source, page: ExportPage, address: str) -> AsyncGenerator[ExportPage, None]:

@@ -678,7 +678,7 @@ class RaftNode:
             except (OSError, MemoryError):
                 raise
             except StartupError as error:
-                self._fail(error)  # the entry is of a newer version
+                self._fail(error)  # this program lacks the rules of the entry
                 return
             except Exception as error:
                 # A bug. Without this entry, this replica would differ from the others, so it must not go on.

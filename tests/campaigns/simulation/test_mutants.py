@@ -19,9 +19,9 @@ from tests.campaigns.simulation.faults.nemesis import FAULTS
 from tests.kvstore.raft.cluster import Cluster
 
 RULES = read_rules(PAGE.read_text(encoding="utf-8"))
-KVSTORE = PAGE.parents[1] / "kvstore"
+KVSTORE = PAGE.parents[2] / "kvstore"
 # The code on which a node's durability rests. RocksDB keeps its own promises (docs/develop/simulation.md).
-ON_DISK = ("raft/**/*.py", "server/*.py", "state/*.py", "backup.py")
+ON_DISK = ("raft/**/*.py", "server/**/*.py", "state/**/*.py")
 STEPS = {"sync", "sync_dir", "rename", "replace"}
 _TABLE = "## The rules, and the mutant that breaks each\n\n| id | rule | kept in | broken by |\n|---|---|---|---|\n"
 
@@ -118,7 +118,7 @@ def test_only_listed_rules_have_no_mutant() -> None:
         *("D7", "D12", "D16", "D20"),  # other rules, an assertion or a unit test cover them: D1 and S5c, G4d
         "D14",  # the fake disk cannot lose a directory
         *("D23", "D24", "D25"),  # rules like D1 wait for them; S5c mends the result; nobody was promised that data
-        "D26",  # no simulated run restores a backup or recovers
+        "D26",  # no simulated run restores a backup, recovers or upgrades
         "D27",  # D11b's mutant breaks it
         "D28",  # no simulated operator loses all access keys
         "D29",  # the fake disk replaces files atomically

@@ -95,7 +95,7 @@ def new_segment_has_its_name_at_once(patches: Patches) -> None:
 def found_segment_is_trusted(patches: Patches) -> None:
     """A log is opened without syncing its directory, although an earlier process may have died between
     a rename and its sync."""
-    patches.rewrite(Wal, "_load", ("self._files.sync_dir(self._directory)", "pass"))
+    patches.rewrite(Wal, "_prepare_writing", ("self._files.sync_dir(self._directory)", "pass"))
 
 
 @mutant("D5a", aim="torn writes")
