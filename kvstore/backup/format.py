@@ -35,7 +35,7 @@ from kvstore.protocol.packing import pack
 T = TypeVar("T")
 
 FORMAT = 6
-# Release 1.0.0 also wrote this format, whose header has no `redis_leapt_ms`.
+# Release 1.0.0 also wrote this format, whose header has no `leapt_ms`.
 _OLDEST = 5
 _MAGIC_STEM = b"kvstore backup "
 _MAGIC_BYTES_MAX = 32  # enough for the number of any later format
