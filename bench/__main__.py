@@ -8,25 +8,9 @@ from pathlib import Path
 
 from rich.console import Console
 
-from bench import (
-    aging,
-    backups,
-    compare,
-    core,
-    costly,
-    http,
-    micro,
-    pages,
-    protection,
-    redis_gateway,
-    redis_sizes,
-    summary,
-    tail,
-    watches,
-)
+from bench import compare, core, http, micro, redis_gateway, summary, tail
 from bench.core import Options
 from bench.exits import exit_code
-from bench.large_shop import command as large_shop
 from bench.results import Report
 from bench.sale import command as sale
 from bench.workloads import Kind
@@ -50,34 +34,11 @@ def main() -> int:
     one.add_argument("--generators", type=int, default=1, help="processes that send requests (default: %(default)s)")
     one.add_argument("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
     one.add_argument("--json", type=Path, help="also write all results to this file")
-    many = commands.add_parser(
-        "watches", help="thousands of watches during writes: are they complete, in order and within the limits?"
-    )
-    defaults = watches.Options()
-    many.add_argument("--watches", type=int, default=defaults.watches, help="narrow watches (default: %(default)s)")
-    many.add_argument("--connections", type=int, default=defaults.connections, help="to share (default: %(default)s)")
-    many.add_argument("--broad", type=int, default=defaults.broad, help="watches of all keys (default: %(default)s)")
-    many.add_argument("--rate", type=int, default=defaults.rate, help="writes per second (default: %(default)s)")
-    many.add_argument("--seconds", type=float, default=defaults.seconds, help="to write for (default: %(default)s)")
-    saved = commands.add_parser("backups", help="how fast is a backup, compared with a scan, with and without writes?")
-    kept = backups.Options()
-    saved.add_argument("--size", type=int, default=kept.size_mib, help="MiB in the store (default: %(default)s)")
-    saved.add_argument("--value", type=int, default=kept.value_bytes, help="bytes per value (default: %(default)s)")
-    saved.add_argument("--rate", type=int, default=kept.rate_mib, help="MiB written per second (default: %(default)s)")
-    protection.add_arguments(commands.add_parser("tls", help="three nodes without TLS and three with it, in turn"))
-    protection.add_arguments(commands.add_parser("access", help="the same for access keys"))
     redis_gateway.add_arguments(commands.add_parser("redis", help="`kvstore redis` and a Redis server, in turn"))
-    redis_sizes.add_arguments(
-        commands.add_parser("redis-sizes", help="contested keys and large commands: do they hold?")
-    )
     http.add_arguments(commands.add_parser("http", help="load our services, then other services, and compare"))
     sale.add_arguments(commands.add_parser("sale", help="paid sales a second, and what one costs each process"))
     compare.add_arguments(commands.add_parser("compare", help="the working tree and a commit, in turn"))
     tail.add_arguments(commands.add_parser("tail", help="the slowest writes during a backup, a join and compactions"))
-    costly.add_arguments(commands.add_parser("costly", help="sequential puts of one key, beside a costly key"))
-    aging.add_arguments(commands.add_parser("aging", help="do requests cost more after a million deletions?"))
-    pages.add_arguments(commands.add_parser("pages", help="how long two pages of a running `make run` take"))
-    large_shop.add_arguments(commands.add_parser("large-shop", help="lists and searches with many products and orders"))
     summary.add_arguments(commands.add_parser("report", help="core, http, sale and tail in one report, with plots"))
     commands.add_parser("micro", help="pytest-benchmark of the hot functions; other arguments go to pytest")
     options, others = parser.parse_known_args()
@@ -87,33 +48,13 @@ def main() -> int:
         parser.error(f"unrecognized arguments: {' '.join(others)}")
     # In a file or a pipe, the table keeps the width that it needs.
     console = Console() if sys.stdout.isatty() else Console(width=180)
-    if options.command == "watches":
-        if min(options.watches, options.connections, options.rate) < 1 or not 1 <= options.seconds <= 3600:
-            parser.error("watches, connections and rate must be at least 1, and seconds from 1 to 3600")
-        return exit_code(
-            lambda: watches.run(
-                watches.Options(
-                    watches=options.watches,
-                    connections=options.connections,
-                    broad=options.broad,
-                    rate=options.rate,
-                    seconds=options.seconds,
-                ),
-                console,
-            ),
-            console,
-        )
-    if options.command == "backups":
-        if min(options.size, options.value, options.rate) < 1:
-            parser.error("size, value and rate must be at least 1")
-        asked = backups.Options(size_mib=options.size, value_bytes=options.value, rate_mib=options.rate)
-        return exit_code(lambda: backups.run(asked, console), console)
-    if options.command in ("tls", "access"):
-        tried = protection.TLS if options.command == "tls" else protection.ACCESS_KEYS
-        return exit_code(lambda: protection.run(tried, options.rounds, options.window, console), console)
-    runs = {"redis": redis_gateway.run, "compare": compare.run, "tail": tail.run, "report": summary.run}
-    runs |= {"pages": pages.run, "aging": aging.run, "sale": sale.run, "redis-sizes": redis_sizes.run}
-    runs |= {"large-shop": large_shop.run, "costly": costly.run}
+    runs = {
+        "redis": redis_gateway.run,
+        "sale": sale.run,
+        "compare": compare.run,
+        "tail": tail.run,
+        "report": summary.run,
+    }
     if options.command in runs:
         return exit_code(lambda: runs[options.command](options, console), console)
     if options.command == "http":

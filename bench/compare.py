@@ -20,14 +20,14 @@ import msgspec
 from msgspec import Struct
 from rich.console import Console
 
-from bench import bounds, http, machine, markdown, people, report, side
+from bench import http, machine, markdown, people, report, side
 from bench.arguments import between, some_of
 from bench.load import Point
 from bench.peers.etcd import Etcd
 from bench.peers.peer import Durations
 from bench.peers.web.fastapi import FastApi
 from bench.processes import CHECKOUT, Server, run_tool, wait_until
-from bench.results import BenchError, Machine, Measurement
+from bench.results import BenchError, Machine, Measurement, write_json
 from bench.sale import measure as sale
 from bench.websystem import Workload
 from bench.workloads import Kind
@@ -100,7 +100,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         report.noise(result.measurements),
     )
     console.out(*parts, sep="\n\n", highlight=False)
-    bounds.write_json(options.json, result, console)
+    write_json(options.json, result, console)
     return 0
 
 

@@ -30,7 +30,7 @@ from bench.peers.peer import Durations, Peer
 from bench.peers.postgres import Postgres
 from bench.peers.redis import Redis
 from bench.processes import CHECKOUT, Server, accepts, free_ports, run_tool, wait_until
-from bench.results import BenchError, Measurement, Report
+from bench.results import BenchError, Measurement, Report, write_json
 from bench.workloads import Kind
 
 # Every round measures these for kvstore, because the thresholds and the README need them.
@@ -91,9 +91,7 @@ def run(options: Options, console: Console) -> Report:
         thresholds=report.thresholds(measurements),
     )
     report.show(result, console)
-    if options.json is not None:
-        options.json.write_bytes(msgspec.json.format(msgspec.json.encode(result), indent=2) + b"\n")
-        console.print(f"written to {options.json}")
+    write_json(options.json, result, console)
     return result
 
 

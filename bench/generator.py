@@ -36,10 +36,8 @@ from bench.results import BenchError
 from bench.workloads import Kind
 from kvstore.protocol import codec
 from kvstore.protocol.addresses import split_address
-from kvstore.protocol.errors import KvError, Refused
+from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import CloseSession, ErrorResult, OpenSession, SessionResult
-from kvstore.system.tls.certificates import CertificateFiles, client_context
-from kvstore.system.tls.transport import TlsStream
 
 # If a request has no answer for this long, the cluster is not serving. Percentiles would not show this.
 ANSWER_S = 10.0
@@ -63,8 +61,6 @@ class Spec(Struct, frozen=True, kw_only=True):
     """The task of one generator process.
 
     - `first_connection`: the number of its first connection among all generators.
-    - `certificates`: for TLS, if the nodes use it.
-    - `secret`: that of the access key `bench`, if the nodes have one.
     - `is_etcd`: the address is etcd's. It takes only the kinds `put` and `get`.
     """
 
@@ -76,8 +72,6 @@ class Spec(Struct, frozen=True, kw_only=True):
     run: int
     first_connection: int = 0
     samples: str
-    certificates: CertificateFiles | None = None
-    secret: str = ""
     is_etcd: bool = False
 
 
@@ -102,8 +96,6 @@ class Generator:
         """Open all connections and their sessions. Raises BenchError."""
         host, port = split_address(self.spec.address)
         loop = asyncio.get_running_loop()
-        files = self.spec.certificates
-        context = client_context(files) if files is not None else None
         for number in range(self.spec.connections):
             if self.spec.is_etcd:
                 etcd = EtcdConnection(self, self.spec.first_connection + number)
@@ -115,17 +107,8 @@ class Generator:
             )
             connection = Connection(self, stream)
             self._open.append(connection)
-            protocol: asyncio.Protocol = connection
-            if files is not None and context is not None:
-                protocol = TlsStream(
-                    context, files, partial(_same, connection), self._shook_hands, loop.call_later, host=host
-                )
-            await loop.create_connection(partial(_same, protocol), host, port)
+            await loop.create_connection(partial(_same, connection), host, port)
         await self._or_failure(asyncio.gather(*(connection.ready for connection in self._open)), ANSWER_S)
-
-    def _shook_hands(self, error: KvError | None) -> None:
-        if error is not None:
-            self.fail(str(error))
 
     async def run(self, begin_ns: int, end_ns: int) -> None:
         """Send requests from now on, and count the answers between the two moments. Return when all are answered."""
@@ -190,11 +173,8 @@ class Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have asyncio's methods but not its base class.
         self._transport = cast(asyncio.Transport, transport)
-        secret = self._generator.spec.secret
-        version = codec.PROTOCOL_VERSION
-        hello = codec.HelloAs(1, version, "", "bench", secret) if secret else codec.Hello(1, version)
         self._transport.write(
-            codec.encode_frame(hello)
+            codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
             + codec.encode_frame(codec.Write(2, 0, 0, 0, Raw(codec.encode_request(OpenSession()))))
         )
 

@@ -17,7 +17,6 @@ from bench import generator, machine
 from bench.generator import Outcome, Spec
 from bench.results import BenchError, Measurement, percentile
 from bench.workloads import Kind
-from kvstore.system.tls.certificates import CertificateFiles
 
 # The time from the start signal until the warm-up begins. The generators only have to read one line.
 _START_S = 0.05
@@ -32,15 +31,13 @@ class Point(Struct, frozen=True, kw_only=True):
 
 
 class Load(Struct, frozen=True, kw_only=True):
-    """The settings that are the same for all points. The last three are those of `Spec`."""
+    """The settings that are the same for all points. `is_etcd` is that of `Spec`."""
 
     keys: int
     warmup_s: float
     window_s: float
     generators: int
     scratch: Path
-    certificates: CertificateFiles | None = None
-    secret: str = ""
     is_etcd: bool = False
 
 
@@ -66,8 +63,6 @@ def measure(
                 run=run,
                 first_connection=sum(shares[:turn]),
                 samples=str(load.scratch / f"samples-{turn}"),
-                certificates=load.certificates,
-                secret=load.secret,
                 is_etcd=load.is_etcd,
             )
             child = _Child(spec)

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from statistics import median
 
+import msgspec
 from msgspec import Struct
+from rich.console import Console
 
 
 class BenchError(Exception):
@@ -101,3 +104,10 @@ def median_per_second(rounds: Sequence[Measurement]) -> float | None:
 def median_p50_ms(rounds: Sequence[Measurement]) -> float | None:
     known = [one.p50_ms for one in rounds if one.p50_ms is not None]
     return median(known) if known else None
+
+
+def write_json(path: Path | None, report: object, console: Console) -> None:
+    """Write the whole report as JSON. Does nothing if `path` is None."""
+    if path is not None:
+        path.write_bytes(msgspec.json.format(msgspec.json.encode(report, enc_hook=str), indent=2) + b"\n")
+        console.print(f"written to {path}")

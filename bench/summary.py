@@ -12,11 +12,11 @@ from pathlib import Path
 import msgspec
 from rich.console import Console
 
-from bench import bounds, core, http, markdown, report, tables, tail
+from bench import core, http, markdown, report, tables, tail
 from bench.arguments import between, some_of
 from bench.markdown import number
 from bench.processes import CHECKOUT
-from bench.results import merge_rounds
+from bench.results import merge_rounds, write_json
 from bench.sale import command as sale
 from bench.tables import Summary
 
@@ -80,15 +80,15 @@ def _measure(options: argparse.Namespace, console: Console) -> None:
         with_etcd="etcd" in options.peers,
         scratch=options.scratch,
     )
-    bounds.write_json(files["core"], core.run(stores, console), console)
-    bounds.write_json(files["http"], http.run(services, console), console)
+    write_json(files["core"], core.run(stores, console), console)
+    write_json(files["http"], http.run(services, console), console)
     parser = argparse.ArgumentParser()
     sale.add_arguments(parser)
     sales = parser.parse_args(["--peers", "fastapi,fastapi-replicated"] if "fastapi" in options.peers else [])
     vars(sales).update(rounds=stores.rounds, window=window_s, scratch=options.scratch, json=files["sale"])
     sale.run(sales, console)
-    bounds.write_json(files["load"], tail.over_load(writes, window_s, console), console)
-    bounds.write_json(files["tail"], tail.measure(writes, console), console)
+    write_json(files["load"], tail.over_load(writes, window_s, console), console)
+    write_json(files["tail"], tail.measure(writes, console), console)
 
 
 def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:

@@ -29,7 +29,7 @@ from msgspec import Struct
 from rich.console import Console
 
 import kvstore
-from bench import bounds, bulk, join, load, markdown, paced, workloads
+from bench import bulk, join, load, markdown, paced, workloads
 from bench.arguments import between, some_of
 from bench.cluster import environment
 from bench.load import Load, Point
@@ -40,7 +40,7 @@ from bench.peers import etcd, etcd_grpc
 from bench.peers.peer import Durations
 from bench.processes import Server
 from bench.report import MET, OURS, noise, threshold
-from bench.results import BenchError, Measurement, Threshold, median_p50_ms
+from bench.results import BenchError, Measurement, Threshold, median_p50_ms, write_json
 from bench.workloads import Kind
 from kvstore import Client, KvError, Refused
 
@@ -166,7 +166,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     )
     result = measure(asked, console)
     console.out(f"\n{describe(result)}", highlight=False)
-    bounds.write_json(options.json, result, console)
+    write_json(options.json, result, console)
     return 1 if any(one.met is False for one in result.thresholds) else 0
 
 

@@ -15,10 +15,10 @@ from msgspec import Struct
 from msgspec.structs import replace
 from rich.console import Console
 
-from bench import bounds, compare, machine, markdown, report
+from bench import compare, machine, markdown, report
 from bench.arguments import between, some_of
 from bench.peers.web import sale as peer
-from bench.results import BenchError, Measurement
+from bench.results import BenchError, Measurement, write_json
 from bench.sale import cores, orders
 from bench.sale.measure import BUYERS, Run, measure
 from bench.sale.shop import Shop
@@ -128,7 +128,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         say(markdown.table(("shop", "figure", "value", "ratio"), rows(result.measurements)))
         say(f"\n{cores.describe([one for one in result.measurements if one.system == chosen[0].name])}")
         say(report.noise(result.measurements))
-        bounds.write_json(options.json, result, console)
+        write_json(options.json, result, console)
     return 0
 
 

@@ -1,19 +1,96 @@
-"""Hundreds of watches on real nodes while others write: a short version of `make verify NAME=watches`."""
+"""Many watches on real nodes during writes: each is complete and in order, and the memory of the nodes stays bounded.
+
+Every write matches one narrow watch, which has a prefix of its own, and all broad watches, which match everything. A
+value is the number of the write under its prefix, so a watcher notices an event that is missing, doubled or out of
+order. `make verify NAME=watches` sets `WATCHES`, and also checks that the nodes keep up with the writes.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import os
+import re
+import time
+from collections import Counter
+from contextlib import AsyncExitStack
 from pathlib import Path
+from random import Random
 
-from bench.watches import Options, measure
+from kvstore import Client
+from tests.support.patience import until
 from tests.support.rig.cluster import ClusterProcesses
+
+IS_FULL_RUN = "WATCHES" in os.environ
+NARROW = int(os.environ.get("WATCHES", 500))
+BROAD, CONNECTIONS = (10, 100) if IS_FULL_RUN else (3, 10)
+WRITES_PER_S, WRITING_S = (2000, 60.0) if IS_FULL_RUN else (300, 4.0)
+GROWTH_MB_MAX = 300 if IS_FULL_RUN else 100
+PREFIX = b"w/"
+_TICK_S = 0.005  # between two batches of writes
+_LAST_EVENTS_S = 20.0  # after the last write
+_IN_FLIGHT_MAX = 2000
+_OPENING_MAX = 1000  # watches that are being opened at the same time
+
+
+class Watcher:
+    """Reads one watch. `seen` counts its events by key."""
+
+    def __init__(self, prefix: bytes) -> None:
+        self.prefix = prefix
+        self.seen: Counter[bytes] = Counter()
+        self.is_open = False
+
+    async def read(self, kv: Client, opening: asyncio.Semaphore) -> None:
+        watch, revision = kv.watch(prefix=self.prefix), 0
+        async with opening:
+            await watch.standing()
+        self.is_open = True
+        async for event in watch:
+            assert event.record is not None, "nothing is deleted here"
+            self.seen[event.key] += 1
+            assert int(event.record.value) == self.seen[event.key], f"the watch of {self.prefix!r}: {event}"
+            assert event.revision >= revision, f"the watch of {self.prefix!r} goes back: {event}"
+            revision = event.revision
+
+
+async def write(kv: Client) -> Counter[bytes]:
+    """Write at a fixed rate, each time to a random prefix. Return the number of writes to each key."""
+    chance, written, sent = Random(1), Counter[bytes](), 0
+    in_flight: set[asyncio.Task[object]] = set()
+    began = time.monotonic()
+    async with asyncio.TaskGroup() as writes:
+        while (elapsed_s := time.monotonic() - began) < WRITING_S:
+            while sent < int(elapsed_s * WRITES_PER_S) and len(in_flight) < _IN_FLIGHT_MAX:
+                key = PREFIX + b"%06d/k" % chance.randrange(NARROW)
+                written[key] += 1  # writes to one key may be in flight together: the session keeps their order
+                put = writes.create_task(kv.put(key, b"%d" % written[key]))
+                in_flight.add(put)
+                put.add_done_callback(in_flight.discard)
+                sent += 1
+            await asyncio.sleep(_TICK_S)
+    assert sent >= (0.95 * WRITES_PER_S * WRITING_S if IS_FULL_RUN else 1), "the nodes do not keep up"
+    return written
+
+
+def resident_mb(cluster: ClusterProcesses) -> list[float]:
+    statuses = [Path(f"/proc/{node.process.pid}/status").read_text() for node in cluster.nodes.values()]
+    return [int(re.findall(r"VmRSS:\s*(\d+)", status)[0]) / 1024 for status in statuses]
 
 
 async def test_each_watch_is_complete_and_in_order(tmp_path: Path) -> None:
-    options = Options(watches=500, connections=10, broad=3, rate=300, seconds=4.0, growth_mb_max=100.0)
-    async with ClusterProcesses(tmp_path) as cluster:
-        pids = [node.process.pid for node in cluster.nodes.values() if node.process is not None]
-        report = await measure(cluster.endpoints, pids, options)
-    # The number of writes per second depends on the machine, so it is not checked here. The events are.
-    assert [wrong for wrong in report.violations if "a second were answered" not in wrong] == []
-    assert report.narrow_events == report.written > 0
-    assert report.broad_events == 3 * report.written
+    narrow = [Watcher(PREFIX + b"%06d/" % number) for number in range(NARROW)]
+    broad = [Watcher(PREFIX) for _ in range(BROAD)]
+    watchers, opening = [*narrow, *broad], asyncio.Semaphore(_OPENING_MAX)
+    async with ClusterProcesses(tmp_path) as cluster, AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+        before_mb = resident_mb(cluster)
+        writer, *clients = [await stack.enter_async_context(cluster.client()) for _ in range(1 + CONNECTIONS)]
+        reading = [group.create_task(one.read(clients[at % CONNECTIONS], opening)) for at, one in enumerate(watchers)]
+        await until(lambda: all(one.is_open for one in watchers))
+        written = await write(writer)
+        events = (1 + BROAD) * written.total()
+        await until(lambda: sum(one.seen.total() for one in watchers) >= events, _LAST_EVENTS_S)
+        assert max(now - before for now, before in zip(resident_mb(cluster), before_mb, strict=True)) <= GROWTH_MB_MAX
+        for task in reading:
+            task.cancel()
+    assert [one.seen for one in broad] == [written] * BROAD
+    assert [one.seen for one in narrow] == [Counter({one.prefix + b"k": written[one.prefix + b"k"]}) for one in narrow]

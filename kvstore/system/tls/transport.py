@@ -9,7 +9,7 @@ The TLS transports of asyncio and uvloop would not do:
   wait in the TCP transport, which may be megabytes.
 - If a handshake fails, theirs close the connection without the alert. So the other side never learns the reason.
 - A listener has to see whether a connection uses TLS at all: to say what is wrong, and to accept both for a while.
-- They take several times as long for small messages (`python -m bench tls` measures what ours costs).
+- They take several times as long for small messages.
 
 Rules
 

@@ -25,6 +25,7 @@ _ALL = ("kvstore", "services", "bench", "examples", "deploy", "tests")
 _REDIS = ("kvstore", "tests/campaigns/redis_suites")
 _PYTEST = ("tests/conftest.py", "tests/support/time_limits.py")
 _QUOTES = "tests/services/orders/prices/test_calculation.py"
+_WATCHES = "tests/cluster/test_many_watches.py"
 _LIBRARIES = "python -m tests.campaigns.redis_suites.libraries"
 
 
@@ -75,8 +76,8 @@ LINES: Final = (
         "security", "all attacks, {size} min of malformed input, seed {seed}",
         "python -m tests.campaigns.security --minutes {size} --seed {seed}", (*_ALL, "docs/operate/security.md"), 4, 1,
     ),
-    Line("watches", "{size} watches", "python -m bench watches --watches {size}", (*_STORE, "bench"), 2, 10_000),
-    Line("join", "{size} GB", "python -m bench.join --gigabytes {size}", (*_STORE, "bench/join.py"), 5, 1),
+    Line("watches", "{size} watches", f"WATCHES={{size}} python -m pytest -q {_WATCHES}",
+         (*_STORE, *_PYTEST, _WATCHES), 2, 10_000),
     Line(
         "redis-service", "{size} s", "python -m tests.campaigns.redis_suites.service --seconds {size}",
         (*_REDIS, "examples"), 2, 60, ("wrk",),
@@ -132,9 +133,6 @@ LINES: Final = (
     Line(
         "mutation", "{size} faults, seed {seed}", "python -m tests.campaigns.mutation --count {size} --seed {seed}",
         _ALL, 22, 200,
-    ),
-    Line(
-        "scale", "{size} records", "python -m bench.scale --records {size}", (*_STORE, "bench/scale.py"), 20, 5_000_000
     ),
     Line("test-long", "all tests", "LONG_TESTS=1 make test", (*_ALL, "Makefile"), 20, needs=("chromium",)),
 )  # fmt: skip

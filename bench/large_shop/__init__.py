@@ -1,1 +1,0 @@
-"""`python -m bench large-shop`: the lists and searches of a shop with many products and orders."""
