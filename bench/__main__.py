@@ -9,6 +9,7 @@ from pathlib import Path
 from rich.console import Console
 
 from bench import compare, core, http, micro, redis_gateway, summary, tail
+from bench.arguments import absolute
 from bench.core import Options
 from bench.exits import exit_code
 from bench.results import Report
@@ -32,7 +33,9 @@ def main() -> int:
     one.add_argument("--window", type=float, help="seconds measured for each figure")
     one.add_argument("--keys", type=int, default=2000, help="number of keys (default: %(default)s)")
     one.add_argument("--generators", type=int, default=1, help="processes that send requests (default: %(default)s)")
-    one.add_argument("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
+    one.add_argument(
+        "--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)"
+    )
     one.add_argument("--json", type=Path, help="also write all results to this file")
     redis_gateway.add_arguments(commands.add_parser("redis", help="`kvstore redis` and a Redis server, in turn"))
     http.add_arguments(commands.add_parser("http", help="load our services, then other services, and compare"))

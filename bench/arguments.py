@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from argparse import ArgumentTypeError
 from collections.abc import Callable, Collection
+from pathlib import Path
 
 
 def between(lowest: float, highest: float, kind: Callable[[str], float] = int) -> Callable[[str], float]:
@@ -27,3 +28,8 @@ def some_of(known: Collection[str]) -> Callable[[str], tuple[str, ...]]:
         return chosen
 
     return names
+
+
+def absolute(text: str) -> Path:
+    """Parse a path for child processes, which have another working directory."""
+    return Path(text).resolve()

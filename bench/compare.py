@@ -21,17 +21,19 @@ from msgspec import Struct
 from rich.console import Console
 
 from bench import http, machine, markdown, people, report, side
-from bench.arguments import between, some_of
+from bench.arguments import absolute, between, some_of
 from bench.load import Point
 from bench.peers.etcd import Etcd
 from bench.peers.peer import Durations
 from bench.peers.web.fastapi import FastApi
-from bench.processes import CHECKOUT, Server, run_tool, wait_until
+from bench.processes import run_tool
 from bench.results import BenchError, Machine, Measurement, write_json
 from bench.sale import measure as sale
 from bench.websystem import Workload
 from bench.workloads import Kind
 from bench.wrk import Wrk
+from tests.support.rig.cluster import ROOT
+from tests.support.rig.process import Process
 
 TREE = "working tree"
 # Name on the command line -> workload, connections, peer.
@@ -74,7 +76,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--peers", type=some_of(_PEERS), default=",".join(_PEERS), help="other systems: some of %(default)s; or none")
     add("--rounds", type=between(1, 100), default=3, help="how often each is measured (default: %(default)s)")
     add("--window", type=between(1, 60), default=3, help="seconds measured for each figure (default: %(default)s)")
-    add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
+    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
@@ -87,7 +89,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         result = Comparison(
             machine=machine.describe(scratch), command=report.command_line(sys.argv[1:]), measurements=[]
         )
-        for turn, system, measure in _turns(options, {TREE: CHECKOUT, commit: scratch / "source"}):
+        for turn, system, measure in _turns(options, {TREE: ROOT, commit: scratch / "source"}):
             with tempfile.TemporaryDirectory(dir=scratch) as data:
                 os.chmod(data, 0o711)
                 one = msgspec.structs.replace(measure(Path(data)), system=system, round=turn)
@@ -133,9 +135,9 @@ def spread(values: Sequence[float]) -> str:
 
 def _extract(commit: str, tree: Path) -> str:
     """Write the source of a commit into the new directory `tree`, and return its short hash. Raises BenchError."""
-    git, archive = ["git", "-C", str(CHECKOUT)], f"{tree}.tar"
+    git, archive = ["git", "-C", str(ROOT)], f"{tree}.tar"
     short = run_tool([*git, "rev-parse", "--verify", "--short", f"{commit}^{{commit}}"], timeout_s=_HANGS_S).strip()
-    run_tool([*git, "archive", "--output", archive, short, "kvstore", "services", "bench"], timeout_s=_HANGS_S)
+    run_tool([*git, "archive", "--output", archive, short], timeout_s=_HANGS_S)
     tree.mkdir()
     run_tool(["tar", "-xf", archive, "-C", str(tree)], timeout_s=_HANGS_S)
     return short
@@ -156,12 +158,11 @@ def _turns(options: argparse.Namespace, trees: dict[str, Path]) -> Iterator[tupl
 def _tree(system: str, tree: Path, workload: str, connections: int, durations: Durations, data: Path) -> Measurement:
     arguments = (workload, connections, durations.warmup_s, durations.window_s, data)
     # -P keeps the script's directory out of the path. PYTHONPATH comes before an installed kvstore.
-    command = [sys.executable, "-P", side.__file__, *map(str, arguments)]
-    environment = {**os.environ, "PYTHONPATH": str(tree)}
-    child = Server(f"{workload}, {system}", command, data / "side.log", environment=environment, directory=tree)
+    command = [sys.executable, "-P", str(tree / "bench/side.py"), *map(str, arguments)]
+    child = Process(data / "side.log", command, environment={"PYTHONPATH": str(tree)}, directory=tree).start()
     try:
-        if wait_until(child.name, child.ended, timeout_s=_HANGS_S) != 0:
-            raise BenchError(f"{child.name} failed:\n{child.output_tail()}")
+        if child.reap(_HANGS_S) != 0:
+            raise BenchError(f"{workload} of {system} failed:\n{child.describe()}")
     finally:
         child.stop()
     return msgspec.json.decode((data / "result.json").read_bytes(), type=Measurement)

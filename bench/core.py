@@ -23,15 +23,17 @@ from msgspec import Struct
 from rich.console import Console
 
 from bench import load, machine, report, workloads
-from bench.cluster import Cluster
+from bench.cluster import MeasuredCluster, leader_of, prepare
 from bench.load import Load, Point
 from bench.peers.etcd import Etcd
 from bench.peers.peer import Durations, Peer
 from bench.peers.postgres import Postgres
 from bench.peers.redis import Redis
-from bench.processes import CHECKOUT, Server, accepts, free_ports, run_tool, wait_until
+from bench.processes import run_tool
 from bench.results import BenchError, Measurement, Report, write_json
 from bench.workloads import Kind
+from tests.support.rig.cluster import ROOT, free_ports
+from tests.support.rig.process import Process, python, wait_until
 
 # Every round measures these for kvstore, because the thresholds and the README need them.
 _EVERY_ROUND = (
@@ -97,7 +99,7 @@ def run(options: Options, console: Console) -> Report:
 
 def _commit() -> str:
     try:
-        return run_tool(["git", "-C", str(CHECKOUT), "describe", "--always", "--dirty"], timeout_s=30.0).strip()
+        return run_tool(["git", "-C", str(ROOT), "describe", "--always", "--dirty"], timeout_s=30.0).strip()
     except (BenchError, OSError):  # the source came without git
         return "unknown"
 
@@ -122,15 +124,11 @@ class _Runner:
     def ceiling(self) -> Iterator[Measurement]:
         """Measure how many requests the generator can send, so that a reader sees whether it is the limit."""
         (port,) = free_ports(1)
-        command = [sys.executable, "-m", "bench.answerer", str(port)]
-        server = Server("answerer", command, self._scratch / "answerer.log", directory=Path(__file__).parent.parent)
-        try:
-            wait_until("the answering server", lambda: accepts(port) or None, [server])
+        with Process(self._scratch / "answerer.log", python("bench.answerer", str(port))) as server:
+            server.wait_for_port(port)
             for point in _CEILING:
                 pids = {"answerer": [server.pid]}
                 yield load.measure("answerer", f"127.0.0.1:{port}", pids, point, self._load, next(self._runs))
-        finally:
-            server.stop()
 
     def rounds(self) -> Iterator[Measurement]:
         matrix = [point for point in _MATRIX if point.kind in self._options.kinds]
@@ -149,17 +147,23 @@ class _Runner:
                         yield self._shown(turn, one)
 
     def _ours(self, turn: int, points: Sequence[Point]) -> Iterator[Measurement]:
+        records = workloads.preparation(self._options.keys)
+        if given := ",".join(self._options.endpoints):  # thresholds apply only to nodes that were started here
+            prepare(given, records)
+            leader = wait_until("a leader", lambda: leader_of(given))
+            for point in points:
+                yield load.measure(report.GIVEN, leader, {}, point, self._load, next(self._runs))
+                if leader_of(given) != leader:
+                    raise BenchError("the leader changed during the run")
+            return
         directory = self._scratch / f"kvstore-{turn}"
         directory.mkdir()
-        cluster = Cluster(list(self._options.endpoints))
-        with ExitStack() as stack:
-            stack.callback(cluster.stop)
-            cluster.start(directory)
-            cluster.prepare(workloads.preparation(self._options.keys))
+        with MeasuredCluster(directory) as cluster:
+            prepare(cluster.url, records)
             for point in points:
-                # Thresholds apply only to nodes that were started here.
-                system = report.GIVEN if self._options.endpoints else report.OURS
-                yield load.measure(system, cluster.leader, cluster.pids, point, self._load, next(self._runs))
+                yield load.measure(
+                    report.OURS, cluster.leader_address, cluster.pids, point, self._load, next(self._runs)
+                )
                 cluster.check()
 
     def _shown(self, turn: int, one: Measurement) -> Measurement:

@@ -9,15 +9,17 @@ from typing import NoReturn
 from rich.console import Console
 
 from bench.results import BenchError
+from kvstore import KvError
+from tests.support.rig.process import ProcessError
 
 
 def exit_code(measure: Callable[[], int], console: Console) -> int:
-    """Return the result of `measure`. Print BenchError and return 2. Return 130 after Ctrl-C or SIGTERM."""
+    """Return the result of `measure`. If it fails, print why and return 2. Return 130 after Ctrl-C or SIGTERM."""
     try:
         # Treat SIGTERM like Ctrl-C, so that the started processes are always stopped first.
         signal.signal(signal.SIGTERM, _interrupted)
         return measure()
-    except BenchError as error:
+    except (BenchError, KvError, ProcessError) as error:
         console.print(f"[red]bench:[/red] {error}", highlight=False, soft_wrap=True)
         return 2
     except KeyboardInterrupt:

@@ -23,10 +23,11 @@ from msgspec import Struct
 from rich.console import Console
 
 from bench import machine, people, report
+from bench.arguments import absolute
 from bench.peers.web import fastapi, flask
 from bench.people import People
 from bench.results import BenchError, Measurement, Report, Threshold, median_per_second, pick
-from bench.shop import Shop
+from bench.shop import OurService
 from bench.websystem import SKU, WebSystem, Workload
 from bench.wrk import Wrk
 from services.shared.auth.tokens import Audience
@@ -66,7 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--window", type=float, help="seconds measured for every system")
     parser.add_argument("--users", type=int, default=1000, help="customers that send requests (default: %(default)s)")
     parser.add_argument(
-        "--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)"
+        "--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)"
     )
     parser.add_argument("--json", type=Path, help="also write all results to this file")
 
@@ -95,7 +96,7 @@ def options_of(arguments: argparse.Namespace) -> Options:
 def run(options: Options, console: Console) -> Report:
     """Measure and print. Raises BenchError if a system is not installed, a request is refused or a process ends."""
     wrk = Wrk("wrk")
-    systems: list[WebSystem] = [Shop(OURS, Workload.ORDERS), Shop(OURS, Workload.USERS)]
+    systems: list[WebSystem] = [OurService(OURS, Workload.ORDERS), OurService(OURS, Workload.USERS)]
     systems += [system for name in options.peers for system in _PEERS[name]()]
     # Systems with the same workload are measured one after the other, ours first.
     systems.sort(key=lambda system: list(Workload).index(system.workload))

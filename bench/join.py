@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-import threading
+import asyncio
 import time
 from datetime import datetime
 
 import msgspec
 from msgspec import Struct
-from rich.console import Console
 
-from bench.nodes import Nodes
+from bench.cluster import MeasuredCluster
 from bench.results import BenchError
+from kvstore import NodeStatus
 
-JOINED_S = 120.0
+_JOINED_S = 240.0
+_RESPONSE_S = 10.0
 NEW = "n4"
 
 _LOOK_S = 0.1
@@ -26,51 +27,31 @@ class Snapshot(Struct, frozen=True, kw_only=True):
     seconds: float
 
 
-class Joining:
-    """The new node. A thread watches it, so the loop of the load is not disturbed."""
-
-    def __init__(self, cluster: Nodes, limit_s: float, shown: Console) -> None:
-        self._cluster = cluster
-        self._limit_s = limit_s
-        self._shown = shown
-        self._over = threading.Event()
-        self.voter_s = self.joined_s = 0.0
-
-    def stop(self) -> None:
-        self._over.set()
-
-    def watch(self) -> None:
-        """Start the node, and wait until it has its vote and has caught up. Raises BenchError after the time limit."""
-        began = time.monotonic()
-        address = self._cluster.join(NEW)
-        committed = 0
-        with self._shown.status(f"{NEW} joins") as line:
-            while not self._over.wait(_LOOK_S):
-                took_s = time.monotonic() - began
-                self._cluster.check()
-                leader = self._cluster.look(self._cluster.leader)
-                applied = self._applied(address)
-                line.update(f"{NEW} joins: {took_s:.0f} s, {applied:,} of {leader.commit_index:,} entries applied")
-                if not self.voter_s and any(member.name == NEW and member.voter for member in leader.members):
-                    self.voter_s, committed = took_s, leader.commit_index
-                if self.voter_s and applied >= committed:
-                    self.joined_s = took_s
-                    return
-                if took_s > self._limit_s:
-                    raise BenchError(f"{NEW} has no vote after {took_s:.0f} s; the end of its log:\n{self._log_tail()}")
-
-    def _applied(self, address: str) -> int:
-        try:
-            return self._cluster.look(address).applied_index
-        except BenchError:  # not listening yet; `check` notices if it has ended
-            return 0
-
-    def _log_tail(self) -> str:
-        return "\n".join(next(iter(log_of_new(self._cluster)), "").splitlines()[-10:])
+async def join(cluster: MeasuredCluster, leader: str) -> None:
+    """Start the node, and wait until it has its vote and has caught up. Raises BenchError after the time limit, or if
+    the leader changes."""
+    node, deadline = cluster.join(NEW, "--with-parent"), time.monotonic() + _JOINED_S
+    committed = 0  # when the node got its vote
+    while time.monotonic() < deadline:
+        await asyncio.sleep(_LOOK_S)
+        for one in cluster.nodes.values():
+            one.check()
+        status, new = await status_of(cluster, leader), await cluster.status(NEW)
+        if status.role != "leader":
+            raise BenchError("the leader changed during the join")
+        if not committed and any(member.name == NEW and member.voter for member in status.members):
+            committed = status.commit_index
+        if committed and new is not None and new.applied_index >= committed:
+            return
+    raise BenchError(f"{NEW} has not joined within {_JOINED_S:.0f} s:\n{node.describe()}")
 
 
-def log_of_new(cluster: Nodes) -> list[str]:
-    return [cluster.log(address).read_text() for address, name in cluster.names.items() if name == NEW]
+async def status_of(cluster: MeasuredCluster, name: str) -> NodeStatus:
+    """Return the status of one node. Raises BenchError if it does not respond."""
+    status = await cluster.status(name, timeout_s=_RESPONSE_S)
+    if status is None:
+        raise BenchError(f"{name} does not respond:\n{cluster.nodes[name].describe()}")
+    return status
 
 
 def snapshots_in(log: str) -> list[Snapshot]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import sys
 import tempfile
 from pathlib import Path
 from statistics import median
@@ -19,8 +18,11 @@ from msgspec import Struct
 from rich.console import Console
 from rich.table import Table
 
-from bench.cluster import Cluster, environment
-from bench.processes import Server, accepts, free_ports, require, run_tool, wait_until
+from bench.cluster import MeasuredCluster
+from bench.processes import require, run_tool
+from bench.results import BenchError
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process, python, wait_until
 
 SET_SHARE_MIN = 0.25
 """The rate of SET with 256 connections, as a share of Redis's. That is promised."""
@@ -63,10 +65,8 @@ def run(options: argparse.Namespace, console: Console) -> int:
         load = scratch / "redis_load"
         source = Path(__file__).parent / "redis_load.c"
         run_tool([require("gcc", "cc"), "-O2", "-o", str(load), str(source)], timeout_s=60)
-        cluster = Cluster([])
-        ends.callback(cluster.stop)
-        cluster.start(scratch)
-        gateways = [start_gateway(cluster, scratch, ends) for _ in range(options.gateways)]
+        cluster = ends.enter_context(MeasuredCluster(scratch))
+        gateways = [_start_gateway(cluster, scratch, ends) for _ in range(options.gateways)]
         redis = _redis_with_replicas(scratch, ends)
         table = Table("command", "kvstore redis", "p50 / p99 ms", "Redis", "p50 / p99 ms", "share of Redis's rate")
         share_of_set = None
@@ -93,25 +93,20 @@ def _together(load: Path, ports: list[int], options: argparse.Namespace, test: s
     arguments = [str(options.connections // len(ports)), str(options.window), str(replicas), *_COMMANDS[test]]
     log = load.with_suffix(f".{test}.log")
     log.unlink(missing_ok=True)
-    running = [Server("redis_load", [str(load), str(port), *arguments], log) for port in ports]
-    for one in running:
-        if wait_until("the end of the load", one.ended, timeout_s=options.window + 60):
-            one.check()
-        one.stop()
+    running = [Process(log, [str(load), str(port), *arguments]).start() for port in ports]
+    if {one.reap(options.window + 60) for one in running} != {0}:
+        raise BenchError(f"the load has failed:\n{running[0].describe()}")
     parts = [msgspec.json.decode(line, type=Measured) for line in log.read_text().splitlines()]
     return Measured(
         sum(part.per_second for part in parts), max(part.p50_ms for part in parts), max(part.p99_ms for part in parts)
     )
 
 
-def start_gateway(cluster: Cluster, scratch: Path, ends: contextlib.ExitStack) -> int:
+def _start_gateway(cluster: MeasuredCluster, scratch: Path, ends: contextlib.ExitStack) -> int:
     """Start a gateway, and return its port."""
     (port,) = free_ports(1)
-    command = [sys.executable, "-m", "kvstore.cli.main", "redis", "--listen", f"127.0.0.1:{port}"]
-    command += ["--endpoints", ",".join(cluster.endpoints)]
-    server = Server("the gateway", command, scratch / f"gateway-{port}.log", environment=environment())
-    ends.callback(server.stop)
-    wait_until("the gateway to listen", lambda: accepts(port) or None, [server])
+    command = python("kvstore.cli.main", "redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)
+    ends.enter_context(Process(scratch / f"gateway-{port}.log", command)).wait_for_port(port)
     return port
 
 
@@ -125,14 +120,12 @@ def _redis_with_replicas(scratch: Path, ends: contextlib.ExitStack) -> int:
         command += ["--appendonly", "yes", "--appendfsync", "always"]
         if port != ports[0]:
             command += ["--replicaof", f"127.0.0.1 {ports[0]}"]
-        server = Server("Redis", command, directory / "log")
-        ends.callback(server.stop)
-        wait_until("Redis to answer", lambda port=port: accepts(port) or None, [server])  # type: ignore[misc]
+        ends.enter_context(Process(directory / "redis.log", command)).wait_for_port(port)
     tool = require("redis", "redis-cli")
 
-    def has_replicas() -> bool | None:
+    def has_replicas() -> bool:
         told = run_tool([tool, "-p", str(ports[0]), "INFO", "replication"], timeout_s=10)
-        return told.count("state=online") == 2 or None
+        return told.count("state=online") == 2
 
     wait_until("two replicas", has_replicas)
     return ports[0]

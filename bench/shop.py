@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 import os
 import secrets
-import sys
 from collections.abc import Mapping
+from contextlib import ExitStack
 from pathlib import Path
 
 import msgspec
@@ -19,10 +19,8 @@ from msgspec import Struct
 
 import kvstore
 from bench import machine
-from bench.cluster import Cluster, environment
+from bench.cluster import MeasuredCluster
 from bench.people import People
-from bench.processes import Server, free_ports
-from bench.results import BenchError
 from bench.websystem import (
     CURRENCY,
     PRICE,
@@ -43,8 +41,12 @@ from services.shared.store.records import encode
 from services.users.accounts.accounts import account_puts
 from services.users.authentication.signing_keys import SIGNING_KEYS
 from services.users.email_index import email_key
+from tests.support.rig.shop import (
+    ServiceProcess,
+    Shop,
+)
 
-_SERVICES = {Workload.ORDERS: "orders", Workload.USERS: "users"}
+_SERVICES = {Workload.ORDERS: Service.ORDERS, Workload.USERS: Service.USERS}
 _ACCOUNTS_AT_ONCE = 100  # an account takes six operations, and a transaction may have 1,024
 
 
@@ -54,44 +56,38 @@ class _Stock(Struct, frozen=True):
     available: int
 
 
-class Shop:
-    """One of our services, with its store."""
+class OurService:
+    """A `WebSystem`: one of our services, with its store."""
+
+    _cluster: MeasuredCluster
+    _shop: Shop
 
     def __init__(self, name: str, workload: Workload) -> None:
         self.name = name
         self.workload = workload
         self.url = ""
-        self._cluster = Cluster([])
-        self._service: Server | None = None
+        self._ends = ExitStack()
 
     def start(self, scratch: Path, people: People) -> None:
-        self._cluster.start(scratch)
+        self._cluster = cluster = self._ends.enter_context(MeasuredCluster(scratch))
         for variable in MASTER_KEY.values():
             os.environ.setdefault(variable, secrets.token_urlsafe(24))  # otherwise it would be a file in ./data
         asyncio.run(self._write_records(people))
-        (port,) = free_ports(1)
-        self.url = f"http://127.0.0.1:{port}"
-        service = _SERVICES[self.workload]
-        command = [sys.executable, "-m", "services", service, "--port", str(port), "--workers", str(PROCESSES)]
-        command += ["--endpoints", ",".join(self._cluster.endpoints), "--no-access-log"]
-        command += ["--customer-kib-per-day", "0"]  # a few customers place all orders
+        name = _SERVICES[self.workload]
+        options = [f"--workers={PROCESSES}", "--no-access-log", "--customer-kib-per-day=0"]  # few customers order much
         if self.workload is Workload.ORDERS:
-            command += ["--users-url", ""]  # no user service runs
-        self._service = Server(
-            f"the service of {service}",
-            command,
-            scratch / f"{service}.log",
-            environment=environment(),
-            directory=scratch,  # it writes its mails here
-        )
-        wait_ready(self._service, self.url, "listening")
+            options.append("--users-url=")  # no user service runs
+        self._shop = Shop({name: cluster}, directory=scratch)
+        self._ends.callback(self._shop.stop)
+        service = self._shop.add("service", ServiceProcess(name, cluster.endpoints, scratch, *options)).start()
+        self.url = service.url
+        wait_ready(service, self.url, "listening")
         if self.workload is Workload.ORDERS:
             self._put_product(people)
 
     def cpu_seconds(self) -> Mapping[str, float]:
-        assert self._service is not None
         nodes = {name: machine.cpu_seconds(pids) for name, pids in self._cluster.pids.items()}
-        return {**nodes, "services": machine.tree_seconds(self._service.pid)}
+        return {**nodes, "services": machine.tree_seconds(self._shop.services["service"].pid)}
 
     def taken(self) -> int:
         if self.workload is not Workload.ORDERS:
@@ -100,32 +96,25 @@ class Shop:
         return STOCK - level.available
 
     def check(self) -> None:
-        assert self._service is not None
-        self._service.check()
+        self._shop.check()
         self._cluster.check()
 
     def stop(self) -> None:
-        if self._service is not None:
-            self._service.stop()
-            self._service = None
-        self._cluster.stop()
+        self._ends.close()
 
     async def _write_records(self, people: People) -> None:
-        """Write the keys for tokens, and the accounts. Raises BenchError."""
-        try:
-            async with kvstore.connect(",".join(self._cluster.endpoints)) as store:
-                if self.workload is Workload.ORDERS:
-                    await store.put(COPY_KEY, encode(people.ring.public()))
-                    await store.put(BUDGET_KEY, encode(StoredBudget(100, STOCK)))  # nobody pays these orders
-                    return
-                await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(people.ring, SHOP))
-                for at in range(0, len(people.customers), _ACCOUNTS_AT_ONCE):
-                    writes: list[kvstore.Operation] = []
-                    for one in people.customers[at : at + _ACCOUNTS_AT_ONCE]:
-                        writes += await account_puts(store, one.user, await email_key(store, one.user.email))
-                    await store.txn(success=writes)
-        except kvstore.KvError as error:
-            raise BenchError(f"cannot write the records of the service: {error}") from None
+        """Write the keys for tokens, and the accounts. Raises KvError."""
+        async with self._cluster.client() as store:
+            if self.workload is Workload.ORDERS:
+                await store.put(COPY_KEY, encode(people.ring.public()))
+                await store.put(BUDGET_KEY, encode(StoredBudget(100, STOCK)))  # nobody pays these orders
+                return
+            await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(people.ring, SHOP))
+            for at in range(0, len(people.customers), _ACCOUNTS_AT_ONCE):
+                writes: list[kvstore.Operation] = []
+                for one in people.customers[at : at + _ACCOUNTS_AT_ONCE]:
+                    writes += await account_puts(store, one.user, await email_key(store, one.user.email))
+                await store.txn(success=writes)
 
     def _put_product(self, people: People) -> None:
         headers = {"Authorization": f"Bearer {people.staff_token}", "Content-Type": "application/json"}

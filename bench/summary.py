@@ -13,12 +13,12 @@ import msgspec
 from rich.console import Console
 
 from bench import core, http, markdown, report, tables, tail
-from bench.arguments import between, some_of
+from bench.arguments import absolute, between, some_of
 from bench.markdown import number
-from bench.processes import CHECKOUT
 from bench.results import merge_rounds, write_json
 from bench.sale import command as sale
 from bench.tables import Summary
+from tests.support.rig.cluster import ROOT
 
 _STORES, _SERVICES = ("etcd", "postgres"), ("fastapi", "flask")
 
@@ -34,7 +34,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--rounds", type=between(1, 100), help="how often each system is measured (default: 3; quick: 1)")
     add("--window", type=between(1, 60), help="seconds measured for each figure (default: 10; quick: 2)")
     add("--seconds", type=between(1, 7200), help="length of the tail's steady phase (default: 120; quick: 20)")
-    add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
+    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--out", type=Path, default=Path("build/bench"), help="directory for the report (default: %(default)s)")
     add("--from-json", type=Path, metavar="DIRECTORY", help="do not measure; draw the report from these JSON files")
     add("--docs", action="store_true", help="also write the tables of README.md and of the docs")
@@ -51,7 +51,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
     console.out(f"\n{tables.overview(summary)}\n\nopen {page}", highlight=False)
     if options.docs:
         for path, name, table in tables.of_pages(summary):
-            file = CHECKOUT / path
+            file = ROOT / path
             file.write_text(tables.with_table(file.read_text(encoding="utf-8"), name, table), encoding="utf-8")
             console.print(f"the table '{name}' is written to {path}", highlight=False)
     return 0

@@ -15,7 +15,6 @@ import gc
 import json
 import math
 import random
-import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -30,19 +29,18 @@ from rich.console import Console
 
 import kvstore
 from bench import bulk, join, load, markdown, paced, workloads
-from bench.arguments import between, some_of
-from bench.cluster import environment
+from bench.arguments import absolute, between, some_of
+from bench.cluster import MeasuredCluster, prepare
 from bench.load import Load, Point
 from bench.markdown import number
-from bench.nodes import Nodes
 from bench.paced import Latencies, PacedWrites
 from bench.peers import etcd, etcd_grpc
 from bench.peers.peer import Durations
-from bench.processes import Server
 from bench.report import MET, OURS, noise, threshold
 from bench.results import BenchError, Measurement, Threshold, median_p50_ms, write_json
 from bench.workloads import Kind
-from kvstore import Client, KvError, Refused
+from kvstore import Client, Refused
+from tests.support.rig.cluster import run_command
 
 STEADY, BACKUP, JOIN = "steady", "backup", "join"
 # During a backup or a join, our p99.9 may be this many times etcd's in the steady phase.
@@ -54,7 +52,7 @@ _ONE_CONNECTION = Point(kind=Kind.PUT, connections=1)
 # The rates of `over_load`, as shares of the highest rate.
 _SHARES = (0.1, 0.25, 0.5, 0.75, 0.9)
 _WORST_MOMENTS = 10
-_LOOK_S = 0.1
+_BACKUP_S = 3600.0  # `kvstore backup` has a time limit of its own for each page
 
 
 class Options(Struct, frozen=True, kw_only=True):
@@ -147,7 +145,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--most", type=between(1, 600), default=usual.most_s, help="seconds to find the highest rate (%(default)s)")
     add("--rate", type=between(10, 10**6), default=0, help="writes per second (default: a third of the highest rate)")
     add("--peers", type=some_of(["etcd"]), default="etcd", help="etcd or none (default: %(default)s)")
-    add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
+    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
@@ -207,7 +205,7 @@ def measure(options: Options, console: Console) -> Tail:
 def over_load(options: Options, window_s: float, console: Console) -> list[Latencies]:
     """Return the latencies at rising rates, up to the first rate that cannot be kept. Raises BenchError."""
 
-    async def steps(cluster: Nodes) -> list[Latencies]:
+    async def steps(cluster: MeasuredCluster) -> list[Latencies]:
         found = []
         most = await _highest_rate(cluster, options, console)
         async with _client(cluster) as kv:
@@ -229,30 +227,28 @@ def over_load(options: Options, window_s: float, console: Console) -> list[Laten
 
 
 @contextmanager
-def _started(options: Options) -> Iterator[tuple[Nodes, Path]]:
+def _started(options: Options) -> Iterator[tuple[MeasuredCluster, Path]]:
     """Yield three new nodes, and a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="kvstore-bench-", dir=options.scratch) as name:
-        cluster, scratch = Nodes(), Path(name).resolve()
-        try:
-            cluster.start(scratch)
-            yield cluster, scratch
-        except KvError as error:
-            raise BenchError(f"a request failed: {error}") from error
-        finally:
-            cluster.stop()
+        scratch = Path(name).resolve()
+        with MeasuredCluster(scratch) as cluster:
+            try:
+                yield cluster, scratch
+            finally:
+                cluster.kill_all()  # a clean stop would flush all records, which only takes time
 
 
-def _single(cluster: Nodes, durations: Durations, scratch: Path) -> Measurement:
+def _single(cluster: MeasuredCluster, durations: Durations, scratch: Path) -> Measurement:
     """Measure puts at one connection, as `python -m bench core` does."""
-    cluster.prepare(workloads.preparation(durations.keys))
+    prepare(cluster.url, workloads.preparation(durations.keys))
     settings = Load(
         keys=durations.keys, warmup_s=durations.warmup_s, window_s=durations.window_s, generators=1, scratch=scratch
     )
-    return load.measure(OURS, cluster.leader, cluster.pids, _ONE_CONNECTION, settings, 0)
+    return load.measure(OURS, cluster.leader_address, cluster.pids, _ONE_CONNECTION, settings, 0)
 
 
-def _fill(cluster: Nodes, options: Options, console: Console) -> None:
-    bulk.load_shown(",".join(cluster.endpoints), 0, options.records, options.value_bytes, console)
+def _fill(cluster: MeasuredCluster, options: Options, console: Console) -> None:
+    bulk.load_shown(cluster.endpoints, 0, options.records, options.value_bytes, console)
 
 
 @contextmanager
@@ -266,13 +262,13 @@ def _frozen() -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _client(cluster: Nodes) -> AsyncIterator[Client]:
+async def _client(cluster: MeasuredCluster) -> AsyncIterator[Client]:
     with _frozen():
-        async with kvstore.connect(",".join(cluster.endpoints), timeout_s=paced.ANSWER_S) as kv:
+        async with kvstore.connect(cluster.endpoints, timeout_s=paced.ANSWER_S) as kv:
             yield kv
 
 
-async def _highest_rate(cluster: Nodes, options: Options, console: Console) -> float:
+async def _highest_rate(cluster: MeasuredCluster, options: Options, console: Console) -> float:
     async with _client(cluster) as kv:
         most = await paced.highest_rate(kv.put, options.records, options.value_bytes, options.most_s)
     console.print(f"at most {most:,.0f} writes/s", highlight=False)
@@ -308,10 +304,10 @@ def _etcd_round(peer: etcd.Etcd, rate: float, options: Options) -> EtcdRound:
 
 
 async def _our_round(
-    cluster: Nodes, backup: Path, single: Measurement, rate: float, options: Options, console: Console
+    cluster: MeasuredCluster, backup: Path, single: Measurement, rate: float, options: Options, console: Console
 ) -> Round:
     async with _client(cluster) as kv:
-        leader, term = cluster.look(cluster.find_leader()), cluster.term()
+        leader, term = await join.status_of(cluster, await cluster.leader()), await _term(cluster)
         began, began_clock = time.monotonic(), time.time()
         writes = PacedWrites(kv.put, rate, options.records, options.value_bytes)
         try:
@@ -324,20 +320,22 @@ async def _our_round(
         phases=[(one, writes.between(began + one.begin_s, began + one.end_s)) for one in phases],
         jobs=[
             job
-            for address, name in cluster.names.items()
-            for log in _rocksdb_logs(cluster.data(address))
+            for name, node in cluster.nodes.items()
+            for log in _rocksdb_logs(node.data_dir)
             for job in jobs_in(log, name, began_clock, phases[-1].end_s)
         ],
         slowest=writes.slowest_by_second(),
         leader=leader.name,
-        elections=cluster.term() - term,
+        elections=await _term(cluster) - term,
         backup_bytes=(await asyncio.to_thread(backup.stat)).st_size,
-        snapshot_bytes=sum(one.size_bytes for log in join.log_of_new(cluster) for one in join.snapshots_in(log)),
+        snapshot_bytes=sum(one.size_bytes for one in join.snapshots_in(cluster.nodes[join.NEW].log())),
         history_compacted=history_compacted,
     )
 
 
-async def _phases(cluster: Nodes, backup: Path, began: float, steady_s: float, console: Console) -> list[Span]:
+async def _phases(
+    cluster: MeasuredCluster, backup: Path, began: float, steady_s: float, console: Console
+) -> list[Span]:
     """Wait, take the backup, and add the node. Return these three phases."""
     phases: list[Span] = []
 
@@ -354,28 +352,22 @@ async def _phases(cluster: Nodes, backup: Path, began: float, steady_s: float, c
     with phase(BACKUP):
         await _back_up(cluster, backup)
     await asyncio.sleep(_SETTLE_S)
-    await asyncio.to_thread(cluster.find_leader)
-    joining = join.Joining(cluster, 2 * join.JOINED_S, console)
-    try:
-        with phase(JOIN):
-            await asyncio.to_thread(joining.watch)
-    finally:
-        joining.stop()
+    leader = await cluster.leader()
+    with phase(JOIN):
+        await join.join(cluster, leader)
     return phases
 
 
-async def _back_up(cluster: Nodes, file: Path) -> None:
-    """Run `kvstore backup`, which has a time limit of its own for each page. Raises BenchError if it fails."""
-    command = [sys.executable, "-m", "kvstore.cli.main", "backup", str(file)]
-    command += ["--endpoints", ",".join(cluster.endpoints)]
-    child = Server("the backup", command, file.with_suffix(".log"), environment=environment())
-    try:
-        while child.ended() is None:  # noqa: ASYNC110  # a Server has no event to wait for
-            await asyncio.sleep(_LOOK_S)
-        if child.ended() != 0:
-            child.check()
-    finally:
-        child.stop()
+async def _back_up(cluster: MeasuredCluster, file: Path) -> None:
+    """Run `kvstore backup`. Raises BenchError if it fails."""
+    code, _, error = await run_command("backup", str(file), "--endpoints", cluster.endpoints, within_s=_BACKUP_S)
+    if code != 0:
+        raise BenchError(f"the backup ended with code {code}: {error}")
+
+
+async def _term(cluster: MeasuredCluster) -> int:
+    """Return the highest term that any node knows. So an election without a winner counts as well."""
+    return max([(await join.status_of(cluster, name)).term for name in cluster.nodes])
 
 
 async def _is_compacted(kv: Client, revision: int) -> bool:

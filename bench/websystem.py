@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Protocol
 
 from bench.people import People
-from bench.processes import Server, wait_until
 from bench.results import BenchError
+from tests.support.rig.process import Process, wait_until
 
 PROCESSES = 2  # processes that answer HTTP, for every system
 # The product of all orders. There is more in stock than any run sells, because a refused order fails the run.
@@ -49,21 +49,21 @@ class WebSystem(Protocol):
     def stop(self) -> None: ...
 
 
-def wait_ready(server: Server, url: str, said: str, processes: int = PROCESSES, timeout_s: float = 30.0) -> None:
-    """Wait until `/readyz` answers 200 and every process has printed `said`. Raises BenchError.
+def wait_ready(server: Process, url: str, said: str, processes: int = PROCESSES) -> None:
+    """Wait until every process has printed `said`, and `/readyz` responds with 200. Raises ProcessError.
 
     If connections were opened before all processes listen, all of them would go to the first process.
     """
 
-    def look() -> bool | None:
+    def is_ready() -> bool:
         try:
-            with urllib.request.urlopen(f"{url}/readyz", timeout=_ANSWER_S) as answer:
-                ready = answer.status == 200
+            with urllib.request.urlopen(f"{url}/readyz", timeout=_ANSWER_S) as response:
+                return bool(response.status == 200)
         except OSError:  # not listening or not ready yet; `wait_until` checks whether it has ended
-            return None
-        return True if ready and server.output().count(said) >= processes else None
+            return False
 
-    wait_until(f"{server.name} to be ready", look, [server], timeout_s)
+    server.wait_for_log(said, processes)
+    wait_until(f"{server.name} to be ready", is_ready, [server])
 
 
 def send(method: str, url: str, headers: Mapping[str, str], body: bytes | None = None) -> bytes:

@@ -18,7 +18,7 @@ from functools import cache
 
 from bench.peers import etcd_grpc
 from kvstore.protocol import codec
-from kvstore.protocol.model import Add, Mutation, Put, Range, Txn
+from kvstore.protocol.model import Add, Put, Range, Txn
 
 VALUE_BYTES = 100
 PRODUCTS = 1000
@@ -62,7 +62,7 @@ def stock_key(product: int) -> bytes:
     return b"bench/stock/%04d" % product
 
 
-def preparation(keys: int) -> Iterator[Mutation]:
+def preparation(keys: int) -> Iterator[Put]:
     """Yield the writes that prepare the store for all workloads."""
     for number in range(keys):
         yield Put(key_of(number), value_of(number))

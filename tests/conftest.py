@@ -23,7 +23,7 @@ from tests.support.loops import CheckedLoop, IdleClockLoop
 
 if TYPE_CHECKING:
     from tests.support.fakes.pki import Pki
-    from tests.support.rig.cluster import ClusterProcesses
+    from tests.support.rig.cluster import Cluster
 
 # When a property test fails, Hypothesis looks for a smaller example. Without a limit this takes up to five minutes, so
 # the test would reach its own time limit and count as flaky. The next run goes on from the smallest example so far.
@@ -102,13 +102,13 @@ def pki(tmp_path_factory: pytest.TempPathFactory) -> Pki:
 @pytest.fixture(scope="session")
 def tls_cluster(
     request: pytest.FixtureRequest, pki: Pki, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[ClusterProcesses]:
+) -> Iterator[Cluster]:
     """A running cluster that needs TLS. It has one node, or as many as `python -m tests.campaigns.security` wants to
     attack."""
     from tests.campaigns.security.effort import effort_of
-    from tests.support.rig.cluster import ClusterProcesses
+    from tests.support.rig.cluster import Cluster
 
-    cluster = ClusterProcesses(
+    cluster = Cluster(
         tmp_path_factory.mktemp("cluster"),
         effort_of(request.config).nodes or 1,
         arguments=("--certs", str(pki.path)),

@@ -19,9 +19,11 @@ from bench import load, workloads
 from bench.load import Load, Point
 from bench.peers import etcd_grpc
 from bench.peers.peer import Durations
-from bench.processes import Server, free_ports, require, run_tool, wait_until
+from bench.processes import require, run_tool
 from bench.results import BenchError, Measurement
 from bench.workloads import Kind
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process, wait_until
 
 SYSTEM = "etcd (3 nodes, gRPC)"
 NODES = 3
@@ -56,7 +58,7 @@ class Etcd:
         self._durations = durations
         self._etcd = require("etcd", "etcd")
         self._etcdctl = require("etcd", "etcdctl")
-        self._servers: list[Server] = []
+        self._servers: list[Process] = []
         self._addresses: list[str] = []
         self.leader = ""
 
@@ -67,7 +69,7 @@ class Etcd:
         names = [f"e{turn + 1}" for turn in range(NODES)]
         cluster = ",".join(f"{name}=http://127.0.0.1:{port}" for name, port in zip(names, peers, strict=True))
         # Remove the caller's ETCD_… variables, because they would configure these nodes.
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("ETCD_")}
+        environment = {name: None for name in os.environ if name.startswith("ETCD_")}
         for name, client, peer in zip(names, clients, peers, strict=True):
             command = [self._etcd, "--name", name, "--data-dir", str(scratch / name), "--log-level", "error"]
             command += ["--listen-client-urls", f"http://127.0.0.1:{client}"]
@@ -76,7 +78,7 @@ class Etcd:
             command += ["--initial-advertise-peer-urls", f"http://127.0.0.1:{peer}"]
             command += ["--initial-cluster", cluster, "--initial-cluster-token", "bench"]
             command += ["--quota-backend-bytes", str(_QUOTA_BYTES)]
-            self._servers.append(Server(f"etcd {name}", command, scratch / f"{name}.log", environment=environment))
+            self._servers.append(Process(scratch / f"{name}.log", command, environment=environment).start())
         self._addresses = [f"127.0.0.1:{port}" for port in clients]
         self.leader = wait_until("etcd to elect a leader", self._find_leader, self._servers)
         numbers = range(self._durations.keys)

@@ -15,8 +15,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from bench import machine
-from bench.processes import Server, require, run_tool, wait_until
+from bench.processes import require, run_tool
 from bench.results import BenchError
+from tests.support.rig.process import Process, wait_until
 
 DATABASE = "postgres"
 USER = "bench"
@@ -38,7 +39,7 @@ class PostgresServer:
         self._settings, self._standbys = settings, standbys
         self._initdb, self._postgres, self._psql = program("initdb"), program("postgres"), program("psql")
         self._user = _unprivileged_user()
-        self._servers: list[Server] = []  # the primary is the first
+        self._servers: list[Process] = []  # the primary is the first
         self.directory = Path()
 
     def start(self, scratch: Path) -> None:
@@ -57,7 +58,7 @@ class PostgresServer:
 
     def stop(self) -> None:
         while self._servers:
-            self._servers.pop(0).stop()
+            self._servers.pop(0).stop(signal.SIGINT)  # the fast shutdown, which does not wait for clients
 
     def check(self) -> None:
         """Raise BenchError if a server has ended."""
@@ -92,15 +93,7 @@ class PostgresServer:
         command = [self._postgres, "-D", str(self.directory / data), "-k", str(self.directory), "-h", ""]
         for setting in (f"port={port}", "fsync=on", "synchronous_commit=on", "max_connections=200", *self._settings):
             command += ["-c", setting]
-        server = Server(
-            f"PostgreSQL ({data})",
-            command,
-            self.directory / f"postgres-{data}.log",
-            user=self._user.pw_name if self._user else None,
-            stop_signal=signal.SIGINT,  # PostgreSQL's fast shutdown, which does not wait for clients
-            directory=self.directory,
-        )
-        self._servers.append(server)
+        self._servers.append(self._process(command, f"postgres-{data}").start())
 
     def _start_standbys(self) -> None:
         for number in range(1, self._standbys + 1):
@@ -110,27 +103,29 @@ class PostgresServer:
             self._serve(data, _PORT + number)
         self.sql("-c", "ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'", "-c", "SELECT pg_reload_conf()")
 
-        def all_follow() -> bool | None:
+        def all_follow() -> bool:
             found = self.sql("-c", "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'")
-            return int(found) == self._standbys or None
+            return int(found) == self._standbys
 
         wait_until("the standbys of PostgreSQL to follow", all_follow, self._servers)
 
     def _run(self, command: list[str], what: str) -> None:
-        user = self._user.pw_name if self._user else None
-        tool = Server(what, command, self.directory / f"{what}.log", user=user, directory=self.directory)
+        tool = self._process(command, what).start()
         try:
-            code = wait_until(what, tool.ended, timeout_s=60.0)
-            if code != 0:
-                raise BenchError(f"{what} ended with code {code}:\n{tool.output_tail()}")
+            if code := tool.reap():
+                raise BenchError(f"{what} ended with code {code}:\n{tool.describe()}")
         finally:
             tool.stop()
 
-    def _answers(self) -> bool | None:
+    def _process(self, command: list[str], name: str) -> Process:
+        user = self._user.pw_name if self._user else None
+        return Process(self.directory / f"{name}.log", command, user=user, directory=self.directory)
+
+    def _answers(self) -> bool:
         try:
             self.sql("-c", "SELECT 1")
         except BenchError:  # it refuses while it starts; `wait_until` checks whether it has ended
-            return None
+            return False
         return True
 
 

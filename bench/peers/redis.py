@@ -12,8 +12,10 @@ from pathlib import Path
 
 from bench import machine, workloads
 from bench.peers.peer import Durations
-from bench.processes import Server, accepts, free_ports, require, run_tool, wait_until
+from bench.processes import require, run_tool
 from bench.results import BenchError, Measurement
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process
 
 SYSTEM = "Redis (1 node, appendfsync always)"
 # (test of redis-benchmark, our name for it, connections, pipeline, requests per second of the window). redis-benchmark
@@ -35,15 +37,15 @@ class Redis:
         self._durations = durations
         self._redis = require("redis", "redis-server")
         self._benchmark = require("redis", "redis-benchmark")
-        self._server: Server | None = None
+        self._server: Process | None = None
         self._port = 0
 
     def start(self, scratch: Path) -> None:
         (self._port,) = free_ports(1)
         command = [self._redis, "--port", str(self._port), "--bind", "127.0.0.1", "--dir", str(scratch)]
         command += ["--save", "", "--appendonly", "yes", "--appendfsync", "always", "--daemonize", "no"]
-        self._server = Server("Redis", command, scratch / "redis.log")
-        wait_until("Redis to answer", lambda: accepts(self._port) or None, [self._server])
+        self._server = Process(scratch / "redis.log", command).start()
+        self._server.wait_for_port(self._port)
 
     def stop(self) -> None:
         if self._server is not None:

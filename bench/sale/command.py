@@ -16,12 +16,12 @@ from msgspec.structs import replace
 from rich.console import Console
 
 from bench import compare, machine, markdown, report
-from bench.arguments import between, some_of
+from bench.arguments import absolute, between, some_of
 from bench.peers.web import sale as peer
 from bench.results import BenchError, Measurement, write_json
 from bench.sale import cores, orders
 from bench.sale.measure import BUYERS, Run, measure
-from bench.sale.shop import Shop
+from bench.sale.shop import OurShop
 from bench.sale.system import SaleSystem
 from services.contracts.orders import LINES_MAX
 
@@ -36,7 +36,7 @@ class Variant(Struct, frozen=True):
 
     name: str
     run: Run
-    system: Callable[[], SaleSystem] = Shop
+    system: Callable[[], SaleSystem] = OurShop
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -60,7 +60,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--rounds", type=between(0, 100), help="how often each is measured (default: 3, and 1 for a replay)")
     add("--window", type=between(0.5, 600, float), default=usual.window_s, help="seconds (default: %(default)s)")
     add("--no-audit", action="store_true", help="do not audit after the last round; an aged shop takes long")
-    add("--scratch", type=Path, help="directory for the data; its disk is measured (default: temporary)")
+    add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
 
 
@@ -154,5 +154,5 @@ def _age(aged: Path, sales: int, demand: orders.Demand, say: Callable[..., None]
     with tempfile.TemporaryDirectory(dir=aged.parent) as name:
         data = Path(name, "data")
         data.mkdir()
-        measure(Shop(), Run(sales=sales, is_audited=False), demand, data, partial(say, "aging:"))
+        measure(OurShop(), Run(sales=sales, is_audited=False), demand, data, partial(say, "aging:"))
         data.rename(aged)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import secrets
-import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
@@ -21,8 +20,6 @@ import uvloop
 from msgspec import Struct
 
 from bench import machine
-from bench.cluster import environment
-from bench.processes import Server, accepts, free_ports, wait_until
 from bench.results import BenchError, Measurement
 from bench.sale.buyers import Buyers
 from bench.sale.connections import Connections
@@ -31,6 +28,10 @@ from bench.sale.system import COUPON, SaleSystem, Setup, WithDocuments
 from services.shared.events.signatures import new_secret
 from services.shared.http.connections import raise_descriptor_limit
 from services.users.authentication.signing_keys import KeyRing
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.shop import (
+    SandboxProcess,
+)
 
 WORKLOAD = "paid sales"
 BUYERS = 256
@@ -76,28 +77,26 @@ def measure(system: SaleSystem, run: Run, demand: Demand, directory: Path, say: 
     something."""
     raise_descriptor_limit()
     port, provider_port = free_ports(2)
+    provider = SandboxProcess(directory, orders_port=port, port=provider_port)
     key = secrets.token_urlsafe(24)
     setup = Setup(
         directory=directory / "shop",
         port=port,
         ring=KeyRing.new(),
         products=demand.products,
-        provider_url=f"http://127.0.0.1:{provider_port}",
+        provider_url=provider.url,
         workers=run.workers,
         is_priced=run.is_priced,
         has_documents=run.has_documents,
-        environment={**environment(), "SANDBOX_PSP_API_KEY": key, "SANDBOX_PSP_WEBHOOK_SECRETS": new_secret()},
+        environment={"SANDBOX_PSP_API_KEY": key, "SANDBOX_PSP_WEBHOOK_SECRETS": new_secret()},
     )
     setup.directory.mkdir(exist_ok=True)
-    command = [sys.executable, "-m", "services", "sandbox-psp", "--port", str(provider_port), "--data-dir", "books"]
-    command += ["--webhook-url", f"http://127.0.0.1:{port}/v1/webhooks/sandbox"]
+    provider.environment |= setup.environment
     with ExitStack() as stack:
-        log = directory / "provider.log"
-        provider = Server("the provider", command, log, environment=setup.environment, directory=directory)
-        stack.callback(provider.stop)
+        stack.callback(provider.start().stop)
         stack.callback(system.stop)
         system.start(setup)
-        wait_until(provider.name, lambda: accepts(provider_port) or None, [provider], _PROVIDER_START_S)
+        provider.wait_for_port(provider_port, _PROVIDER_START_S)
 
         def cpu_seconds() -> dict[str, float]:
             others = {"provider": machine.cpu_seconds([provider.pid]), "load": time.process_time()}

@@ -7,11 +7,11 @@ order service verifies tokens by itself. The directory has all that the shop nee
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import secrets
 import smtplib
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import ExitStack, asynccontextmanager, closing
 from urllib.parse import quote
@@ -20,12 +20,11 @@ import msgspec
 
 import kvstore
 from bench import machine
-from bench.cluster import ADMIN, NODES, Cluster
-from bench.processes import Server, accepts, free_ports, wait_until
+from bench.cluster import NODES, MeasuredCluster
 from bench.results import BenchError
 from bench.sale.connections import Connections
 from bench.sale.system import COUPON, Product, Setup
-from bench.websystem import CURRENCY, STOCK, wait_ready
+from bench.websystem import CURRENCY, STOCK
 from demo.seed.prices import INVOICING
 from services.admin.access_keys import give_access
 from services.admin.audit.orders.orders import ORDERS
@@ -41,7 +40,16 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
 from services.shared.work.jobs import MAIL_JOB, queue_of
 from services.users.authentication.signing_keys import SIGNING_KEYS
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process, python
+from tests.support.rig.shop import (
+    ServiceProcess,
+    Shop,
+    WorkerProcess,
+    sandbox_options,
+)
 
+ADMIN = "bench"  # the name of our access key
 _PRODUCTS_AT_ONCE = 16
 _JOBS_MAX = 10  # an idle shop has only the few jobs that never end
 _TABLES = {
@@ -52,49 +60,41 @@ _TABLES = {
 _COUPON = {"percent": 10, "limit": 10**9, "customer_limit": 10**9}  # with both limits it costs most
 
 
-class Shop:
+class OurShop:
     """A `SaleSystem`."""
 
     _setup: Setup
+    _cluster: MeasuredCluster
     _mail_port: int
 
     def __init__(self) -> None:
-        self._cluster = Cluster([])
-        self._programs: dict[str, list[Server]] = {}
+        self._ends = ExitStack()
+        self._roles: dict[str, list[Process]] = {}
 
     def start(self, setup: Setup) -> None:
-        self._setup = setup
-        ports = setup.directory / "ports.json"  # the nodes remember their addresses
+        self._setup, directory = setup, setup.directory
+        ports = directory / "ports.json"  # the nodes remember their addresses
         is_new = not ports.exists()
         if is_new:
             ports.write_bytes(msgspec.json.encode(free_ports(2 * NODES)))
-        secret = access_key(setup.directory / "access", ADMIN)
-        self._cluster.secret = "" if is_new else secret
-        self._cluster.ports = msgspec.json.decode(ports.read_bytes())
-        self._cluster.start(setup.directory)
-        try:
-            asyncio.run(self._prepare_store(secret, is_new))
-        except kvstore.KvError as error:
-            raise BenchError(f"cannot prepare the store: {error}") from None
-        self._cluster.secret = secret
-        # Few customers place all orders, so they get no daily limit.
-        options = ["--port", str(setup.port), "--no-access-log", "--customer-kib-per-day", "0", "--users-url", ""]
-        options += ["--declined-cards", "1000000"]  # they have many cards open at once, and these are still counted
+        secret = access_key(directory / "access", ADMIN)
+        self._cluster = cluster = MeasuredCluster(directory, msgspec.json.decode(ports.read_bytes()))
+        cluster.url = cluster.endpoints if is_new else self._url(ADMIN)
+        self._ends.enter_context(cluster)
+        asyncio.run(self._prepare_store(secret, is_new))
+        cluster.url = self._url(ADMIN)
         if setup.has_documents:
             self._start_mail_server()
-        service = self._run("orders", *options)
-        workers = [self._run("worker") for _ in range(setup.workers)]
-        wait_ready(service, f"http://127.0.0.1:{setup.port}", "listening", processes=1)
+        self._start_programs()
         if is_new:
             asyncio.run(self._put_products())
         if setup.is_priced:
             asyncio.run(self._put_prices())
         if setup.has_documents:
             asyncio.run(self._put_invoicing())
-        wait_until("the workers", lambda: all("working" in one.output() for one in workers) or None, workers)
 
     def cpu_seconds(self) -> Mapping[str, float]:
-        programs = {role: [one.pid for one in servers] for role, servers in self._programs.items()}
+        programs = {role: [one.pid for one in processes] for role, processes in self._roles.items()}
         return {role: machine.cpu_seconds(pids) for role, pids in {**self._cluster.pids, **programs}.items()}
 
     @asynccontextmanager
@@ -109,58 +109,52 @@ class Shop:
             yield count
 
     def audit(self, sales: int) -> str:
-        setup, command = self._setup, self._command("audit", "--json", "--declined-cards", "0")
-        done = subprocess.run(command, env=setup.environment, cwd=setup.directory, capture_output=True, text=True)
+        setup, options = self._setup, ("--json", "--declined-cards=0", *sandbox_options(self._setup.provider_url))
+        command = python("services", "audit", "--endpoints", self._url("audit"), *options)
+        environment = os.environ | setup.environment
+        done = subprocess.run(command, env=environment, cwd=setup.directory, capture_output=True, text=True)
         if done.returncode != 0:
             raise BenchError(f"the auditor ended with code {done.returncode}:\n{done.stdout[:4000]}{done.stderr}")
         report = msgspec.json.decode(done.stdout, type=Report)
-        try:
-            paid = asyncio.run(self._count_paid())
-        except kvstore.KvError as error:
-            raise BenchError(f"cannot read the orders: {error}") from None
-        check_counts(report, paid, sales)
+        check_counts(report, asyncio.run(self._count_paid()), sales)
         if setup.has_documents:
             self._check_mails()
         return f"{report.checks} checks of {sales:,} orders and their charges in {report.duration_s:.0f} s"
 
     def check(self) -> None:
-        for servers in self._programs.values():
-            for server in servers:
-                server.check()
+        for process in itertools.chain(*self._roles.values()):
+            process.check()
         self._cluster.check()
 
     def stop(self) -> None:
-        with ExitStack() as stack:
-            stack.callback(self._cluster.stop)
-            for servers in self._programs.values():
-                for server in servers:
-                    stack.callback(server.stop)
+        self._ends.close()
 
     def _url(self, key: str) -> str:
         secret_file = quote(str(self._setup.directory / "access" / key))
-        return f"kvstore://{','.join(self._cluster.endpoints)}?secret_file={secret_file}"
+        return f"kvstore://{self._cluster.endpoints}?secret_file={secret_file}"
 
-    def _command(self, program: str, *options: str) -> list[str]:
-        where = ["--endpoints", self._url(program), "--psp-url", self._setup.provider_url]
-        return [sys.executable, "-m", "services", program, *where, *options]
-
-    def _run(self, program: str, *options: str) -> Server:
-        setup, others = self._setup, self._programs.setdefault(program, [])
-        log = setup.directory / f"{program}-{len(others)}.log"
-        log.unlink(missing_ok=True)  # that of an aged shop says "listening" already
-        command = self._command(program, *options)
-        others.append(Server(program, command, log, environment=setup.environment, directory=setup.directory))
-        return others[-1]
+    def _start_programs(self) -> None:
+        setup, provider = self._setup, sandbox_options(self._setup.provider_url)
+        shop = Shop({Service.ORDERS: self._cluster}, setup.environment, setup.directory)
+        self._ends.callback(shop.stop)
+        # Few customers place all orders. So they get no daily limit, and may have many cards open at once.
+        options = ["--no-access-log", "--customer-kib-per-day=0", "--declined-cards=1000000", "--users-url=", *provider]
+        service = ServiceProcess("orders", self._url("orders"), setup.directory, *options, port=setup.port)
+        self._roles |= {"orders": [shop.add("orders", service)], "worker": []}
+        for name in (f"worker-{number}" for number in range(setup.workers)):
+            worker = WorkerProcess(self._url("worker"), setup.directory, *provider, name=name)
+            self._roles["worker"].append(shop.add(name, worker))
+        asyncio.run(shop.start(*shop.services))
 
     def _start_mail_server(self) -> None:
         """Start an SMTP server that takes each mail and drops it, and name it in the environment of the shop."""
         setup, (port,) = self._setup, free_ports(1)
-        command = [sys.executable, "-m", "bench.sale.mail_server", str(port)]
-        server = Server("the mail server", command, setup.directory / "mail.log", environment=setup.environment)
-        self._programs["mail server"], self._mail_port = [server], port
+        server = Process(setup.directory / "mail.log", python("bench.sale.mail_server", str(port)))
+        self._ends.callback(server.start().stop)
+        self._roles["mail server"], self._mail_port = [server], port
         setup.environment["MAIL_URL"] = f"smtp://127.0.0.1:{port}?from=Shop <shop@shop.example>"
         setup.environment["SHOP_URL"] = "https://shop.example"
-        wait_until(server.name, lambda: accepts(port) or None, [server])
+        server.wait_for_port(port)
 
     def _check_mails(self) -> None:
         """Raise BenchError unless the mail server has got a mail for each order with a contact."""
@@ -180,7 +174,7 @@ class Shop:
 
     async def _prepare_store(self, secret: str, is_new: bool) -> None:
         if is_new:
-            async with kvstore.connect(",".join(self._cluster.endpoints)) as store:
+            async with self._cluster.client() as store:
                 # The auditor wants to see a record of the user service. Its master key is never needed again.
                 os.environ.setdefault(MASTER_KEY[Service.USERS], secrets.token_urlsafe(24))
                 await store.put(SIGNING_KEYS, await personal_data(store, Service.USERS).encode(self._setup.ring, SHOP))

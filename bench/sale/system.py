@@ -28,7 +28,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     - `directory` is for its data. It is empty, or has the data of an aged shop.
     - `port` is where it listens on 127.0.0.1, for buyers and for the provider's webhooks.
     - `ring` has the key that signs the buyers' tokens.
-    - `environment` is for its processes. It has the provider's secrets.
+    - `environment` is added to that of its processes. It has the provider's secrets.
     - `is_priced`: it charges tax and shipping, and has the coupon `COUPON`. Only our shop can do that.
     - `has_documents`: it writes an invoice and sends two mails for each sale. Only a `WithDocuments` can do that.
     """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from itertools import islice
 from pathlib import Path
 
@@ -15,11 +16,13 @@ from bench.core import open_peers
 from bench.load import Load, Point
 from bench.peers import etcd, postgres
 from bench.peers.peer import Durations
-from bench.processes import Server, accepts, free_ports, require, wait_until
+from bench.processes import require
 from bench.results import BenchError, Measurement, merge_rounds, percentile
 from bench.workloads import Kind
 from kvstore.protocol import codec
 from kvstore.protocol.model import Add, Put, Txn
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process, ProcessError, python, wait_until
 
 StartAnswerer = Callable[..., tuple[str, int]]
 
@@ -27,19 +30,15 @@ StartAnswerer = Callable[..., tuple[str, int]]
 @pytest.fixture
 def answerer(tmp_path: Path) -> Iterator[StartAnswerer]:
     """Return a function that starts the answering server, and gives its address and process id."""
-    servers: list[Server] = []
+    with ExitStack() as ends:
 
-    def start(*arguments: str) -> tuple[str, int]:
-        (port,) = free_ports(1)
-        command = [sys.executable, "-m", "bench.answerer", str(port), *arguments]
-        server = Server("answerer", command, tmp_path / "answerer.log", directory=Path(load.__file__).parents[1])
-        servers.append(server)
-        wait_until("the answering server", lambda: accepts(port) or None, servers)
-        return f"127.0.0.1:{port}", server.pid
+        def start(*arguments: str) -> tuple[str, int]:
+            (port,) = free_ports(1)
+            server = Process(tmp_path / "answerer.log", python("bench.answerer", str(port), *arguments))
+            ends.enter_context(server).wait_for_port(port)
+            return f"127.0.0.1:{port}", server.pid
 
-    yield start
-    for server in servers:
-        server.stop()
+        yield start
 
 
 def brief(tmp_path: Path, generators: int = 1) -> Load:
@@ -109,12 +108,12 @@ def test_a_missing_peer_is_named(monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 
 
 def test_the_error_about_a_server_that_ended_has_its_output(tmp_path: Path) -> None:
-    server = Server("short", [sys.executable, "-c", "print('what went wrong'); raise SystemExit(3)"], tmp_path / "log")
-    try:
-        with pytest.raises(BenchError, match=r"(?s)short ended with code 3.*what went wrong"):
-            wait_until("nothing", lambda: None, [server])
-    finally:
-        server.stop()
+    command = [sys.executable, "-c", "print('what went wrong'); raise SystemExit(3)"]
+    with (
+        Process(tmp_path / "short.log", command) as server,
+        pytest.raises(ProcessError, match=r"(?s)short ended with code 3.*what went wrong"),
+    ):
+        wait_until("nothing", lambda: None, [server])
 
 
 def test_the_machine_is_described(tmp_path: Path) -> None:

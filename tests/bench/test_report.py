@@ -16,11 +16,11 @@ from rocksdict import Rdict
 from bench import compare, report, side, summary, tables, tail
 from bench.paced import Latencies, Write
 from bench.peers import etcd, postgres
-from bench.processes import CHECKOUT
 from bench.results import BenchError, Machine, Measurement, Report
 from bench.sale import cores
 from bench.sale.measure import WORKLOAD
 from bench.tail import EtcdRound, Round, Span, Tail
+from tests.support.rig.cluster import ROOT
 
 
 def measured(system: str, rate: int, workload: str = "order-hot") -> Measurement:
@@ -153,4 +153,4 @@ def test_only_the_marked_part_of_a_page_is_written() -> None:
 
 def test_the_pages_have_a_place_for_each_table() -> None:
     for path, name, table in tables.of_pages(tables.Summary(store=STORE, sales=[SALES], long_run=TAIL)):
-        assert table in tables.with_table((CHECKOUT / path).read_text(encoding="utf-8"), name, table)
+        assert table in tables.with_table((ROOT / path).read_text(encoding="utf-8"), name, table)

@@ -10,7 +10,7 @@ A campaign is a package with such a class. Its `__main__.py` calls `sys.exit(Sto
         title = "A storm"
 
         async def play(self) -> None:
-            async with ClusterProcesses(self.path) as cluster:
+            async with Cluster(self.path) as cluster:
                 ...
                 self.say("no more kills")
                 with checking("replicas are equal"):

@@ -38,7 +38,7 @@ from services.__main__ import main as services_command
 from services.shared.store.master_keys import KEY_SERVICE, MASTER_KEY
 from tests.support.environment import SECRETS
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, ClusterProcesses, free_ports
+from tests.support.rig.cluster import ROOT, Cluster, free_ports
 
 # "\udcff" is the byte 0xff, which is not UTF-8. No system passes a NUL to a program, but a URL may have "%00".
 TEXTS = ("", " ", "-", "0", "\udcff", "é\n", "%00", "x" * 70_000)
@@ -258,7 +258,7 @@ def main(most: int, seed: int, only: str, also: str) -> None:
         root = Path(directory)
         (root / "admin").touch(0o600)
         (root / "admin").write_text(f"admin:{_SECRET}")
-        cluster = ClusterProcesses(root, 1, arguments=("--admin-key", str(root / "admin"), "--with-parent"))
+        cluster = Cluster(root, 1, arguments=("--admin-key", str(root / "admin"), "--with-parent"))
         cluster.start("n1")
         try:
             import_everything()

@@ -1,4 +1,4 @@
-"""Requests to one chosen node, without a client that would try the others: see `ClusterProcesses.ask`."""
+"""Requests to one chosen node, without a client that would try the others: see `Cluster.ask`."""
 
 from __future__ import annotations
 

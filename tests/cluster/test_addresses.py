@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -13,21 +11,16 @@ from pathlib import Path
 import kvstore
 from tests.cluster.test_processes import refusal
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, free_base_port, free_ports, run_command, until
+from tests.support.rig.cluster import free_base_port, free_ports, run_command, until
+from tests.support.rig.process import Process, python
 
 
 @asynccontextmanager
-async def running(*arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def running(path: Path, *arguments: str) -> AsyncIterator[None]:
     """Run a command until the block ends. It must then end without an error."""
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "kvstore.cli.main", *arguments, cwd=ROOT)
-    try:
-        yield process
-        process.terminate()
-        assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
+    with Process(path / "command.log", python("kvstore.cli.main", *arguments)) as process:
+        yield
+        assert await process.terminate() == 0
 
 
 async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) -> None:
@@ -40,7 +33,7 @@ async def test_a_cluster_goes_on_after_all_ports_have_changed(tmp_path: Path) ->
     base = 0
     for start in (1, 2):
         base = free_base_port(other_than=base)
-        async with running("dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
+        async with running(tmp_path, "dev", "--nodes", "3", "--data-dir", str(data), "--base-port", str(base)):
             await until(started, PATIENCE_S, "all nodes are started")
             endpoints = json.loads((data / "cluster.json").read_text())["endpoints"]
             async with kvstore.connect(endpoints, timeout_s=30) as client:
@@ -61,10 +54,13 @@ async def test_peers_without_a_token_only_tell_the_addresses(tmp_path: Path) -> 
     peers = ["--peers", f"n1=127.0.0.1:{first}/127.0.0.1:{second}"]
     code, _, err = await run_command(*serve, *peers, environment={"KVSTORE_CLUSTER_TOKEN": ""})
     assert (code, "give --peers and --cluster-token" in err) == (5, True), err
-    async with running(*serve, *peers, "--cluster-token", "t"), kvstore.connect(f"127.0.0.1:{second}") as client:
+    async with (
+        running(tmp_path, *serve, *peers, "--cluster-token", "t"),
+        kvstore.connect(f"127.0.0.1:{second}") as client,
+    ):
         await client.put(b"k", b"v", timeout=PATIENCE_S)
     moved = ["--peers", f"n1=127.0.0.1:{third}/127.0.0.1:{fourth},n2=127.0.0.1:{first}/127.0.0.1:{second}"]
     assert "leave --cluster-token " in await refusal(*serve, *moved, "--cluster-token", "t")
-    async with running(*serve, *moved), kvstore.connect(f"127.0.0.1:{fourth}") as client:
+    async with running(tmp_path, *serve, *moved), kvstore.connect(f"127.0.0.1:{fourth}") as client:
         found = await client.get(b"k", timeout=PATIENCE_S)
         assert found is not None

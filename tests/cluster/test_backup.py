@@ -19,7 +19,7 @@ from kvstore.state.storage.layout import CURRENT
 from kvstore.state.storage.storage import RocksStorage
 from kvstore.system.env import SystemFiles
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, run_command, until
+from tests.support.rig.cluster import Cluster, run_command, until
 
 RECORDS = 3000
 
@@ -33,14 +33,14 @@ async def fill(kv: Client, chance: Random) -> None:
         await kv.put(b"%06d" % key, b"changed")
 
 
-async def command(cluster: ClusterProcesses, *arguments: str, expect: int = 0) -> Any:
+async def command(cluster: Cluster, *arguments: str, expect: int = 0) -> Any:
     environment = {"KVSTORE_ENDPOINTS": cluster.endpoints}
     code, out, err = await run_command(*arguments, "-o", "json", environment=environment)
     assert code == expect, err
     return json.loads(out)
 
 
-async def verified(cluster: ClusterProcesses) -> Any:
+async def verified(cluster: Cluster) -> Any:
     found = await command(cluster, "verify")
     (digest,) = {replica["digest"] for replica in found["replicas"]}
     return digest, found["revision"]
@@ -48,7 +48,7 @@ async def verified(cluster: ClusterProcesses) -> Any:
 
 async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
     file = str(tmp_path / "shop.backup")
-    async with ClusterProcesses(tmp_path) as cluster:
+    async with Cluster(tmp_path) as cluster:
         async with cluster.client() as kv:
             await fill(kv, Random(1))
             stop = asyncio.Event()
@@ -99,7 +99,7 @@ async def test_a_lost_cluster_is_restored_from_a_backup(tmp_path: Path) -> None:
 
 
 async def test_verify_names_a_damaged_replica_and_the_revision(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster:
+    async with Cluster(tmp_path) as cluster:
         async with cluster.client() as kv:
             await fill(kv, Random(2))
             record = await kv.get(b"001234")
@@ -133,7 +133,7 @@ async def test_verify_names_a_damaged_replica_and_the_revision(tmp_path: Path) -
 
 
 async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster:
+    async with Cluster(tmp_path) as cluster:
         async with cluster.client() as kv:
             await fill(kv, Random(3))
         digest, _ = await verified(cluster)
@@ -175,7 +175,7 @@ async def test_a_cluster_is_recovered_from_one_surviving_node(tmp_path: Path) ->
         await cluster.converged()
 
 
-async def until_voter(cluster: ClusterProcesses, name: str) -> None:
+async def until_voter(cluster: Cluster, name: str) -> None:
     async def has_a_vote() -> bool:
         status = await cluster.status("n2")
         return status is not None and any(member.name == name and member.voter for member in status.members)

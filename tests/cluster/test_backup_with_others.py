@@ -15,12 +15,12 @@ from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
 from kvstore.protocol import versions
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, run_command, until
+from tests.support.rig.cluster import Cluster, run_command, until
 
 
 async def test_a_compaction_leaves_no_gap_and_a_narrow_key_keeps_its_lease_in_a_restore(tmp_path: Path) -> None:
     backups, file = str(tmp_path / "backups"), str(tmp_path / "file")
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster:
+    async with Cluster(tmp_path, nodes=1) as cluster:
         node = cluster.nodes["n1"]
         async with cluster.client() as kv:
             ops = f"kvstore://ops:{await kv.access_add('ops', admin=True)}@{node.client_address}"
@@ -80,7 +80,7 @@ async def test_a_compaction_leaves_no_gap_and_a_narrow_key_keeps_its_lease_in_a_
 
 
 async def test_a_client_that_runs_through_a_rollback_is_told_and_goes_on(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as kv, cluster.client() as reader:
+    async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv, cluster.client() as reader:
         data_dir, copy = cluster.nodes["n1"].data_dir, tmp_path / "copy"
 
         async def is_upgraded() -> bool:

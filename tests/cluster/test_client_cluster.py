@@ -17,17 +17,17 @@ from tests.kvstore.suites.client_suite import KvFactory
 from tests.kvstore.suites.lease_suite import LeaseSuite
 from tests.kvstore.suites.lock_suite import LockSuite
 from tests.kvstore.suites.watch_suite import WatchSuite
-from tests.support.rig.cluster import ClusterProcesses
+from tests.support.rig.cluster import Cluster
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcesses]:
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     """One cluster for all tests. Each test uses its own keys.
 
     It starts on a loop in a thread of its own, because pytest-asyncio ends the fixtures of a
     module's loop with each test.
     """
-    cluster = ClusterProcesses(tmp_path_factory.mktemp("cluster"))
+    cluster = Cluster(tmp_path_factory.mktemp("cluster"))
     with ThreadPoolExecutor(1) as thread:
         thread.submit(asyncio.run, cluster.__aenter__()).result()
     yield cluster
@@ -36,7 +36,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterProcess
 
 class TestOnACluster(LeaseSuite, WatchSuite, LockSuite):
     @pytest.fixture
-    async def kv_factory(self, cluster: ClusterProcesses) -> AsyncIterator[KvFactory]:
+    async def kv_factory(self, cluster: Cluster) -> AsyncIterator[KvFactory]:
         clients: list[Client] = []
 
         async def factory() -> Client:
@@ -49,7 +49,7 @@ class TestOnACluster(LeaseSuite, WatchSuite, LockSuite):
 
 
 async def test_a_killed_leader_causes_a_short_outage_and_no_repeated_write(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as kv:
+    async with Cluster(tmp_path) as cluster, cluster.client() as kv:
         acknowledged: list[int] = []
         stop = asyncio.Event()
 
@@ -78,7 +78,7 @@ async def test_a_killed_leader_causes_a_short_outage_and_no_repeated_write(tmp_p
 
 
 async def test_a_paused_leader_is_given_up(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as kv:
+    async with Cluster(tmp_path) as cluster, cluster.client() as kv:
         await kv.put(b"a", b"1")
         leader = await cluster.leader()
         cluster.pause(leader)
@@ -103,7 +103,7 @@ class OneWay(TcpConnector):
             self._loop.call_soon(events.on_failed, f"{address} is out of reach")
 
 
-async def test_the_address_of_any_node_is_enough(cluster: ClusterProcesses) -> None:
+async def test_the_address_of_any_node_is_enough(cluster: Cluster) -> None:
     for name, node in cluster.nodes.items():
         address = node.client_address
         async with Client((address,), connector=OneWay(address)) as kv:
@@ -115,7 +115,7 @@ async def test_the_address_of_any_node_is_enough(cluster: ClusterProcesses) -> N
             assert others == list(cluster.nodes)
 
 
-async def test_a_cluster_of_another_id_is_refused(cluster: ClusterProcesses) -> None:
+async def test_a_cluster_of_another_id_is_refused(cluster: Cluster) -> None:
     async with kvstore.connect(cluster.endpoints, cluster_id="another") as kv:
         with pytest.raises(kvstore.Refused) as caught:
             await kv.get(b"a")

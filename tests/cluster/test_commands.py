@@ -15,7 +15,7 @@ import pytest_asyncio
 
 from kvstore.client.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, run_command, until
+from tests.support.rig.cluster import COMMAND, ROOT, Cluster, run_command, until
 
 # Two cores may be shared with much other work.
 
@@ -23,13 +23,13 @@ Run = Callable[..., Awaitable[tuple[int, str, str]]]
 
 
 @pytest_asyncio.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[ClusterProcesses]:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster:
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with Cluster(tmp_path, nodes=1) as cluster:
         yield cluster
 
 
 @pytest.fixture
-def kv(cluster: ClusterProcesses) -> Run:
+def kv(cluster: Cluster) -> Run:
     async def run(*arguments: str, stdin: bytes = b"") -> tuple[int, str, str]:
         return await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": cluster.endpoints}, stdin=stdin)
 
@@ -85,7 +85,7 @@ async def test_txn(kv: Run) -> None:
     assert "[out_of_range] (operation 0)" in err
 
 
-async def test_status_members_and_limits(kv: Run, cluster: ClusterProcesses) -> None:
+async def test_status_members_and_limits(kv: Run, cluster: Cluster) -> None:
     code, out, _ = await kv("status", "--digest", "-o", "json")
     (node,) = json.loads(out)
     assert code == 0
@@ -198,7 +198,7 @@ Begin = Callable[..., Awaitable[Locked]]
 
 
 @pytest.fixture
-async def begin(cluster: ClusterProcesses) -> AsyncIterator[Begin]:
+async def begin(cluster: Cluster) -> AsyncIterator[Begin]:
     begun: list[Locked] = []
 
     async def begin(script: str, under: tuple[str, ...] = ()) -> Locked:
@@ -244,7 +244,7 @@ async def test_kvstore_lock_exits_with_the_code_of_its_signalled_command(begin: 
         assert await holder.is_command_gone()
 
 
-async def test_after_a_signal_a_waiting_command_leaves_the_queue(begin: Begin, cluster: ClusterProcesses) -> None:
+async def test_after_a_signal_a_waiting_command_leaves_the_queue(begin: Begin, cluster: Cluster) -> None:
     holder = await begin("exec sleep 30")
     await holder.running()
     async with cluster.client() as client:
@@ -310,7 +310,7 @@ async def test_the_watch_command_prints_changes(kv: Run) -> None:
 
 
 async def test_without_a_majority_status_and_health_fail(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=3) as cluster:
+    async with Cluster(tmp_path, nodes=3) as cluster:
 
         async def run(*arguments: str) -> tuple[int, str, str]:
             return await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import signal
 from pathlib import Path
 
 import pytest
@@ -13,17 +12,17 @@ from kvstore.protocol import codec
 from kvstore.protocol.errors import Refused
 from tests.cluster.test_processes import refusal
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, run_command, until
+from tests.support.rig.cluster import Cluster, run_command, until
 
 
-def wipe(cluster: ClusterProcesses, *names: str) -> None:
+def wipe(cluster: Cluster, *names: str) -> None:
     for name in names:
         if cluster.nodes[name].running:
             cluster.kill(name)
         shutil.rmtree(cluster.nodes[name].data_dir)
 
 
-async def until_it_says(cluster: ClusterProcesses, name: str, words: str) -> None:
+async def until_it_says(cluster: Cluster, name: str, words: str) -> None:
     async def says() -> bool:
         answer = await cluster.ask(name, codec.StatusRequest(2), PATIENCE_S)
         return isinstance(answer, codec.Failure) and words in answer.message
@@ -33,7 +32,7 @@ async def until_it_says(cluster: ClusterProcesses, name: str, words: str) -> Non
 
 async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path: Path) -> None:
     file = tmp_path / "cluster-id"
-    async with ClusterProcesses(tmp_path) as cluster, kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
+    async with Cluster(tmp_path) as cluster, kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
         await kv.put(b"order", b"1", timeout=PATIENCE_S)
         await cluster.converged()
         first = cluster.cluster_id
@@ -71,7 +70,7 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
 
 async def test_empty_disks_of_all_founders_give_another_cluster_which_programs_refuse(tmp_path: Path) -> None:
     file = tmp_path / "cluster-id"
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster:
+    async with Cluster(tmp_path, nodes=1) as cluster:
         first = cluster.cluster_id
         async with kvstore.connect(cluster.endpoints, cluster_file=str(file), timeout_s=PATIENCE_S) as kv:
             await kv.put(b"order", b"1")
@@ -88,11 +87,10 @@ async def test_empty_disks_of_all_founders_give_another_cluster_which_programs_r
 
 
 async def test_data_without_meta_does_not_count_as_empty_and_can_be_recovered(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as kv:
+    async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv:
         await kv.put(b"order", b"1")
         node = cluster.nodes["n1"]
-        node.signal(signal.SIGKILL)
-        node.reap()
+        node.kill()
         (node.data_dir / "META").unlink()
         assert "but no META" in await refusal(
             *cluster.serve_arguments("n1"), "--peers", f"{cluster.peers},n2=127.0.0.1:1"

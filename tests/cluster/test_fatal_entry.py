@@ -9,13 +9,13 @@ import pytest
 
 from kvstore import KvError
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, run_command, until
+from tests.support.rig.cluster import Cluster, run_command, until
 
 WITH_A_BUG = "tests.cluster.programs.fatal_main"
 
 
 async def test_a_cluster_goes_on_without_its_fatal_entry(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, 1, main=WITH_A_BUG) as cluster:
+    async with Cluster(tmp_path, 1, main=WITH_A_BUG) as cluster:
         node = cluster.nodes["n1"]
         async with cluster.client() as kv:
             await kv.put(b"before", b"1")

@@ -9,10 +9,10 @@ from kvstore.protocol import codec
 from tests.campaigns.chaos.cluster import ProxiedCluster
 from tests.cluster.frames import read_of, value_in, write_of
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, until
+from tests.support.rig.cluster import Cluster, until
 
 
-class FaultyCluster(ClusterProcesses):
+class FaultyCluster(Cluster):
     def __init__(self, path: Path) -> None:
         self.faults = path / "faults"
         self.faults.mkdir()

@@ -10,7 +10,7 @@ from pathlib import Path
 from kvstore import Client
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, run_command, until
+from tests.support.rig.cluster import Cluster, run_command, until
 
 WRITERS = 8
 PAUSE_MAX_S = 3.0
@@ -44,13 +44,13 @@ class Load:
         await asyncio.gather(*self._tasks)
 
 
-async def command(cluster: ClusterProcesses, *arguments: str) -> str:
+async def command(cluster: Cluster, *arguments: str) -> str:
     code, out, err = await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
     assert code == 0, err
     return out
 
 
-async def joined(cluster: ClusterProcesses, name: str) -> None:
+async def joined(cluster: Cluster, name: str) -> None:
     cluster.join(name)
 
     async def has_a_vote() -> bool:
@@ -60,7 +60,7 @@ async def joined(cluster: ClusterProcesses, name: str) -> None:
     await until(has_a_vote, PATIENCE_S, f"{name} has a vote")
 
 
-async def gone(cluster: ClusterProcesses, name: str) -> None:
+async def gone(cluster: Cluster, name: str) -> None:
     """The node was removed. Wait until its process ends by itself."""
     node = cluster.nodes[name]
 
@@ -73,7 +73,7 @@ async def gone(cluster: ClusterProcesses, name: str) -> None:
 
 
 async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as kv:
+    async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv:
         load = Load(kv)
         for name in ("n2", "n3", "n4", "n5"):
             await joined(cluster, name)
@@ -103,7 +103,7 @@ async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
 
 
 async def test_a_learner_serves_reads_and_is_promoted_when_asked(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as kv:
+    async with Cluster(tmp_path) as cluster, cluster.client() as kv:
         await kv.put(b"a", b"1")
         cluster.join("n4", "--learner")
 

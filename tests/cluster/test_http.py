@@ -12,10 +12,10 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore import Refused
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, free_ports, until
+from tests.support.rig.cluster import Cluster, free_ports, until
 
 
-class HttpCluster(ClusterProcesses):
+class HttpCluster(Cluster):
     """Three nodes, each with an http listener."""
 
     def __init__(self, path: Path, arguments: tuple[str, ...] = ()) -> None:

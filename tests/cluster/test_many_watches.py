@@ -18,7 +18,7 @@ from random import Random
 
 from kvstore import Client
 from tests.support.patience import until
-from tests.support.rig.cluster import ClusterProcesses
+from tests.support.rig.cluster import Cluster
 
 IS_FULL_RUN = "WATCHES" in os.environ
 NARROW = int(os.environ.get("WATCHES", 500))
@@ -72,8 +72,8 @@ async def write(kv: Client) -> Counter[bytes]:
     return written
 
 
-def resident_mb(cluster: ClusterProcesses) -> list[float]:
-    statuses = [Path(f"/proc/{node.process.pid}/status").read_text() for node in cluster.nodes.values()]
+def resident_mb(cluster: Cluster) -> list[float]:
+    statuses = [Path(f"/proc/{node.pid}/status").read_text() for node in cluster.nodes.values()]
     return [int(re.findall(r"VmRSS:\s*(\d+)", status)[0]) / 1024 for status in statuses]
 
 
@@ -81,7 +81,7 @@ async def test_each_watch_is_complete_and_in_order(tmp_path: Path) -> None:
     narrow = [Watcher(PREFIX + b"%06d/" % number) for number in range(NARROW)]
     broad = [Watcher(PREFIX) for _ in range(BROAD)]
     watchers, opening = [*narrow, *broad], asyncio.Semaphore(_OPENING_MAX)
-    async with ClusterProcesses(tmp_path) as cluster, AsyncExitStack() as stack, asyncio.TaskGroup() as group:
+    async with Cluster(tmp_path) as cluster, AsyncExitStack() as stack, asyncio.TaskGroup() as group:
         before_mb = resident_mb(cluster)
         writer, *clients = [await stack.enter_async_context(cluster.client()) for _ in range(1 + CONNECTIONS)]
         reading = [group.create_task(one.read(clients[at % CONNECTIONS], opening)) for at, one in enumerate(watchers)]

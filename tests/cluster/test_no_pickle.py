@@ -21,7 +21,7 @@ import pytest
 
 from tests.cluster.programs.no_pickle_node import MARKER
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, ClusterProcesses, until
+from tests.support.rig.cluster import ROOT, Cluster, until
 
 # Enough for several flushes. After each, the log is cut, so with small limits a node that was away needs a snapshot.
 MISSED_WAVES, MISSED_PUTS, MISSED_BYTES = 20, 50, 1000
@@ -29,9 +29,7 @@ MISSED_WAVES, MISSED_PUTS, MISSED_BYTES = 20, 50, 1000
 
 async def test_nothing_is_ever_unpickled(tmp_path: Path) -> None:
     marker = tmp_path / "unpickled"
-    cluster = ClusterProcesses(
-        tmp_path, main="tests.cluster.programs.no_pickle_node", environment={MARKER: str(marker)}
-    )
+    cluster = Cluster(tmp_path, main="tests.cluster.programs.no_pickle_node", environment={MARKER: str(marker)})
     async with cluster, cluster.client() as client:
         for number in range(50):
             await client.put(b"before/%d" % number, b"x")
@@ -70,7 +68,7 @@ class Exploit:
         return open, (self._path, "w")
 
 
-async def send_pickles(cluster: ClusterProcesses, marker: Path) -> None:
+async def send_pickles(cluster: Cluster, marker: Path) -> None:
     """Send pickles to every port of every node, bare and in the frames of pysyncobj's own transport."""
     pickled = pickle.dumps(Exploit(marker))
     compressed = zlib.compress(pickled)

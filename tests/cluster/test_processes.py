@@ -8,8 +8,6 @@ import json
 import os
 import signal
 import socket
-import subprocess
-import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -18,11 +16,12 @@ import pytest
 import kvstore
 from kvstore import KvError, OutcomeUnknown
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, ClusterProcesses, free_base_port, free_ports, run_command, until
+from tests.support.rig.cluster import Cluster, free_base_port, free_ports, run_command, until
+from tests.support.rig.process import Process, python
 
 
 async def test_a_killed_leader_is_replaced_and_catches_up_when_it_returns(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path) as cluster, cluster.client() as client:
         for number in range(50):
             await client.put(b"before/%d" % number, b"x")
         leader = await cluster.leader()
@@ -35,7 +34,7 @@ async def test_a_killed_leader_is_replaced_and_catches_up_when_it_returns(tmp_pa
 
 
 async def test_a_stopping_leader_first_hands_leadership_over(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path) as cluster, cluster.client() as client:
         await client.put(b"k", b"v")
         leader = await cluster.leader()
         cluster.nodes[leader].signal(signal.SIGTERM)
@@ -49,7 +48,7 @@ async def test_a_stopping_leader_first_hands_leadership_over(tmp_path: Path) -> 
 
 
 async def test_a_second_sigterm_ends_a_node_at_once(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster:
+    async with Cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         for name in cluster.nodes:
             if name != leader:
@@ -65,7 +64,7 @@ async def test_a_second_sigterm_ends_a_node_at_once(tmp_path: Path) -> None:
 
 
 async def test_a_paused_leader_is_replaced_and_serves_no_stale_read_when_it_returns(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path) as cluster, cluster.client() as client:
         await client.put(b"k", b"old")
         leader = await cluster.leader()
         cluster.pause(leader)
@@ -111,7 +110,7 @@ class _Load:
 
 async def test_a_member_joins_and_another_leaves_under_load(tmp_path: Path) -> None:
     async with (
-        ClusterProcesses(tmp_path) as cluster,
+        Cluster(tmp_path) as cluster,
         cluster.client() as client,
         _Load(client) as load,
     ):
@@ -146,7 +145,7 @@ async def test_a_member_joins_and_another_leaves_under_load(tmp_path: Path) -> N
 
 
 async def test_a_minority_refuses_writes_and_linearizable_reads_and_serves_local_ones(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path) as cluster, cluster.client() as client:
         await client.put(b"k", b"v")
         await cluster.converged()
         leader = await cluster.leader()
@@ -175,7 +174,7 @@ async def refusal(*arguments: str) -> str:
 
 
 async def test_reasons_why_a_node_refuses_to_start(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as client:
         await client.put(b"k", b"v" * 100)
         node = cluster.nodes["n1"]
         arguments = cluster.serve_arguments("n1")
@@ -206,7 +205,7 @@ async def test_reasons_why_a_node_refuses_to_start(tmp_path: Path) -> None:
 
 
 async def test_after_a_first_start_that_failed_a_corrected_one_succeeds(tmp_path: Path) -> None:
-    cluster = ClusterProcesses(tmp_path, nodes=1)
+    cluster = Cluster(tmp_path, nodes=1)
     node = cluster.nodes["n1"]
     arguments = [*cluster.serve_arguments("n1"), "--cluster-token", "a mistyped token"]
     for address in (node.peer_address, node.client_address):
@@ -223,7 +222,7 @@ async def test_after_a_first_start_that_failed_a_corrected_one_succeeds(tmp_path
 
 
 async def test_a_node_whose_log_is_gone_refuses_to_start(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as client:
         await client.put(b"k", b"v")
         cluster.kill("n1")
         wal = cluster.nodes["n1"].data_dir / "wal"
@@ -239,7 +238,7 @@ async def test_a_node_whose_log_is_gone_refuses_to_start(tmp_path: Path) -> None
 
 
 async def test_a_node_with_a_damaged_log_refuses_to_start_and_names_the_place(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as client:
+    async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as client:
         for number in range(20):
             await client.put(b"k%d" % number, b"v" * 1000)
         cluster.kill("n1")
@@ -272,24 +271,15 @@ async def test_wrong_usage_is_exit_code_2(arguments: list[str], tmp_path: Path) 
 # --- kvstore dev ------------------------------------------------------------------------------------------------------
 
 
+def dev(path: Path, *options: str) -> Process:
+    """Return `kvstore dev` with its data in `path / "data"`."""
+    return Process(path / "dev.log", python("kvstore.cli.main", "dev", "--data-dir", str(path / "data"), *options))
+
+
 async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Path) -> None:
-    base = free_base_port()
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", "3", "--data-dir", str(tmp_path / "data"),
-        "--base-port", str(base), "--restart-after", "0.5",
-        cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
-    )  # fmt: skip
-    output: list[str] = []
-
-    async def read() -> None:
-        assert process.stdout is not None
-        while line := await process.stdout.readline():
-            output.append(line.decode())
-
-    reading = asyncio.create_task(read())
-    try:
-        await until(lambda: _has("".join(output), "\nexport KVSTORE_URL="), PATIENCE_S, "the endpoints")
-        endpoints = next(line.split("=", 1)[1].strip() for line in output if "KVSTORE_URL" in line)
+    with dev(tmp_path, "--nodes", "3", "--base-port", str(free_base_port()), "--restart-after", "0.5") as process:
+        process.wait_for_log("\nexport KVSTORE_URL=")
+        endpoints = next(line.split("=", 1)[1].strip() for line in process.log().splitlines() if "KVSTORE_URL" in line)
         cluster_json = tmp_path / "data" / "cluster.json"
         document = json.loads(cluster_json.read_text())
         assert document["endpoints"] == endpoints
@@ -315,26 +305,15 @@ async def test_dev_runs_a_cluster_restarts_dead_nodes_and_stops_all(tmp_path: Pa
 
             await until(caught_up, PATIENCE_S, "the killed node catches up")
         pids = [node["pid"] for node in json.loads(cluster_json.read_text())["nodes"]]
-        process.terminate()
-        assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
+        assert await process.terminate() == 0
         assert not any(_is_alive(pid) for pid in pids)
         made = [tmp_path / "data", *(tmp_path / "data").iterdir(), cluster_json]
         assert [path.name for path in made if path.exists() and path.stat().st_mode & 0o077] == []
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
-        await reading
-        print("".join(output), file=sys.stderr)
 
 
 async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp_path: Path) -> None:
     base = str(free_base_port())
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", "1", "--data-dir", str(tmp_path / "data"),
-        "--base-port", base, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
-    try:
+    with dev(tmp_path, "--nodes", "1", "--base-port", base) as process:
         cluster_json = tmp_path / "data" / "cluster.json"
         await until(lambda: _exists(cluster_json), PATIENCE_S, "the node is started")
         before = cluster_json.read_bytes()
@@ -359,25 +338,16 @@ async def test_a_second_dev_leaves_the_first_one_s_directory_and_ports_alone(tmp
         assert "leads" not in out
         assert "KVSTORE_URL" not in out
         assert cluster_json.read_bytes() == before
-        process.terminate()
-        assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
+        assert await process.terminate() == 0
         assert not cluster_json.exists()
-    finally:
-        if process.returncode is None:
-            process.kill()
-        await process.wait()
 
 
 async def test_the_nodes_of_a_killed_kvstore_dev_also_end(tmp_path: Path) -> None:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", "1", "--data-dir", str(tmp_path / "data"),
-        "--base-port", str(free_base_port()), cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
-    )  # fmt: skip
     cluster_json = tmp_path / "data" / "cluster.json"
-    await until(lambda: _exists(cluster_json), PATIENCE_S, "the node is started")
-    (pid,) = (node["pid"] for node in json.loads(cluster_json.read_text())["nodes"])
-    process.kill()
-    await process.wait()
+    with dev(tmp_path, "--nodes", "1", "--base-port", str(free_base_port())) as process:
+        await until(lambda: _exists(cluster_json), PATIENCE_S, "the node is started")
+        (pid,) = (node["pid"] for node in json.loads(cluster_json.read_text())["nodes"])
+        process.kill()
 
     async def gone() -> bool:
         return not _is_alive(pid)

@@ -16,16 +16,16 @@ from kvstore import Refused
 from kvstore.server.identity import DataDirectory, Meta
 from kvstore.system.env import SystemFiles
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, free_ports, run_command, until
+from tests.support.rig.cluster import Cluster, free_ports, run_command, until
 
 
 @pytest_asyncio.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[ClusterProcesses]:
-    async with ClusterProcesses(tmp_path) as cluster:
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with Cluster(tmp_path) as cluster:
         yield cluster
 
 
-async def ran(cluster: ClusterProcesses, *arguments: str) -> tuple[int, str, str]:
+async def ran(cluster: Cluster, *arguments: str) -> tuple[int, str, str]:
     return await run_command(*arguments, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})
 
 
@@ -34,7 +34,7 @@ def free_addresses() -> tuple[str, str]:
     return f"127.0.0.1:{peer}", f"127.0.0.1:{client}"
 
 
-async def test_a_join_that_is_refused_leaves_everything_as_it_was(cluster: ClusterProcesses, tmp_path: Path) -> None:
+async def test_a_join_that_is_refused_leaves_everything_as_it_was(cluster: Cluster, tmp_path: Path) -> None:
     peer, client = free_addresses()
     _, port = client.split(":")
     n1 = cluster.nodes["n1"]
@@ -66,7 +66,7 @@ async def test_a_join_that_is_refused_leaves_everything_as_it_was(cluster: Clust
         assert [member.name for member in (await kv.status()).members] == ["n1", "n2", "n3"]
 
 
-async def test_an_unreachable_member_gets_no_vote_and_no_other_node_answers_for_it(cluster: ClusterProcesses) -> None:
+async def test_an_unreachable_member_gets_no_vote_and_no_other_node_answers_for_it(cluster: Cluster) -> None:
     peer, client = free_addresses()
     n1, n2 = cluster.nodes["n1"], cluster.nodes["n2"]
     async with cluster.client() as kv:
@@ -120,7 +120,7 @@ async def test_an_unreachable_member_gets_no_vote_and_no_other_node_answers_for_
     assert (code, "member_unreachable" in err) == (1, True), err
 
 
-async def test_a_leader_that_cannot_leave_goes_on_leading(cluster: ClusterProcesses) -> None:
+async def test_a_leader_that_cannot_leave_goes_on_leading(cluster: Cluster) -> None:
     leader = await cluster.leader()
     before = await cluster.status(leader)
     assert before is not None
@@ -133,7 +133,7 @@ async def test_a_leader_that_cannot_leave_goes_on_leading(cluster: ClusterProces
 
 
 async def test_a_new_node_does_not_start_in_a_directory_with_other_files(tmp_path: Path) -> None:
-    cluster = ClusterProcesses(tmp_path, nodes=1)
+    cluster = Cluster(tmp_path, nodes=1)
     directory = cluster.nodes["n1"].data_dir
     directory.mkdir()
     (directory / "important.txt").touch()

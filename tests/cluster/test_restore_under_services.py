@@ -12,10 +12,13 @@ import aiohttp
 from services.shared.auth.ended_sessions import ended_of
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import keys_key
-from tests.campaigns.chaos_shop.shop import Shop
+from tests.campaigns.chaos_shop.shop import open_shop
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import run_command, until
-from tests.support.shop.processes import command
+from tests.support.rig.shop import (
+    Shop,
+    command,
+)
 
 
 async def shop_for_a_while(shop: Shop, seed: int) -> None:
@@ -31,7 +34,7 @@ async def shop_for_a_while(shop: Shop, seed: int) -> None:
 async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
     file = str(tmp_path / "shop.backup")
     async with (
-        Shop.open(tmp_path, pay_within_minutes=5.0, seed=1, rates={}, shares_cluster=True) as shop,
+        open_shop(tmp_path, pay_within_minutes=5.0, seed=1, rates={}, shares_cluster=True) as shop,
         aiohttp.ClientSession() as session,
     ):
         cluster = shop.clusters[Service.ORDERS]

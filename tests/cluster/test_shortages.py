@@ -9,11 +9,11 @@ from pathlib import Path
 
 from tests.support.idle_connections import idle_connections
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, until
+from tests.support.rig.cluster import Cluster, until
 
 
 async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptors(tmp_path: Path) -> None:
-    cluster = ClusterProcesses(tmp_path, main="tests.cluster.programs.small_limits")
+    cluster = Cluster(tmp_path, main="tests.cluster.programs.small_limits")
     for node in cluster.nodes.values():
         node.descriptors_max = 256
     async with cluster:
@@ -35,11 +35,10 @@ async def test_a_thousand_idle_connections_do_not_stop_nodes_with_256_descriptor
 
 
 async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
+    async with Cluster(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
         name = await cluster.leader()
         node = cluster.nodes[name]
-        assert node.process is not None
-        pid = node.process.pid
+        pid = node.pid
         soft, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
         async with cluster.client(timeout_s=PATIENCE_S) as client:
             added = (await client.add(b"n", 1)).value  # from now on the client is connected with the leader
@@ -57,5 +56,5 @@ async def test_a_node_without_a_descriptor_left_comes_back_by_itself(tmp_path: P
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (soft, hard))
             await cluster.converged()
             assert "takes part again" in node.log()
-            assert node.process.pid == pid
+            assert node.pid == pid
             assert (await client.add(b"n", 0)).value == added

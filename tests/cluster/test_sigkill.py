@@ -26,7 +26,7 @@ from kvstore import Client, NodeStatus, OutcomeUnknown, Range, RangeResult, Unav
 from kvstore.protocol import codec
 from tests.cluster.histories import Ledger, everything, write
 from tests.support.length import length
-from tests.support.rig.cluster import ClusterProcesses
+from tests.support.rig.cluster import Cluster
 
 SEED = 20_261_122
 LASTS_S = length(short=10, long=90)
@@ -111,7 +111,7 @@ class NodeReader:
 class Campaign:
     """Chooses the nodes to kill, starts them again, and measures the outages."""
 
-    def __init__(self, cluster: ClusterProcesses, ledger: Ledger) -> None:
+    def __init__(self, cluster: Cluster, ledger: Ledger) -> None:
         self._cluster = cluster
         self._ledger = ledger
         self._chance = Random(SEED)
@@ -219,7 +219,7 @@ async def test_nothing_acknowledged_is_lost_to_sigkill(tmp_path: Path) -> None:
         finally:
             node.close()
 
-    async with ClusterProcesses(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
+    async with Cluster(tmp_path, main="tests.cluster.programs.small_limits") as cluster:
         clients = [kvstore.connect(cluster.endpoints, timeout_s=TIMEOUT_S) for _ in range(CLIENTS)]
         node_readers = [NodeReader(node.name, node.client_address) for node in cluster.nodes.values()]
         campaign = Campaign(cluster, ledger)

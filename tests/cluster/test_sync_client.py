@@ -16,12 +16,12 @@ import kvstore
 from kvstore import KvError, Put, Refused, SyncClient, Unavailable
 from kvstore.client.sync import SyncTransaction
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses
+from tests.support.rig.cluster import Cluster
 
 
 @pytest.fixture(scope="module")
 def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    cluster = ClusterProcesses(tmp_path_factory.mktemp("cluster"))
+    cluster = Cluster(tmp_path_factory.mktemp("cluster"))
     with ThreadPoolExecutor(1) as thread:
         thread.submit(asyncio.run, cluster.__aenter__()).result()
     yield cluster.endpoints

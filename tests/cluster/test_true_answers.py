@@ -15,12 +15,12 @@ import pytest
 import kvstore
 from kvstore.cli.main import run
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, ClusterProcesses
+from tests.support.rig.cluster import ROOT, Cluster
 
 
 @pytest.fixture(scope="module")
 def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    cluster = ClusterProcesses(tmp_path_factory.mktemp("cluster"), 1)
+    cluster = Cluster(tmp_path_factory.mktemp("cluster"), 1)
     asyncio.run(cluster.__aenter__())
     yield cluster.endpoints
     cluster.kill_all()

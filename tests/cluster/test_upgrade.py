@@ -19,7 +19,7 @@ from kvstore.protocol.model import Record
 from tests.support import patience
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, run_command, until
+from tests.support.rig.cluster import COMMAND, ROOT, Cluster, run_command, until
 
 CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
 PREVIOUS = "tests.cluster.programs.previous_version"
@@ -28,7 +28,7 @@ WRITERS = 4
 REST_S = 0.0 if CHECKOUT else length(short=0.01, long=0.0)
 
 
-class MixedCluster(ClusterProcesses):
+class MixedCluster(Cluster):
     """A cluster that begins with the previous version on all nodes."""
 
     def __init__(self, path: Path, checkout: str = CHECKOUT) -> None:
@@ -142,7 +142,7 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         await kv.put(b"on", b"")
 
 
-async def alone_at_the_new_version(cluster: ClusterProcesses) -> None:
+async def alone_at_the_new_version(cluster: Cluster) -> None:
     async def raised() -> bool:
         look = await cluster.status("n1")
         return look is not None and look.cluster_version == versions.VERSION
@@ -153,7 +153,7 @@ async def alone_at_the_new_version(cluster: ClusterProcesses) -> None:
 async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
     """Otherwise it would get a vote and stop at the next write. A cluster that has grown from one node
     would then have no quorum."""
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster, cluster.client() as kv:
+    async with Cluster(tmp_path, nodes=1) as cluster, cluster.client() as kv:
         await alone_at_the_new_version(cluster)
         cluster._main = PREVIOUS
         node = cluster.join("n2")
@@ -164,7 +164,7 @@ async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
 
 
 async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster:
+    async with Cluster(tmp_path, nodes=1) as cluster:
         await alone_at_the_new_version(cluster)
         cluster.kill("n1")  # its state on the disk is older
         cluster._main = PREVIOUS

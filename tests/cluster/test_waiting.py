@@ -10,7 +10,7 @@ from pathlib import Path
 from kvstore import Lock
 from kvstore.client.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, until
+from tests.support.rig.cluster import COMMAND, ROOT, Cluster, until
 
 # Calls give up after this time. The outage is several times as long.
 TIMEOUT_S, OUTAGE_S = 1.0, 4.0
@@ -19,7 +19,7 @@ TTL_S = 30.0
 
 async def test_an_outage_ends_no_wait_while_the_leases_last(tmp_path: Path) -> None:
     async with (
-        ClusterProcesses(tmp_path) as cluster,
+        Cluster(tmp_path) as cluster,
         cluster.client() as holder,
         cluster.client(timeout_s=TIMEOUT_S) as waiter,
     ):

@@ -22,9 +22,14 @@ from services.shared.local_shop import USERS_STORE, LocalStore
 from services.shared.private_files import ADMIN, access_key
 from services.shared.store.master_keys import MASTER_KEY
 from tests.support.length import length
-from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
-from tests.support.shop.processes import ServiceProcess, WorkerProcess
+from tests.support.rig.process import Process, python
+from tests.support.rig.shop import (
+    SandboxProcess,
+    ServiceProcess,
+    WorkerProcess,
+    sandbox_options,
+)
 
 KILL_TO_ORDER_MS_MAX = 3000  # the promise is a median of half of that, which a single run cannot prove
 
@@ -36,23 +41,10 @@ async def dev_cluster(path: Path, base_port: int, has_keys: bool, nodes: int = 3
     if has_keys:
         access_key(store.access, ADMIN)
     arguments = ("--admin-key", str(store.access / ADMIN)) if has_keys else ()
-    log_path = path.with_suffix(".log")
-    with log_path.open("ab") as log:
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "kvstore.cli.main", "dev", "--nodes", str(nodes), "--data-dir", str(path),
-            "--base-port", str(base_port), "--restart-after", "1", *arguments,
-            env=dict(os.environ), stdin=asyncio.subprocess.DEVNULL, stdout=log, stderr=log,
-        )  # fmt: skip
-    try:
+    options = ("--nodes", str(nodes), "--data-dir", str(path), "--base-port", str(base_port), "--restart-after", "1")
+    with Process(path.with_suffix(".log"), python("kvstore.cli.main", "dev", *options, *arguments)) as dev:
         yield store
-        process.terminate()
-        async with asyncio.timeout(PATIENCE_S):
-            assert await process.wait() == 0, log_path.read_text()[-3000:]
-    finally:
-        if process.returncode is None:
-            print(log_path.read_text()[-5000:], file=sys.stderr)
-            process.kill()
-            await process.wait()
+        assert await dev.terminate() == 0
 
 
 async def demo(path: Path, users: str, orders: str, psp: str) -> dict[str, object]:
@@ -126,26 +118,17 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
                 f"--orders-url=http://127.0.0.1:{orders_port}",
                 wait_for=wait_for,
             ) as users,
-            ServiceProcess(
-                "sandbox-psp",
-                None,
-                tmp_path,
-                "--data-dir",
-                str(tmp_path / "psp"),
-                "--webhook-url",
-                f"http://127.0.0.1:{orders_port}/v1/webhooks/sandbox",
-            ) as psp,
+            SandboxProcess(tmp_path, orders_port=orders_port) as psp,
             ServiceProcess(
                 "orders",
                 first.url("orders"),
                 tmp_path,
                 f"--users-url={users.url}",
-                "--psp-url",
-                psp.url,
+                *sandbox_options(psp.url),
                 port=orders_port,
                 wait_for=wait_for,
             ) as orders,
-            WorkerProcess(first.url("worker"), tmp_path, "--psp-url", psp.url) as worker,
+            WorkerProcess(first.url("worker"), tmp_path, *sandbox_options(psp.url)) as worker,
         ):
             statistics = await demo(tmp_path, users.url, orders.url, psp.url)
             assert statistics["passed"] is True
@@ -158,7 +141,7 @@ async def test_the_demo_passes_on_real_processes(tmp_path: Path, monkeypatch: py
             assert len(steps) == 22 + has_keys
             await everything_printed_works(statistics, second.url("users"))
             for process in (worker, orders, psp, users):
-                assert await process.stop() == 0
+                assert await process.terminate() == 0
     assert all(killed)
 
 

@@ -16,7 +16,7 @@ from demo.page.demo_controls import DemoControls
 from demo.page.local_cluster import DevCluster, DevNode
 from demo.scenario.flash_sale import FlashSale, SaleOptions, checked
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, until
+from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.paid_shop import PaidShop
 
 
@@ -66,7 +66,7 @@ async def code_of(controls: Controls, name: str) -> str:
 
 
 async def test_of_two_clicks_only_one_kills_a_node(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as store:
+    async with Cluster(tmp_path) as cluster, cluster.client() as store:
         controls = DemoControls(store, str(tmp_path), "", "")
         assert await code_of(controls, "n1") == "unknown_node"
         nodes = tuple(

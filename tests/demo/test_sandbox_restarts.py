@@ -33,7 +33,7 @@ from services.orders.providers.provider import (
 from services.shared.serving.serve import CannotServe
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.processes import ServiceProcess
+from tests.support.rig.shop import SandboxProcess
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET, Psp, a_payment, of, psp_options
 
 
@@ -184,7 +184,7 @@ async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> 
     """Many payments are sent several times at once, with `kill -9` in the middle. Then all of
     them are sent once more."""
     payments = [a_payment() for _ in range(100)]
-    psp = ServiceProcess("sandbox-psp", None, tmp_path, "--data-dir", str(tmp_path / "psp"))
+    psp = SandboxProcess(tmp_path)
     answered: dict[str, str] = {}
     unknown: set[str] = set()
     killed: list[int] = []
@@ -200,9 +200,8 @@ async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> 
             assert isinstance(result, Succeeded)
             assert answered.setdefault(payment.key, result.charge.id) == result.charge.id
             if len(answered) == 40 and not killed:  # in the second round there may also be 40 for a while
-                assert psp.process is not None
-                killed.append(psp.process.pid)
-                os.kill(psp.process.pid, signal.SIGKILL)
+                killed.append(psp.pid)
+                os.kill(psp.pid, signal.SIGKILL)
 
         async with psp:
             await asyncio.gather(*(pay(payment) for payment in payments for _ in range(3)))
@@ -224,7 +223,7 @@ async def test_there_is_one_charge_per_key_even_after_a_kill(tmp_path: Path) -> 
             assert sorted(entry.key for entry in entries) == sorted(payment.key for payment in payments)
             assert {entry.key: entry.charge.id for entry in entries} == answered
             assert before.items() <= answered.items()
-            assert await psp.stop() == 0
+            assert await psp.terminate() == 0
 
 
 def test_the_process_refuses_invalid_options(tmp_path: Path) -> None:
@@ -247,7 +246,7 @@ def test_the_process_refuses_invalid_options(tmp_path: Path) -> None:
 
 async def test_the_real_process_also_resets_and_holds_connections(tmp_path: Path) -> None:
     """The real process resets connections and holds them open. Its end waits for none of them."""
-    psp = ServiceProcess("sandbox-psp", None, tmp_path, "--data-dir", str(tmp_path / "psp"))
+    psp = SandboxProcess(tmp_path)
     async with psp, aiohttp.ClientSession() as session:
         impatient = SandboxProvider(session, psp.url, API_KEY, [WEBHOOK_SECRET], timeout_s=0.3)
         for failure in ("reset_after", "timeout_after"):
@@ -262,6 +261,6 @@ async def test_the_real_process_also_resets_and_holds_connections(tmp_path: Path
             return len(await patient.charges()) == 3
 
         await until(is_held, PATIENCE_S, "the third charge is held")
-        assert await psp.stop() == 0
+        assert await psp.terminate() == 0
         with pytest.raises(ProviderUnknown):
             await held

@@ -26,9 +26,9 @@ from services.shared.problems import Problem
 from services.users.email_index import EMAILS
 from services.users.records import NEWEST, ROLES
 from tests.services.orders.catalogue.test_images import RED, give
-from tests.support.rig.cluster import ClusterProcesses
+from tests.support.rig.cluster import Cluster
+from tests.support.rig.shop import command
 from tests.support.shop.indexes import check_indexes
-from tests.support.shop.processes import command
 from tests.support.shop.shop import Shop
 
 PASSWORD = "walk-the-shop-42"
@@ -222,7 +222,7 @@ async def test_a_password_that_is_too_weak_is_refused(store: kvstore.Client, pas
 
 
 async def test_the_command(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster:
+    async with Cluster(tmp_path, nodes=1) as cluster:
         arguments = ("seed", "--endpoints", cluster.endpoints, "--products", "12", "--users", "10")
         code, out = await command(*arguments, "--json")
         assert code == 0, out

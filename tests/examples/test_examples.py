@@ -8,9 +8,9 @@ import runpy
 import shlex
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -22,7 +22,8 @@ import kvstore
 from examples import tickets
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, ClusterProcesses, free_ports, until
+from tests.support.rig.cluster import ROOT, Cluster, free_ports, until
+from tests.support.rig.process import Process
 from tests.support.stores import embedded_store
 
 EXAMPLES = ROOT / "examples"
@@ -36,23 +37,10 @@ def command(example: str, starts_with: str) -> list[str]:
     return shlex.split(found.replace("examples", str(EXAMPLES)))
 
 
-@contextmanager
-def started(words: list[str], folder: Path, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run a command in `folder` until the block ends. If the block fails, show what the command wrote."""
-    search = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
-    log_path = folder / f"{free_ports(1)[0]}.log"
-    with log_path.open("wb") as log:
-        process = subprocess.Popen(
-            words, cwd=folder, env=os.environ | environment | {"PATH": search}, stdout=log, stderr=log
-        )
-        try:
-            yield process
-        except BaseException:
-            print(f"--- {shlex.join(words)}\n{log_path.read_text()}", file=sys.stderr)
-            raise
-        finally:
-            process.kill()
-            process.wait(PATIENCE_S)
+def started(words: list[str], folder: Path, **environment: str) -> Process:
+    """Return a command that runs in `folder` during a `with` block."""
+    environment["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    return Process(folder / f"{free_ports(1)[0]}.log", words, environment=environment, directory=folder)
 
 
 async def answers(url: str) -> None:
@@ -183,14 +171,12 @@ async def test_a_program_for_redis_runs_on_a_gateway(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path) -> AsyncIterator[ClusterProcesses]:
-    async with ClusterProcesses(tmp_path, nodes=1) as cluster:
+async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:
+    async with Cluster(tmp_path, nodes=1) as cluster:
         yield cluster
 
 
-async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(
-    cluster: ClusterProcesses, tmp_path: Path
-) -> None:
+async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(cluster: Cluster, tmp_path: Path) -> None:
     at = {"KVSTORE_URL": cluster.endpoints}
     work, add, show = (command("worker.py", f"python examples/worker.py {word}") for word in ("work", "add", "show"))
 
@@ -207,8 +193,7 @@ async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(
                 return await numbers.counts() == (1, 0, 1)
 
             await until(only_the_prime_is_left, PATIENCE_S, "two results and a dead letter")
-            process.terminate()
-            assert await asyncio.to_thread(process.wait, PATIENCE_S) == 0
+            assert await process.terminate() == 0
         assert (await kv.range(prefix="_queue/numbers/worker/")).count == 0
     assert (await output(*show[1:])).splitlines() == [
         "360 = 2 * 2 * 2 * 3 * 3 * 5",
@@ -218,7 +203,7 @@ async def test_a_worker_does_its_jobs_and_gives_them_up_when_it_is_terminated(
     ]
 
 
-async def test_another_leader_goes_on_when_one_dies(cluster: ClusterProcesses, tmp_path: Path) -> None:
+async def test_another_leader_goes_on_when_one_dies(cluster: Cluster, tmp_path: Path) -> None:
     def campaign(name: str) -> list[str]:
         return [*command("leader.py", "python")[:2], name]
 

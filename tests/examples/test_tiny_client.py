@@ -17,7 +17,7 @@ from kvstore.protocol.errors import CODES
 from tests.kvstore.server.access.test_access import ALL, SECRET, served
 from tests.support.imports import imports
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses
+from tests.support.rig.cluster import Cluster
 
 PATH = Path(tiny_client.__file__)
 CLOSE_SESSION = [17]
@@ -53,7 +53,7 @@ def test_it_is_short_and_stands_alone() -> None:
 
 
 async def test_a_write_counts_once_although_its_answer_is_lost_and_the_leader_dies(tmp_path: Path) -> None:
-    def use(cluster: ClusterProcesses, follower: str) -> None:
+    def use(cluster: Cluster, follower: str) -> None:
         with closing(Unlucky(follower)) as kv:
             kv.timeout_s = PATIENCE_S
             assert kv.put(b"cups", b"3") == 1  # the follower has named the leader
@@ -63,7 +63,7 @@ async def test_a_write_counts_once_although_its_answer_is_lost_and_the_leader_di
             assert not cluster.nodes[leader].running
             assert (kv.get(b"cups"), kv.get(b"plates")) == (b"2", None)
 
-    async with ClusterProcesses(tmp_path) as cluster:
+    async with Cluster(tmp_path) as cluster:
         leader = await cluster.leader()
         follower = next(node.client_address for node in cluster.nodes.values() if node.name != leader)
         await asyncio.to_thread(use, cluster, follower)

@@ -11,7 +11,7 @@ import pytest
 from tests.campaigns.runner import Campaign
 from tests.support.imports import ROOT
 from tests.support.rig.cluster import run_command
-from tests.support.shop.processes import Process
+from tests.support.rig.process import Process
 
 # A file that imports the shop or starts one of its programs, and a program that is started in the checkout.
 _HAS_THE_SHOP = re.compile(r"""^from (tests\.)?services\b|["']services["'.]""", re.MULTILINE)
@@ -35,10 +35,8 @@ async def test_the_rigs_leave_the_checkout(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.chdir(ROOT)  # as under `make`
     await Looking(msgspec.Struct(), tmp_path / "out").run()
     folders.append((await run_command(inside=("sh", "-c", "pwd; cat")))[1].strip())
-    process = Process(tmp_path / "log", inside=("sh", "-c", "pwd"))
-    process.start()
-    assert process.process is not None
-    process.process.wait()
+    process = Process(tmp_path / "log", ["sh", "-c", "pwd"])
+    process.start().reap()
     folders.append(process.log().strip())
     assert [Path(folder).is_absolute() and not Path(folder).samefile(ROOT) for folder in folders] == [True] * 3
 

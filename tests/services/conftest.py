@@ -11,7 +11,7 @@ from argon2 import PasswordHasher
 
 import kvstore
 from tests.campaigns.security.effort import effort_of
-from tests.support.rig.cluster import ClusterProcesses
+from tests.support.rig.cluster import Cluster
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.programs import with_programs
 from tests.support.shop.shop import Shop
@@ -19,7 +19,7 @@ from tests.support.stores import embedded_store
 
 
 @pytest.fixture
-def attacked(request: pytest.FixtureRequest) -> ClusterProcesses | None:
+def attacked(request: pytest.FixtureRequest) -> Cluster | None:
     """The running nodes, if `python -m tests.campaigns.security` attacks them."""
     return request.getfixturevalue("tls_cluster") if effort_of(request.config).nodes else None
 
@@ -33,7 +33,7 @@ def cheap_hashes() -> Iterator[None]:
 
 
 @pytest.fixture
-async def store(attacked: ClusterProcesses | None, tmp_path: Path, cheap_hashes: None) -> AsyncIterator[kvstore.Client]:
+async def store(attacked: Cluster | None, tmp_path: Path, cheap_hashes: None) -> AsyncIterator[kvstore.Client]:
     """An empty store in this process, or an empty cluster."""
     if attacked is not None:
         async with attacked.client() as client:

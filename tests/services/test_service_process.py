@@ -13,15 +13,15 @@ import pytest
 
 from services.users.authentication.signing_keys import SigningKeys
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, free_ports, until
-from tests.support.shop.processes import ServiceProcess, command
+from tests.support.rig.cluster import Cluster, free_ports, until
+from tests.support.rig.shop import ServiceProcess, command
 
 PASSWORD = "correct horse battery staple"
 
 
 async def test_sigterm_lets_running_requests_finish(tmp_path: Path) -> None:
     async with (
-        ClusterProcesses(tmp_path, nodes=1) as cluster,
+        Cluster(tmp_path, nodes=1) as cluster,
         ServiceProcess("users", cluster.endpoints, tmp_path) as users,
         aiohttp.ClientSession() as session,
     ):
@@ -35,7 +35,7 @@ async def test_sigterm_lets_running_requests_finish(tmp_path: Path) -> None:
         # are still being served.
         running = [asyncio.ensure_future(register(number)) for number in range(16)]
         await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-        code = await users.stop()
+        code = await users.terminate()
         assert [await one for one in running] == [201] * 16
         assert code == 0
         log = [json.loads(line) for line in users.log().splitlines()]
@@ -57,7 +57,7 @@ async def test_without_a_store_a_service_is_alive_but_not_ready(tmp_path: Path) 
             assert answer.status == 503
             assert (await answer.json(content_type=None))["code"] == "store_unavailable"
             assert answer.headers["Retry-After"] == "1"
-        assert await orders.stop() == 0
+        assert await orders.terminate() == 0
 
 
 async def test_a_port_in_use_is_an_error(tmp_path: Path) -> None:
@@ -84,11 +84,10 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
     (metrics_port,) = free_ports(1)
     options = ("--workers", "3", "--metrics-port", str(metrics_port))
     async with (
-        ClusterProcesses(tmp_path, nodes=1) as cluster,
+        Cluster(tmp_path, nodes=1) as cluster,
         ServiceProcess("orders", cluster.endpoints, tmp_path, *options) as orders,
     ):
-        assert orders.process is not None
-        parent = orders.process.pid
+        parent = orders.pid
 
         async def ask(url: str) -> str:
             async with aiohttp.ClientSession() as session, session.get(url) as answer:
@@ -119,7 +118,7 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
 
         await until(another, PATIENCE_S, "another worker")
         second = children_of(parent)
-        assert await orders.stop() == 0
+        assert await orders.terminate() == 0
         assert not any(is_alive(pid) for pid in second)
 
 
@@ -127,12 +126,11 @@ async def test_workers_end_with_their_supervisor(tmp_path: Path) -> None:
     (nobody,) = free_ports(1)
     endpoints = f"127.0.0.1:{nobody}"
     async with ServiceProcess("orders", endpoints, tmp_path, "--workers", "2", wait_for="/livez") as orders:
-        assert orders.process is not None
-        workers = children_of(orders.process.pid)
+        workers = children_of(orders.pid)
         port = orders.url.rpartition(":")[2]
         code, output = await command("orders", "--port", port, "--endpoints", endpoints, "--workers", "2")
         assert (code, "[address_in_use]" in output) == (1, True)
-        orders.process.kill()
+        orders.kill()
 
         async def none_left() -> bool:
             return not any(is_alive(pid) for pid in workers)
@@ -171,7 +169,7 @@ async def test_invalid_endpoints_are_refused(endpoints: str) -> None:
 
 async def test_create_staff(tmp_path: Path) -> None:
     async with (
-        ClusterProcesses(tmp_path, nodes=1) as cluster,
+        Cluster(tmp_path, nodes=1) as cluster,
         ServiceProcess("users", cluster.endpoints, tmp_path) as users,
         aiohttp.ClientSession() as session,
     ):

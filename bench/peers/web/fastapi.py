@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from bench import machine
-from bench.cluster import environment
 from bench.peers import postgres_server
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import orders
 from bench.people import People
-from bench.processes import Server, free_ports
 from bench.results import BenchError
 from bench.websystem import CURRENCY, PRICE, PROCESSES, PRODUCT_NAME, SKU, STOCK, Workload, wait_ready
 from services.users.authentication.signing_keys import KeyRing
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process, python
 
 SYSTEM = "FastAPI + asyncpg + PostgreSQL (1 node)"
 READY = "Application startup complete"  # each process of uvicorn prints this
@@ -30,14 +29,14 @@ class FastApi:
     def __init__(self) -> None:
         self.url = ""
         self._database = PostgresServer()
-        self._service: Server | None = None
+        self._service: Process | None = None
 
     def start(self, scratch: Path, people: People) -> None:
         self._database.start(scratch)
         self._database.run_script("schema.sql", schema(people.ring))
         (port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{port}"
-        variables = {**environment(), orders.DSN: dsn(scratch)}
+        variables = {orders.DSN: dsn(scratch)}
         self._service = uvicorn(orders.__name__, port, PROCESSES, scratch, variables)
         wait_ready(self._service, self.url, READY)
 
@@ -66,12 +65,12 @@ class FastApi:
         self._database.stop()
 
 
-def uvicorn(module: str, port: int, processes: int, scratch: Path, variables: dict[str, str]) -> Server:
+def uvicorn(module: str, port: int, processes: int, scratch: Path, variables: dict[str, str]) -> Process:
     """Start the application `app` of this module, with these environment variables."""
-    command = [sys.executable, "-m", "uvicorn", f"{module}:app", "--port", str(port), "--workers", str(processes)]
+    command = python("uvicorn", f"{module}:app", "--port", str(port), "--workers", str(processes))
     command += ["--loop", "uvloop", "--http", "httptools", "--no-access-log", "--no-proxy-headers"]
     command += ["--timeout-keep-alive", "600"]  # the load keeps its connections through its pauses
-    return Server("FastAPI under uvicorn", command, scratch / "uvicorn.log", environment=variables)
+    return Process(scratch / "uvicorn.log", command, environment=variables).start()
 
 
 def dsn(directory: Path) -> str:

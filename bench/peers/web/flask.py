@@ -7,18 +7,18 @@ compared with the faster one.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 
 from redis import Redis
 
 from bench import machine
-from bench.cluster import environment
 from bench.peers.web import users
 from bench.people import People
-from bench.processes import Server, free_ports, require, wait_until
+from bench.processes import require
 from bench.websystem import PROCESSES, Workload, wait_ready
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process, python, wait_until
 
 WORKER_CLASSES = ("sync", "gthread")
 # Threads of one process: the fastest of 2, 4, 8 and 16. More threads only wait for Python's global lock.
@@ -37,28 +37,23 @@ class Flask:
         self.url = ""
         self._worker_class = worker_class
         self._program = require("redis", "redis-server")
-        self._redis: Server | None = None
-        self._service: Server | None = None
+        self._redis: Process | None = None
+        self._service: Process | None = None
 
     def start(self, scratch: Path, people: People) -> None:
         socket = scratch / "redis.sock"
         command = [self._program, "--port", "0", "--unixsocket", str(socket), "--dir", str(scratch)]
-        self._redis = Server("Redis", command, scratch / "redis.log")
-        wait_until("Redis to listen", lambda: socket.exists() or None, [self._redis])
+        self._redis = Process(scratch / "redis.log", command).start()
+        wait_until("Redis to listen", socket.exists, [self._redis])
         with Redis(unix_socket_path=str(socket)) as redis:
             _fill(redis, people)
         (port,) = free_ports(1)
         self.url = f"http://127.0.0.1:{port}"
-        command = [sys.executable, "-m", "gunicorn", f"{users.__name__}:create_app()", "--bind", f"127.0.0.1:{port}"]
+        command = python("gunicorn", f"{users.__name__}:create_app()", "--bind", f"127.0.0.1:{port}")
         command += ["--workers", str(PROCESSES), "--worker-class", self._worker_class, "--preload"]
         if self._worker_class == "gthread":
             command += ["--threads", str(_THREADS)]
-        self._service = Server(
-            "Flask under gunicorn",
-            command,
-            scratch / "gunicorn.log",
-            environment={**environment(), users.SOCKET: str(socket)},
-        )
+        self._service = Process(scratch / "gunicorn.log", command, environment={users.SOCKET: str(socket)}).start()
         wait_ready(self._service, self.url, "Booting worker with pid")
 
     def cpu_seconds(self) -> Mapping[str, float]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import sys
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -14,7 +13,6 @@ import aiohttp
 from bench import machine
 from bench.peers.postgres_server import PostgresServer
 from bench.peers.web import fastapi, orders, sales, worker
-from bench.processes import Server, wait_until
 from bench.results import BenchError
 from bench.sale.system import Setup
 from bench.websystem import STOCK, wait_ready
@@ -22,6 +20,7 @@ from demo.sandbox.adapter import SandboxProvider
 from services.orders.providers.provider import Books, ProviderUnknown
 from services.shared.events.signatures import new_secret
 from services.shared.store.sealing import KEY_BYTES
+from tests.support.rig.process import Process, python
 
 SCHEMA = Path(__file__).with_name("sales.sql")
 _PROCESSES = 1  # of the service, as in ours
@@ -71,7 +70,7 @@ class FastApiSale:
     def __init__(self, standbys: int) -> None:
         self._standbys = standbys
         self._database = PostgresServer(SETTINGS, standbys)
-        self._servers: list[Server] = []  # the service, then the workers
+        self._servers: list[Process] = []  # the service, then the workers
         self._setup: Setup
 
     def start(self, setup: Setup) -> None:
@@ -86,12 +85,13 @@ class FastApiSale:
         }
         self._servers.append(fastapi.uvicorn(sales.__name__, setup.port, _PROCESSES, directory, variables))
         for number in range(setup.workers):
-            command = [sys.executable, "-m", worker.__name__, setup.provider_url]
+            command = python(worker.__name__, setup.provider_url)
             log = directory / f"worker-{number}.log"
-            self._servers.append(Server("the peer's worker", command, log, environment=variables))
+            self._servers.append(Process(log, command, environment=variables).start())
         service, *workers = self._servers
         wait_ready(service, f"http://127.0.0.1:{setup.port}", fastapi.READY, _PROCESSES)
-        wait_until("the peer's workers", lambda: all(worker.READY in one.output() for one in workers) or None, workers)
+        for one in workers:
+            one.wait_for_log(worker.READY)
 
     def cpu_seconds(self) -> Mapping[str, float]:
         service, *workers = self._servers

@@ -22,10 +22,10 @@ from types import TracebackType
 from tests.campaigns.chaos.network import Network
 from tests.campaigns.chaos.proxy import Listener
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ClusterProcesses, Main, NodeProcess, free_ports, until
+from tests.support.rig.cluster import COMMAND, Cluster, Main, NodeProcess, free_ports, until
 
 
-class ProxiedCluster(ClusterProcesses):
+class ProxiedCluster(Cluster):
     """See the module's docstring. `endpoints` and `client` go through the proxy."""
 
     def __init__(
@@ -193,8 +193,7 @@ class ProxiedCluster(ClusterProcesses):
         for name in self.nodes:
             self.pause(name)
         for name, node in self.nodes.items():
-            assert node.process is not None, f"{name} does not run"
-            await asyncio.to_thread(os.waitid, os.P_PID, node.process.pid, os.WSTOPPED | os.WNOWAIT)
+            await asyncio.to_thread(os.waitid, os.P_PID, node.pid, os.WSTOPPED | os.WNOWAIT)
             await asyncio.to_thread(shutil.copytree, node.data_dir, self.path / f"{name}.copy")
         for name in self.nodes:
             self.resume(name)

@@ -18,9 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-import os
 import random
-import sys
 import time
 import uuid
 from collections import Counter
@@ -57,12 +55,16 @@ from tests.campaigns.chaos_shop.mails import lost_mails
 from tests.campaigns.chaos_shop.outages import GOES_ON, OUTAGES, Outage, Survived, schedule
 from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.campaigns.chaos_shop.restore import restore_orders
-from tests.campaigns.chaos_shop.shop import Shop, nodes_of
+from tests.campaigns.chaos_shop.shop import open_shop
 from tests.campaigns.chaos_shop.stripe_server import RATES as STRIPE_RATES
 from tests.campaigns.chaos_shop.stripe_server import FailingStripe
 from tests.campaigns.runner import Campaign, Promise, Violation, checking, clock, option, table, together
-from tests.support.environment import work_folder
-from tests.support.rig.cluster import until
+from tests.support.rig.cluster import run_command, until
+from tests.support.rig.shop import (
+    Shop,
+    nodes_of,
+    sandbox_options,
+)
 from tests.support.shop.fake_stripe import API_KEY, WEBHOOK_SECRET
 from tests.support.shop.mail_server import TAKEN, MailServer
 
@@ -161,7 +163,7 @@ class ShopChaos(Campaign[Options]):
             aiohttp.ClientSession() as session,
             MailServer.open() as mails,
             FailingStripe.open(session, options.seed) as stripe,
-            Shop.open(
+            open_shop(
                 self.path,
                 pay_within_minutes=options.pay_within_minutes,
                 seed=options.seed,
@@ -461,26 +463,19 @@ class ShopChaos(Campaign[Options]):
 
     async def _audit(self, shop: Shop, stripe: FailingStripe) -> Any:
         """Return the auditor's report. Raises Violation if it could not do its work."""
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "services", "audit", "--declined-cards=1000",
-            "--endpoints", shop.clusters[Service.ORDERS].endpoints,
-            "--users-endpoints", shop.clusters[Service.USERS].endpoints, "--psp-url", shop.url("psp"), "--json",
-            "--provider", stripe_adapter.NAME, env=os.environ | _finding(stripe), cwd=work_folder(),
-            stdin=asyncio.subprocess.DEVNULL, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-        )  # fmt: skip
         try:
-            async with asyncio.timeout(AUDIT_WITHIN_S):
-                out, err = await process.communicate()
+            code, out, err = await run_command(
+                "audit", "--declined-cards=1000", "--json", "--endpoints", shop.clusters[Service.ORDERS].endpoints,
+                "--users-endpoints", shop.clusters[Service.USERS].endpoints, *sandbox_options(shop.url("psp")),
+                "--provider", stripe_adapter.NAME,
+                main="services", environment=_finding(stripe), within_s=AUDIT_WITHIN_S,
+            )  # fmt: skip
         except TimeoutError:
             raise Violation("the auditor takes too long", f"within {AUDIT_WITHIN_S:g} s") from None
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
-        if process.returncode not in (0, 1):
-            raise Violation("the auditor could not do its work", err.decode()[-2000:])
+        if code not in (0, 1):
+            raise Violation("the auditor could not do its work", err[-2000:])
         found = msgspec.json.decode(out)
-        if process.returncode:
+        if code:
             stories = [str(story) for story in found["violations"][:_STORIES_MAX]]
             self.found("the auditor finds", f"{found['counts']}\n" + "\n".join(stories))
         if on_their_way := found["checked"]["events on their way"]:

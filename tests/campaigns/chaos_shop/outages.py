@@ -13,8 +13,11 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from services.shared.store.owners import Service
-from tests.campaigns.chaos_shop.shop import PROCESSES, nodes_of
+from tests.campaigns.chaos_shop.shop import PROCESSES
 from tests.campaigns.runner import rounds
+from tests.support.rig.shop import (
+    nodes_of,
+)
 
 # All four outages come once in this time, for a minute each. A shorter campaign has them all, in proportion.
 ROUND_S: Final = 600.0

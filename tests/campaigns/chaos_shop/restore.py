@@ -21,9 +21,12 @@ from demo.shoppers.client import Refused
 from demo.shoppers.simulation import Simulation
 from services.shared.store.owners import Service
 from tests.campaigns.chaos_shop.provider import ProviderControl
-from tests.campaigns.chaos_shop.shop import Shop, nodes_of
 from tests.campaigns.runner import Violation, checking
 from tests.support.rig.cluster import run_command, until
+from tests.support.rig.shop import (
+    Shop,
+    nodes_of,
+)
 
 _LOST_ORDERS: Final = 3
 _WITHIN_S: Final = 120.0  # the workers first have to learn that their leases are gone

@@ -141,7 +141,7 @@ class Drill(Campaign[Options]):
         if to_cluster:
             self.found("placing orders makes requests to the cluster of users", str(dict(to_cluster)))
         self.say(f"{2 * _COUNTED} orders: {requests.total()} requests to users, {to_cluster.total()} to its cluster")
-        await shop.programs["node on u1"].stop()
+        await shop.programs["node on u1"].terminate()
         await buyers.more(_COUNTED)
         await shop.start_users()
         await buyers.sign_in_and_out()

@@ -16,7 +16,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from tests.support.shop.processes import Process
+from tests.support.rig.process import Process, python
 
 BRIDGE: Final = "bridge0"
 # The environment variable that `run_apart` sets, and one of its values.
@@ -116,6 +116,9 @@ class Machine:
 class Program(Process):
     """A program on a machine. It keeps its log there."""
 
+    has_own_session = False  # without namespaces, `run_apart` ends the programs through their process group
+
     def __init__(self, machine: Machine, name: str, module: str, *arguments: str, **environment: str) -> None:
-        super().__init__(machine.path / f"{name}.log", *arguments, module=module, inside=machine.inside)
-        self.environment = {"KVSTORE_CLUSTER_FILE": str(machine.path / f"{name}-cluster-id"), **environment}
+        environment = {"KVSTORE_CLUSTER_FILE": str(machine.path / f"{name}-cluster-id"), **environment}
+        command = [*machine.inside, *python(module, *arguments)]
+        super().__init__(machine.path / f"{name}.log", command, environment=environment)

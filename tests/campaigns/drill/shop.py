@@ -34,6 +34,7 @@ from tests.campaigns.drill.versions import MARK
 from tests.support.environment import work_folder
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import COMMAND, run_command, until
+from tests.support.rig.shop import SANDBOX, sandbox_options
 
 PEERS, CLIENTS, HTTP = 7411, 7421, 7441
 USERS_CLIENTS: Final = 7422  # the proxy leads to both clusters, so they need different ports
@@ -160,8 +161,7 @@ class Shop:
         if name in _PORTS:
             program.directory = self.versions[Service(name)]
         self.programs[f"{name} on {machine.name}"] = program
-        program.start()
-        return program
+        return program.start()
 
     # --- certificates -------------------------------------------------------------------------------------------------
 
@@ -292,7 +292,7 @@ class Shop:
         routes += [f"{CLIENTS}/{HTTP}={self.nodes['n1'].address}", f"{USERS_CLIENTS}/{HTTP}={self.u1.address}"]
         self.start(self.proxy, "proxy", "tests.campaigns.drill.proxy", self.proxy.address, *routes)
         self.start(
-            self.back, "sandbox-psp", "services", "sandbox-psp", "--data-dir", str(self.back.path / "psp"),
+            self.back, "sandbox-psp", *SANDBOX, "--data-dir", str(self.back.path / "psp"),
             "--webhook-url", f"{self.orders_url}/v1/webhooks/sandbox", SSL_CERT_FILE=self.ca,
         )  # fmt: skip
         self.start(self.back, "worker", "services", "worker", KVSTORE_URL=self.url_of("worker"))
@@ -365,7 +365,7 @@ class Shop:
         await self.command("access", service, at=service, main="services")
         self.versions[service] = version
         for program, url in self._programs_of(service):
-            assert await program.stop() == 0, f"{program.log_path} has not ended well"
+            assert await program.terminate() == 0, f"{program.log_path} has not ended well"
             await meanwhile()
             program.directory = version
             program.start()
@@ -383,7 +383,7 @@ class Shop:
 
     async def stop_users(self) -> None:
         """Stop all processes of the user service."""
-        await asyncio.gather(*(program.stop() for program, _ in self._programs_of(Service.USERS)))
+        await asyncio.gather(*(program.terminate() for program, _ in self._programs_of(Service.USERS)))
 
     async def start_users(self) -> None:
         """Start the node and the processes of the user service again, and wait until customers reach them."""
@@ -466,7 +466,7 @@ class Shop:
 
     def command_lines(self) -> bytes:
         """Return what every user of a machine can read about its programs."""
-        running = [program.process.pid for program in self.programs.values() if program.running and program.process]
+        running = [program.pid for program in self.programs.values() if program.running]
         return b"\n".join(Path(f"/proc/{pid}/cmdline").read_bytes() for pid in running)
 
     def say(self, text: str) -> None:
@@ -477,7 +477,7 @@ class Shop:
     async def audit(self) -> Any:
         """Return the report of the auditor, who also looks into the provider's books. Raises AssertionError if there is
         a violation."""
-        arguments = ("audit", "--psp-url", "http://127.0.0.1:8003", "--json")
+        arguments = ("audit", *sandbox_options("http://127.0.0.1:8003"), "--json")
         users = self.url_of("audit", at=Service.USERS)
         return msgspec.json.decode(
             await self.command(
@@ -492,5 +492,4 @@ def peer_of(name: str, machine: Machine, port: int = CLIENTS) -> str:
 
 
 async def _says(program: Program, text: str) -> bool:
-    assert program.running, f"it has ended: {program.log()[-2000:]}"
-    return text in program.log()
+    return program.has_logged(text)

@@ -25,7 +25,7 @@ from tests.campaigns.hardships.names import write_names
 from tests.campaigns.hardships.program import ORDERS, STOCK
 from tests.campaigns.runner import Campaign, checking, option
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, ClusterProcesses, run_command, until
+from tests.support.rig.cluster import ROOT, Cluster, run_command, until
 
 STOCKED = 1_000_000_000
 # Enough to see that the program goes on, and that the first order was not the last.
@@ -100,7 +100,7 @@ class Shop:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._names = path / "names"
-        self.cluster = ClusterProcesses(path, main="tests.campaigns.hardships.few_descriptors")
+        self.cluster = Cluster(path, main="tests.campaigns.hardships.few_descriptors")
         self.program: Program
         self.backup_began_at = self.lost_at = float("inf")
 

@@ -11,7 +11,7 @@ import redis
 
 from tests.campaigns.redis_suites.service import running
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ClusterProcesses, free_ports, until
+from tests.support.rig.cluster import COMMAND, Cluster, free_ports, until
 
 # `kvstore dev --restart-after 2` leaves a dead node alone for as long.
 _AWAY_S = 2.0
@@ -26,7 +26,7 @@ class Kills:
     machine.
     """
 
-    def __init__(self, cluster: ClusterProcesses, every_s: float) -> None:
+    def __init__(self, cluster: Cluster, every_s: float) -> None:
         self._cluster = cluster
         self.every_s = every_s
         self.count = 0
@@ -65,7 +65,7 @@ class Kills:
 async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> AsyncIterator[tuple[list[int], Kills]]:
     """Yield the ports of the gateways, and the kills."""
     ports = free_ports(gateways)
-    async with ClusterProcesses(path, arguments=("--with-parent",)) as cluster:
+    async with Cluster(path, arguments=("--with-parent",)) as cluster:
         with ExitStack() as ends:
             for port in ports:
                 arguments = ("redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)

@@ -12,7 +12,6 @@ import argparse
 import asyncio
 import re
 import shutil
-import signal
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -23,7 +22,8 @@ import redis
 from msgspec import Struct
 
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ROOT, ClusterProcesses, NodeProcess, free_ports, until
+from tests.support.rig.cluster import COMMAND, ROOT, Cluster, free_ports, until
+from tests.support.rig.process import Process, python
 
 WRK = shutil.which("wrk")
 _COUNT = 1_000  # users, and as many orders
@@ -45,23 +45,18 @@ class Result(Struct, frozen=True):
 @contextmanager
 def running(path: Path, name: str, main: str, *arguments: str, **environment: str) -> Iterator[None]:
     """Run a Python module beside the cluster, until the block ends."""
-    process = NodeProcess(name, path, 0, 0)
-    process.run(main, list(arguments), environment)
-    try:
-        yield
-    except BaseException:
-        print(process.log())
-        raise
-    finally:
-        process.signal(signal.SIGTERM)
-        process.reap()
+    with Process(path / f"{name}.log", python(main, *arguments), environment=environment) as process:
+        try:
+            yield
+        finally:
+            process.stop()  # SIGKILL would leave the workers of gunicorn behind
 
 
 async def run(path: Path, seconds: int, kills: int) -> Result:
     """Run the service for some seconds, and kill the leader some times."""
     redis_port, port = free_ports(2)
     redis_address, address = f"127.0.0.1:{redis_port}", f"127.0.0.1:{port}"
-    async with ClusterProcesses(path, nodes=3) as cluster:
+    async with Cluster(path, nodes=3) as cluster:
         gateway = ("redis", "--listen", redis_address, "--endpoints", cluster.endpoints)
         service = (
             "--threads", str(_CONNECTIONS), "--bind", address, "--chdir", str(ROOT / "examples"), "plain_redis:app",

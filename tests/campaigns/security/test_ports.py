@@ -37,7 +37,7 @@ from tests.kvstore.raft.wire import test_transport
 from tests.kvstore.system.tls import test_tls
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import GREETING, ClusterProcesses
+from tests.support.rig.cluster import GREETING, Cluster
 
 # The most processor time of one case. Usual ones take some milliseconds.
 CASE_S: Final = 2.0
@@ -96,7 +96,7 @@ def stream_of(chance: Random) -> bytes:
     return b"".join([*frames, codec.encode_frame(codec.StatusRequest(LAST_ID))])
 
 
-async def test_requests(tls_cluster: ClusterProcesses, cases: Cases) -> None:
+async def test_requests(tls_cluster: Cluster, cases: Cases) -> None:
     """Each is answered, or its connection is closed. No request stops a node or makes the replicas different."""
     async with tls_cluster.client() as kv:
         # The requests also make access keys, and from the first one on, every client needs a key.

@@ -19,7 +19,7 @@ from tests.campaigns.security.test_ports import peer_frame
 from tests.kvstore.raft.wire.test_transport import PREFIX
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import GREETING, ClusterProcesses, until
+from tests.support.rig.cluster import GREETING, Cluster, until
 
 SECRET = b"only for the client"
 READ = codec.encode_frame(codec.Read(2, codec.ReadLevel.LOCAL, 0, Raw(codec.encode_request(model.Range(b"a", b"z")))))
@@ -59,7 +59,7 @@ async def answer_of(address: str, context: ssl.SSLContext | None, sent: bytes) -
     return got
 
 
-async def test_a_copy_of_all_bytes_is_of_no_use(tls_cluster: ClusterProcesses, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_copy_of_all_bytes_is_of_no_use(tls_cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """It cannot be read. If it is sent again, nothing happens."""
     leader = await tls_cluster.leader()
     node = tls_cluster.nodes[leader]
@@ -79,7 +79,7 @@ async def test_a_copy_of_all_bytes_is_of_no_use(tls_cluster: ClusterProcesses, m
         assert (await kv.add(b"count", 0)).value == before.value + 1
 
 
-async def test_strangers_learn_nothing(tls_cluster: ClusterProcesses, pki: Pki) -> None:
+async def test_strangers_learn_nothing(tls_cluster: Cluster, pki: Pki) -> None:
     """They have no certificate, or that of another CA. At the port for nodes, that of a client does not help."""
     nobody, foreign, client = (client_context(pki.files(name)) for name in ("", "n1-stranger", "shop"))
     async with tls_cluster.client() as kv:
@@ -96,13 +96,13 @@ async def test_strangers_learn_nothing(tls_cluster: ClusterProcesses, pki: Pki) 
         assert (await kv.add(b"count", 0)).value == before.value
 
 
-def greeting_of_n2(cluster: ClusterProcesses, to: str, purpose: Purpose) -> bytes:
+def greeting_of_n2(cluster: Cluster, to: str, purpose: Purpose) -> bytes:
     """Return the handshake of somebody who claims to have replaced n2 a moment ago."""
     identity = Identity(cluster.cluster_id, "n2", "another", member_at=(1 << 61, 1 << 61))
     return peer_frame(2, PREFIX + msgspec.msgpack.encode(Hello(identity, to, purpose)))
 
 
-async def test_the_certificate_of_a_node_does_not_make_a_member(tls_cluster: ClusterProcesses, pki: Pki) -> None:
+async def test_the_certificate_of_a_node_does_not_make_a_member(tls_cluster: Cluster, pki: Pki) -> None:
     async def all_were_heard() -> bool:
         status = await tls_cluster.status("n1")
         return status is not None and status.cluster_version == versions.VERSION
@@ -118,7 +118,7 @@ async def test_the_certificate_of_a_node_does_not_make_a_member(tls_cluster: Clu
         assert PREFIX not in answer, "the node has greeted the stranger"
 
 
-async def test_silent_tls_connections_keep_no_node_out(tls_cluster: ClusterProcesses, pki: Pki) -> None:
+async def test_silent_tls_connections_keep_no_node_out(tls_cluster: Cluster, pki: Pki) -> None:
     """They finish the TLS handshake, and then say nothing. The node still reads the handshake of the next one."""
     address, context = tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2"))
     async with AsyncExitStack() as stack:
@@ -129,7 +129,7 @@ async def test_silent_tls_connections_keep_no_node_out(tls_cluster: ClusterProce
         assert b"not n9" in await answer_of(address, context, greeting_of_n2(tls_cluster, "n9", Purpose.MESSAGES))
 
 
-async def test_a_flood_of_connections_keeps_nobody_out(tls_cluster: ClusterProcesses) -> None:
+async def test_a_flood_of_connections_keeps_nobody_out(tls_cluster: Cluster) -> None:
     """Some hundred say nothing, or nonsense, at every port. A client and the other nodes go on."""
     ports = [port for node in tls_cluster.nodes.values() for port in (node.client_address, node.peer_address)]
     async with tls_cluster.client() as kv, AsyncExitStack() as stack:

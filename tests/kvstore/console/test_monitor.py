@@ -16,7 +16,7 @@ from kvstore.console.pages import PAGES
 from tests.kvstore.console.visitor import console, one_node, visiting
 from tests.kvstore.server.access.test_access import ALL, SECRET
 from tests.support.patience import PATIENCE_S, until
-from tests.support.rig.cluster import ClusterProcesses
+from tests.support.rig.cluster import Cluster
 
 
 @pytest.fixture
@@ -77,7 +77,7 @@ async def test_the_monitor_needs_an_access_key_but_no_right(tmp_path: Path) -> N
 
 
 async def test_a_hanging_leader_a_lost_majority_and_a_dead_cluster_are_shown(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path) as cluster, cluster.client() as store, running(store) as monitor:
+    async with Cluster(tmp_path) as cluster, cluster.client() as store, running(store) as monitor:
         first = await seen(monitor, lambda view: [node.role for node in view.nodes].count("follower") == 2)
         cluster.pause(first.leader)
         await store.put(b"orders/order/1", b"")

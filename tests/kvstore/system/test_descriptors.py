@@ -8,7 +8,8 @@ import sys
 import pytest
 
 from kvstore.system.descriptors import ALL_SHARES, LIMIT_MAX, shares_of
-from tests.support.rig.cluster import ROOT, limited
+from tests.support.rig.cluster import ROOT
+from tests.support.rig.process import limited
 
 
 @pytest.mark.parametrize("limit", [160, 256, 1024, 4096, LIMIT_MAX])

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -24,6 +21,7 @@ from tests.services.pages.test_in_chromium import RUN_AXE
 from tests.support.browser import NO_CHROMIUM, QUIET, WIDE, chromium
 from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
+from tests.support.rig.process import Process, python
 from tests.support.shop.mail_server import MailServer
 
 GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
@@ -67,21 +65,13 @@ class Reader(Person):
 def own_shop(path: Path, port: int, store_port: int) -> Iterator[str]:
     """Run what `make shop` runs. Yield what it has printed when it is ready."""
     options = ["--email", OWNER, "--port", str(port), "--store-port", str(store_port)]
-    output = path / "terminal.txt"
-    with output.open("wb") as terminal:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "services.admin.own_shop", *options],
-            cwd=path, env=os.environ | {"PYTHONPATH": str(ROOT)}, stdin=subprocess.DEVNULL, stdout=terminal,
-            stderr=terminal,
-        )  # fmt: skip
+    process = Process(path / "terminal.txt", python("services.admin.own_shop", *options), directory=path).start()
     try:
-        block_until(lambda: process.poll() is not None or "Your shop runs" in output.read_text())
-        assert process.poll() is None, output.read_text()
-        yield output.read_text()
+        process.wait_for_log("Your shop runs")
+        yield process.log()
     finally:
-        process.send_signal(signal.SIGINT)
-        process.wait(PATIENCE_S)
-    assert process.returncode == 0, output.read_text()
+        code = process.stop(signal.SIGINT)
+    assert code == 0, process.log()
 
 
 def block_of(kind: str) -> str:

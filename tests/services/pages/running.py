@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import signal
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,8 +17,9 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from services.shared.private_files import access_key
 from tests.support.browser import QUIET, WIDE, chromium
-from tests.support.patience import PATIENCE_S, block_until
+from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
+from tests.support.rig.process import Process, python
 
 
 @dataclass(frozen=True)
@@ -45,16 +45,11 @@ class Running:
 def running(path: Path) -> Iterator[Running]:
     """Run the project's Procfile in a directory until the demo is over, and start the browser."""
     (path / "Procfile").write_text(_procfile(path))
-    environment = {"PYTHONPATH": str(ROOT), "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
-    output = path / "terminal.txt"
-    with output.open("wb") as terminal:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "demo.run"],
-            cwd=path, env=os.environ | environment, stdin=subprocess.DEVNULL, stdout=terminal, stderr=terminal,
-        )  # fmt: skip
+    environment = {"PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"}
+    process = Process(path / "terminal.txt", python("demo.run"), environment=environment, directory=path).start()
     try:
-        block_until(lambda: process.poll() is not None or "Open the shop" in output.read_text())
-        said = output.read_text()
+        process.wait_for_log("Open the shop")
+        said = process.log()
         found = re.search(r"sign in as (\S+) with the password (\S+)\n\nOpen the shop.* (\S+)\n\Z", said)
         console = re.search(r"(http\S+) +sign in with the line in", said)
         assert found is not None, said
@@ -66,8 +61,7 @@ def running(path: Path) -> Iterator[Running]:
         ):
             yield Running(found[3], found[1], found[2], console[1], (path / "data/access/admin").read_text(), one)
     finally:
-        process.send_signal(signal.SIGINT)
-        process.wait(PATIENCE_S)
+        process.stop(signal.SIGINT)
 
 
 def _procfile(path: Path) -> str:

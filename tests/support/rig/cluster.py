@@ -1,6 +1,6 @@
-"""A cluster of real processes on loopback, for tests of failures.
+"""A cluster of real processes on loopback, for tests, campaigns and benchmarks.
 
-    async with ClusterProcesses(tmp_path, nodes=3) as cluster:
+    async with Cluster(tmp_path, nodes=3) as cluster:
         leader = await cluster.leader()
         cluster.kill(leader)
         ...
@@ -18,7 +18,6 @@ import random
 import resource
 import signal
 import socket
-import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
@@ -33,14 +32,13 @@ from kvstore.system.env import SystemFiles
 from kvstore.system.tls.certificates import CertificateFiles, client_context
 from tests.support.environment import work_folder
 from tests.support.patience import PATIENCE_S
+from tests.support.rig.process import Process, python
 
 ROOT = Path(__file__).parents[3]
 TOKEN = "a token for tests"
-# Generous, because two cores may be shared with much other work. A test that measures a time has its own limit.
 _POLL_S = 0.02
 # The first bytes that a client sends.
 GREETING = codec.encode_frame(codec.Hello(1, codec.PROTOCOL_VERSION))
-_LOG_LINES_SHOWN = 40
 # With this limit, only empty files can still be written.
 _FULL_BYTES = 1
 
@@ -86,11 +84,6 @@ def free_base_port(other_than: int = 0) -> int:
     raise AssertionError("no free ports in fifty draws")
 
 
-def limited(command: list[str], descriptors_max: int) -> list[str]:
-    """Return `command` as it would run after `ulimit -n`. 0: no limit of its own."""
-    return ["sh", "-c", 'ulimit -n "$0"; exec "$@"', str(descriptors_max), *command] if descriptors_max else command
-
-
 async def until(
     condition: Callable[[], Awaitable[object]], within_s: float, what: str, poll_s: float = _POLL_S
 ) -> None:
@@ -102,56 +95,23 @@ async def until(
         await asyncio.sleep(poll_s)
 
 
-class NodeProcess:
-    """One node: its directory and ports, and its process if it has one."""
+class NodeProcess(Process):
+    """One node: its directory, its ports and its process."""
 
     def __init__(self, name: str, path: Path, peer_port: int, client_port: int) -> None:
-        self.name = name
+        super().__init__(path / f"{name}.log")
         self.data_dir = path / name
-        self.log_path = path / f"{name}.log"
         self.peer_address = f"127.0.0.1:{peer_port}"
         self.client_address = f"127.0.0.1:{client_port}"
-        self.process: subprocess.Popen[bytes] | None = None
-        self.descriptors_max = 0  # how many files its process may open; 0: as many as this process
-
-    @property
-    def running(self) -> bool:
-        return self.process is not None and self.process.poll() is None
 
     def run(self, main: Main, arguments: list[str], environment: Mapping[str, str], root: Path = ROOT) -> None:
-        assert not self.running, f"{self.name} runs already"
-        self.reap()
-        with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(
-                limited([sys.executable, "-m", main, *arguments], self.descriptors_max),
-                cwd=root,
-                env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **environment},
-                # The child ends when its pipe to the parent closes. So no node outlives the test, however that ends.
-                stdin=subprocess.PIPE if "--with-parent" in arguments else subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
-
-    def signal(self, number: signal.Signals) -> None:
-        assert self.process is not None, f"{self.name} was not started"
-        self.process.send_signal(number)
-
-    def reap(self, within_s: float = PATIENCE_S) -> int | None:
-        """Wait for the process to end. Return the exit code (negative: the signal)."""
-        if self.process is None:
-            return None
-        code = self.process.wait(within_s)
-        if self.process.stdin is not None:
-            self.process.stdin.close()
-        self.process = None
-        return code
-
-    def log(self) -> str:
-        return self.log_path.read_text(errors="replace") if self.log_path.exists() else ""
+        """Start the node from the source tree `root`."""
+        self.command, self.directory = python(main, *arguments), root
+        self.environment = {"KVSTORE_CLUSTER_TOKEN": TOKEN, **environment}
+        self.start()
 
 
-class ClusterProcesses:
+class Cluster:
     """See the module's docstring. The nodes are called n1, n2, …"""
 
     def __init__(
@@ -163,15 +123,18 @@ class ClusterProcesses:
         arguments: tuple[str, ...] = (),
         environment: Mapping[str, str] | None = None,
         certificates: CertificateFiles | None = None,
+        ports: Sequence[int] = (),
     ) -> None:
-        """`certificates` are those of a client. Give them if `arguments` let the nodes use TLS."""
+        """`certificates` are those of a client. Give them if `arguments` let the nodes use TLS. Give `ports`, two for
+        each node, if the directories are those of an earlier run.
+        """
         self.path = path
         self._main = main
         self._arguments = arguments
         self._certificates = certificates
         self._tls = client_context(certificates) if certificates is not None else None
         self._environment = dict(environment or {})
-        ports = free_ports(2 * nodes)
+        ports = ports or free_ports(2 * nodes)
         self.nodes = {
             f"n{number + 1}": NodeProcess(f"n{number + 1}", path, ports[2 * number], ports[2 * number + 1])
             for number in range(nodes)
@@ -181,7 +144,7 @@ class ClusterProcesses:
 
     # --- life ---------------------------------------------------------------------------------------------------------
 
-    async def __aenter__(self) -> ClusterProcesses:
+    async def __aenter__(self) -> Cluster:
         try:
             for name in self.nodes:
                 self.start(name)
@@ -201,14 +164,11 @@ class ClusterProcesses:
 
     def kill_all(self) -> None:
         for node in self.nodes.values():
-            if node.running:
-                node.signal(signal.SIGKILL)
-            node.reap()
+            node.kill()
 
     def show_logs(self) -> None:
         for node in self.nodes.values():
-            print(f"--- {node.name}: {'running' if node.running else 'not running'}", file=sys.stderr)
-            print("\n".join(node.log().splitlines()[-_LOG_LINES_SHOWN:]), file=sys.stderr)
+            print(node.describe(), file=sys.stderr)
 
     # --- nodes --------------------------------------------------------------------------------------------------------
 
@@ -257,8 +217,7 @@ class ClusterProcesses:
 
     def kill(self, name: str) -> None:
         """Send SIGKILL, and wait until the process is gone."""
-        self.nodes[name].signal(signal.SIGKILL)
-        self.nodes[name].reap()
+        self.nodes[name].kill()
 
     def pause(self, name: str) -> None:
         self.nodes[name].signal(signal.SIGSTOP)
@@ -268,8 +227,7 @@ class ClusterProcesses:
 
     def stop(self, name: str) -> int | None:
         """Send SIGTERM and wait. Return the exit code."""
-        self.nodes[name].signal(signal.SIGTERM)
-        return self.nodes[name].reap()
+        return self.nodes[name].stop()
 
     def fill_disk(self, name: str) -> None:
         """Let no file of this node grow from now on."""
@@ -279,11 +237,10 @@ class ClusterProcesses:
         self._limit_files(name, resource.RLIM_INFINITY)
 
     def _limit_files(self, name: str, size_bytes: int) -> None:
-        process = self.nodes[name].process
-        assert process is not None, f"{name} was not started"
-        _, hard = resource.prlimit(process.pid, resource.RLIMIT_FSIZE)
+        pid = self.nodes[name].pid
+        _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         soft = hard if size_bytes == resource.RLIM_INFINITY else size_bytes
-        resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (soft, hard))
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (soft, hard))
 
     # --- the state of the cluster -------------------------------------------------------------------------------------
 
@@ -366,21 +323,22 @@ async def run_command(
     stdin: bytes = b"",
     main: Main = COMMAND,
     inside: Sequence[str] = (),
+    within_s: float = PATIENCE_S,
 ) -> tuple[int, str, str]:
-    """Run a `kvstore` command to its end. Return (exit code, stdout, stderr).
+    """Run a `kvstore` command to its end. Return (exit code, stdout, stderr). Raises TimeoutError.
 
     `inside` is a command that runs another one elsewhere, such as `ip netns exec NAME`."""
     process = await asyncio.create_subprocess_exec(
-        *inside, sys.executable, "-m", main, *arguments,
+        *inside, *python(main, *arguments),
         cwd=work_folder(), env={**os.environ, "KVSTORE_CLUSTER_TOKEN": TOKEN, **(environment or {})},
         stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
     )  # fmt: skip
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(within_s):
             out, err = await process.communicate(stdin)
-    except TimeoutError:
-        process.kill()
-        await process.wait()
-        raise
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
     assert process.returncode is not None
     return process.returncode, out.decode(errors="surrogateescape"), err.decode(errors="surrogateescape")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import signal
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -37,7 +36,7 @@ class Program(NodeProcess):
         self._site = site
         self.may_end = False
 
-    def start(self, *arguments: str, main: Main = "", key: str = "") -> None:
+    def launch(self, *arguments: str, main: Main = "", key: str = "") -> None:
         """Start it as a client of the present members. `key` is `NAME:SECRET@`, or empty."""
         site = self._site
         url = f"kvstore://{key}{site.endpoints()}"
@@ -46,11 +45,6 @@ class Program(NodeProcess):
     def check(self) -> None:
         if self.process is not None and not self.running and not self.may_end:
             raise Violation("no process ends by itself", f"{self.name} ended; its log:\n{self.log()[-3000:]}")
-
-    def kill(self) -> None:
-        if self.running:
-            self.signal(signal.SIGKILL)
-        self.reap()
 
 
 class Feature:

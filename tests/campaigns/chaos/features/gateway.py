@@ -34,7 +34,7 @@ class Gateway(Feature):
 
     async def kill_the_gateway(self) -> None:
         self._process.kill()
-        self._process.start("redis", "--listen", f"127.0.0.1:{self._port}")
+        self._process.launch("redis", "--listen", f"127.0.0.1:{self._port}")
 
     async def step(self) -> None:
         await all_ended(self._raffles.step(self.kv, worker, self.chance) for worker in range(2))

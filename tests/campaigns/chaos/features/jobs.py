@@ -95,7 +95,7 @@ class Jobs(Feature):
     def _start(self) -> Program:
         worker = self.program(f"worker-{len(self.programs)}")
         style = STYLES[len(self.programs) % len(STYLES)]
-        worker.start(style, "--with-parent", main="tests.campaigns.chaos.features.worker")
+        worker.launch(style, "--with-parent", main="tests.campaigns.chaos.features.worker")
         return worker
 
     def _kill(self, worker: Program) -> None:

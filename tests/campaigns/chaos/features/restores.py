@@ -118,7 +118,7 @@ class Restores(Feature):
             self.follower.signal(signal.SIGCONT)
             return
         options = ("--recipient", self._recipient, "--base-every", "30s")
-        self.follower.start("backup", "--follow", self._directory, *options, key=f"backup:{SECRET}@")
+        self.follower.launch("backup", "--follow", self._directory, *options, key=f"backup:{SECRET}@")
 
     def _spans(self) -> list[Span]:
         return DirectoryReader(self._directory, None).spans if Path(self._directory, "MANIFEST").exists() else []
@@ -181,7 +181,7 @@ class Restores(Feature):
     async def paused_watcher(self) -> Program:
         """Return a `kvstore watch` that has seen a change, and is paused."""
         watcher = self.program(f"watcher-{self._era}")
-        watcher.start("watch", "stamp/", "--prefix", "--timeout", f"{PATIENCE_S:g}")
+        watcher.launch("watch", "stamp/", "--prefix", "--timeout", f"{PATIENCE_S:g}")
 
         async def has_seen() -> bool:
             return "  put" in watcher.log()
@@ -263,7 +263,7 @@ class Restores(Feature):
             return None
         assert not code, f"kvstore restore {moment}: {err}"
         revision: int = json.loads(out)["revision"]
-        node.start("serve", *where, "--with-parent")
+        node.launch("serve", *where, "--with-parent")
         try:
             async with kvstore.connect(client, timeout_s=PATIENCE_S) as kv:
                 records = kv.scan(prefix=b"", revision=revision + RESTORED_AHEAD)  # before any lease has expired

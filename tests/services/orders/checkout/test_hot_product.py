@@ -18,8 +18,8 @@ from typing import Any
 import aiohttp
 
 from services.shared.auth.tokens import Role
-from tests.support.rig.cluster import ClusterProcesses
-from tests.support.shop.processes import ServiceProcess
+from tests.support.rig.cluster import Cluster
+from tests.support.rig.shop import ServiceProcess
 from tests.support.shop.shop import NO_BUDGET, trusted_key
 
 BUYERS = 64
@@ -93,7 +93,7 @@ async def buy_until_sold_out(sale: Sale, session: aiohttp.ClientSession, token: 
 
 async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: Path) -> None:
     async with (
-        ClusterProcesses(tmp_path, nodes=3) as cluster,
+        Cluster(tmp_path, nodes=3) as cluster,
         ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as one,
         ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as two,
         cluster.client() as store,

@@ -18,7 +18,7 @@ from tests.kvstore.system.test_sockets import keeps_alive
 from tests.support.idle_connections import idle_connections
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import free_ports
-from tests.support.shop.processes import ServiceProcess
+from tests.support.rig.shop import ServiceProcess
 
 
 @pytest.mark.parametrize("service", ["orders", "sandbox-psp"])

@@ -41,7 +41,7 @@ from services.users.records import erased_key, user_key
 from services.users.service import Settings, UserService
 from tests.services.users.test_erasure import HERE, HOME, erase, everything, someone_with_everything
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, until
+from tests.support.rig.cluster import Cluster, until
 from tests.support.shop.shop import PASSWORD, Shop, compare_erased, problem
 
 # Texts that identify the customers of these tests, and of the seed. Each is so long that it does not occur by chance in
@@ -73,7 +73,7 @@ def traces_in(found: bytes) -> list[bytes]:
 async def test_no_copy_of_the_data_names_a_customer(
     shop: Shop,
     store: kvstore.Client,
-    attacked: ClusterProcesses | None,
+    attacked: Cluster | None,
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:

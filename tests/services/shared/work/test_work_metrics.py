@@ -26,8 +26,8 @@ from services.shared.work.jobs import queue_of
 from services.shared.work.metrics import WorkMetrics
 from services.shared.work.worker import Handler, Worker
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ClusterProcesses, free_ports, until
-from tests.support.shop.processes import WorkerProcess, command
+from tests.support.rig.cluster import Cluster, free_ports, until
+from tests.support.rig.shop import WorkerProcess, command
 from tests.support.shop.shop import problem
 
 KINDS = ("kind", "other")
@@ -243,7 +243,7 @@ async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path:
     url = f"http://127.0.0.1:{port}"
     listen = ("--metrics-port", str(port))
     async with (
-        ClusterProcesses(tmp_path, nodes=1) as cluster,
+        Cluster(tmp_path, nodes=1) as cluster,
         WorkerProcess(cluster.endpoints, tmp_path, *listen) as worker,
         aiohttp.ClientSession() as session,
     ):
@@ -268,7 +268,7 @@ async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path:
         public = ("--metrics-host", "0.0.0.0", *listen)
         code, output = await command("worker", "--endpoints", cluster.endpoints, *public)
         assert (code, "[address_not_loopback]" in output, "--insecure" in output) == (1, True, True), output
-        assert await worker.stop() == 0
+        assert await worker.terminate() == 0
 
 
 async def test_without_a_store_a_worker_is_alive_but_not_ready(tmp_path: Path) -> None:
@@ -282,4 +282,4 @@ async def test_without_a_store_a_worker_is_alive_but_not_ready(tmp_path: Path) -
         async with session.get(f"http://127.0.0.1:{port}/readyz") as answer:
             assert answer.status == 503
             assert (await answer.json(content_type=None))["code"] == "store_unavailable"
-        assert await worker.stop() == 0
+        assert await worker.terminate() == 0

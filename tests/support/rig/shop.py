@@ -1,0 +1,248 @@
+"""The programs of a shop as real processes on loopback: one at a time, or all together as a `Shop`.
+
+shop = Shop({Service.ORDERS: cluster})
+sandbox = shop.add("psp", SandboxProcess(path))
+shop.add("orders", ServiceProcess("orders", cluster.endpoints, path, *sandbox_options(sandbox.url)))
+async with shop:
+    shop.kill("orders", "n1 of orders")
+    await shop.start("orders", "n1 of orders")
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Self, TypeVar
+
+import aiohttp
+
+from services.shared.store.owners import Service
+from tests.support.patience import PATIENCE_S
+from tests.support.rig.cluster import Cluster, free_ports, run_command, until
+from tests.support.rig.process import Process, python
+
+# The module and the command that run the sandbox provider.
+SANDBOX = ("services", "sandbox-psp")
+# Longer than a cold start on two busy cores, or an election while all processes compete for them.
+_READY_S = 60.0
+_STATUS_S = 5.0
+_NEVER_IN_A_LOG = re.compile(rb'"exception":"|Traceback \(most recent call last\)')
+_LINE_CHARS = 1500
+_P = TypeVar("_P", bound="ShopProcess")
+
+
+def sandbox_options(url: str) -> list[str]:
+    """Return the options with which the order service, a worker or the auditor use the sandbox provider at `url`."""
+    return [f"--psp-url={url}"]
+
+
+async def command(*arguments: str, stdin: str = "", **environment: str) -> tuple[int, str]:
+    """Run `python -m services …` to its end. Return (exit code, all output)."""
+    code, out, err = await run_command(*arguments, main="services", stdin=stdin.encode(), environment=environment)
+    return code, out + err
+
+
+class ShopProcess(Process):
+    """A program of the shop. `async with` starts it and waits until it is ready, and can be used several times."""
+
+    def __init__(self, log_path: Path, command: Sequence[str]) -> None:
+        super().__init__(log_path, command, environment={"KVSTORE_CLUSTER_FILE": str(log_path.with_name("cluster-id"))})
+
+    async def ready(self) -> None:
+        """Wait until the process does its work. Raises AssertionError."""
+        raise NotImplementedError
+
+    async def __aenter__(self) -> Self:
+        with ExitStack() as unless_ready:
+            unless_ready.enter_context(self)
+            await self.ready()
+            unless_ready.pop_all()
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        self.__exit__(kind, error, trace)
+
+
+class HttpProcess(ShopProcess):
+    """A program that is ready when the path `wait_for` responds with 200. It keeps its port for all starts."""
+
+    def __init__(self, name: str, path: Path, command: Sequence[str], port: int | None, wait_for: str) -> None:
+        self.port = free_ports(1)[0] if port is None else port
+        self.url = f"http://127.0.0.1:{self.port}"
+        self._wait_for = wait_for
+        super().__init__(path / f"{name}-{self.port}.log", [*command, "--port", str(self.port)])
+
+    async def ready(self) -> None:
+        async def responds() -> bool:
+            self.check()
+            try:
+                async with session.get(f"{self.url}{self._wait_for}") as response:
+                    return response.status == 200
+            except (aiohttp.ClientError, OSError):
+                return False
+
+        async with aiohttp.ClientSession() as session:
+            await until(responds, PATIENCE_S, f"{self.url} {self._wait_for}")
+
+
+class ServiceProcess(HttpProcess):
+    """`async with ServiceProcess("orders", endpoints, tmp_path) as orders: ... orders.url`"""
+
+    def __init__(
+        self, name: str, endpoints: str, path: Path, *arguments: str, wait_for: str = "/readyz", port: int | None = None
+    ) -> None:
+        # The default is the port of `make run`. To connect the two services, give another --orders-url.
+        of_users = ["--no-second-factor", f"--mail-directory={path / 'mail'}", "--orders-url="]
+        options = ["--endpoints", endpoints, *(of_users if name == "users" else []), *arguments]
+        super().__init__(name, path, python("services", name, *options), port, wait_for)
+
+
+class SandboxProcess(HttpProcess):
+    """The sandbox provider, with its books in `path / "psp"`. It sends its webhooks to `orders_port`, if given."""
+
+    def __init__(self, path: Path, *arguments: str, orders_port: int = 0, port: int | None = None) -> None:
+        webhooks = [f"--webhook-url=http://127.0.0.1:{orders_port}/v1/webhooks/sandbox"] if orders_port else []
+        options = [f"--data-dir={path / 'psp'}", *webhooks, *arguments]
+        super().__init__("sandbox", path, python(*SANDBOX, *options), port, "/readyz")
+
+
+class WorkerProcess(ShopProcess):
+    """`async with WorkerProcess(endpoints, tmp_path, *sandbox_options(sandbox.url)):`"""
+
+    def __init__(self, endpoints: str, path: Path, *arguments: str, name: str = "worker") -> None:
+        super().__init__(path / f"{name}.log", python("services", "worker", "--endpoints", endpoints, *arguments))
+
+    async def ready(self) -> None:
+        async def says_so() -> bool:
+            return self.has_logged('"working"')
+
+        await until(says_so, PATIENCE_S, "the worker begins")
+
+
+def nodes_of(service: Service) -> tuple[str, ...]:
+    """Return the names by which a `Shop` knows the nodes of a service's cluster."""
+    return tuple(f"n{number} of {service}" for number in (1, 2, 3))
+
+
+class Shop:
+    """The programs of a shop, on clusters that run already. `async with` starts them, and kills them at the end.
+
+    `environment` and `directory` are those of each program. `down` has the names that were killed and stay down.
+    """
+
+    def __init__(
+        self,
+        clusters: Mapping[Service, Cluster],
+        environment: Mapping[str, str] | None = None,
+        directory: Path | None = None,
+    ) -> None:
+        self.clusters = clusters
+        self.services: dict[str, ShopProcess] = {}
+        self.down: set[str] = set()
+        self._environment = environment or {}
+        self._directory = directory
+
+    def add(self, name: str, process: _P) -> _P:
+        """Add a program, without starting it."""
+        process.environment |= self._environment
+        process.directory = self._directory
+        self.services[name] = process
+        return process
+
+    def url(self, name: str) -> str:
+        service = self.services[name]
+        assert isinstance(service, HttpProcess), name
+        return service.url
+
+    async def __aenter__(self) -> Self:
+        try:
+            for service in [service.start() for service in self.services.values()]:
+                await service.ready()
+        except BaseException:
+            await self.__aexit__(*sys.exc_info())
+            raise
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        for service in self.services.values():
+            service.__exit__(kind, error, trace)
+
+    def stop(self) -> None:
+        """Stop all programs with SIGTERM, the last one first."""
+        with ExitStack() as stack:
+            for service in self.services.values():
+                stack.callback(service.stop)
+
+    def kill(self, *names: str) -> None:
+        """Kill programs or nodes (SIGKILL), and wait until they are gone."""
+        self.down.update(names)
+        for name in names:
+            self._processes()[name].kill()
+
+    async def start(self, *names: str) -> None:
+        """Start programs or killed nodes together, and wait until they do their work. Raises AssertionError or
+        TimeoutError if they do not."""
+        self.down.difference_update(names)
+        for name in names:
+            if name in self.services:
+                self.services[name].start()
+            else:
+                node, service = _node(name)
+                self.clusters[service].start(node)
+        for name in names:
+            if name in self.services:
+                await asyncio.wait_for(self.services[name].ready(), _READY_S)
+            else:
+                await self.leader(_node(name)[1])
+
+    async def leader(self, service: Service) -> str:
+        """Return the node that leads in the newest term that any node of this service knows. Raises AssertionError if
+        there is none."""
+        cluster, found = self.clusters[service], ""
+
+        async def is_known() -> bool:
+            nonlocal found
+            running = [name for name, node in cluster.nodes.items() if node.running]
+            responses = await asyncio.gather(*(cluster.status(name, timeout_s=_STATUS_S) for name in running))
+            looks = [response for response in responses if response is not None]
+            term = max((look.term for look in looks), default=0)
+            found = next((look.name for look in looks if look.role == "leader" and look.term == term), "")
+            return bool(found)
+
+        await until(is_known, _READY_S, "a leader", poll_s=0.1)
+        return f"{found} of {service}"
+
+    def check(self) -> None:
+        """Raise ProcessError if a process has ended by itself."""
+        for name in self.fallen():
+            self._processes()[name].check()
+
+    def fallen(self) -> list[str]:
+        """Return the processes that ended by themselves."""
+        return sorted({name for name, one in self._processes().items() if not one.running} - self.down)
+
+    def outcries(self) -> list[str]:
+        """Return the lines of the programs' logs with unexpected exceptions."""
+        found = []
+        for name, service in self.services.items():
+            with service.log_path.open("rb") as log:
+                found += [
+                    f"{name}: {line[:_LINE_CHARS].decode(errors='replace').strip()}"
+                    for line in log
+                    if _NEVER_IN_A_LOG.search(line)
+                ]
+        return found
+
+    def _processes(self) -> dict[str, Process]:
+        clusters = self.clusters.items()
+        nodes = {f"{name} of {service}": node for service, one in clusters for name, node in one.nodes.items()}
+        return {**nodes, **self.services}
+
+
+def _node(name: str) -> tuple[str, Service]:
+    node, _, service = name.partition(" of ")
+    return node, Service(service)
