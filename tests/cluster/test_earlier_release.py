@@ -18,7 +18,7 @@ import kvstore
 from kvstore.backup.directory import DirectoryReader
 from kvstore.protocol import versions
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, ClusterProcesses, NodeProcess, run_command, until
+from tests.support.rig.cluster import ROOT, Cluster, NodeProcess, run_command, until
 
 CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
 
@@ -28,7 +28,7 @@ def run_old(process: NodeProcess, *arguments: str, url: str = "") -> None:
     process.run(main, list(arguments), {"KVSTORE_URL": url} if url else {}, Path(CHECKOUT or ROOT))
 
 
-async def old_command(cluster: ClusterProcesses, *arguments: str, endpoints: str = "") -> tuple[int | None, str]:
+async def old_command(cluster: Cluster, *arguments: str, endpoints: str = "") -> tuple[int | None, str]:
     """Run a command of the earlier release to its end. Return its exit code and its output."""
     process = NodeProcess("command", cluster.path, 0, 0)
     process.log_path.unlink(missing_ok=True)
@@ -36,7 +36,7 @@ async def old_command(cluster: ClusterProcesses, *arguments: str, endpoints: str
     return await asyncio.to_thread(process.reap), process.log()
 
 
-async def until_all_applied(cluster: ClusterProcesses) -> None:
+async def until_all_applied(cluster: Cluster) -> None:
     async def is_applied() -> bool:
         code, output = await old_command(cluster, "status", "--output", "json")
         looks = [node["status"] for node in json.loads(output) if node["status"]] if code == 0 else []
@@ -47,8 +47,8 @@ async def until_all_applied(cluster: ClusterProcesses) -> None:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
-    cluster = ClusterProcesses(tmp_path)
+def cluster(tmp_path: Path) -> Iterator[Cluster]:
+    cluster = Cluster(tmp_path)
     for name, node in cluster.nodes.items():
         run_old(node, *cluster.serve_arguments(name))
     yield cluster
@@ -56,7 +56,7 @@ def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:
     cluster.kill_all()
 
 
-async def write(cluster: ClusterProcesses, *keys: str) -> None:
+async def write(cluster: Cluster, *keys: str) -> None:
     for key in keys:
         code, output = await old_command(cluster, "put", key, key)
         assert code == 0, output
@@ -66,7 +66,7 @@ async def keys_of(kv: kvstore.Client) -> list[bytes]:
     return [record.key async for record in kv.scan(prefix=b"") if record.value == record.key]
 
 
-async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restores(cluster: ClusterProcesses) -> None:
+async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restores(cluster: Cluster) -> None:
     """n3 stops two writes before the others. It must get a snapshot, because nobody can replay these writes."""
     backups, follower = cluster.path / "backups", NodeProcess("follower", cluster.path, 0, 0)
 
@@ -122,7 +122,7 @@ async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restore
         assert await keys_of(kv) == [b"a", b"b", b"c", b"d"]
 
 
-async def test_a_log_with_unapplied_requests_is_refused_and_stays_as_it_was(cluster: ClusterProcesses) -> None:
+async def test_a_log_with_unapplied_requests_is_refused_and_stays_as_it_was(cluster: Cluster) -> None:
     await write(cluster, "a")
     await until_all_applied(cluster)
     cluster.kill_all()  # the states were not flushed

@@ -15,7 +15,7 @@ from kvstore.protocol.model import Record
 from tests.support import patience
 from tests.support.length import length
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import COMMAND, ClusterProcesses, run_command, until
+from tests.support.rig.cluster import COMMAND, Cluster, run_command, until
 
 NEXT = "tests.cluster.programs.next_version"
 NEXT_VERSION = versions.VERSION + 1
@@ -24,7 +24,7 @@ WRITERS = 4
 REST_S = length(short=0.01, long=0.0)
 
 
-class MixedCluster(ClusterProcesses):
+class MixedCluster(Cluster):
     """A cluster that begins with this version on all nodes."""
 
     def __init__(self, path: Path) -> None:
@@ -127,7 +127,7 @@ async def test_members_are_upgraded_one_after_the_other_under_load(tmp_path: Pat
         await kv.put(b"on", b"")
 
 
-async def alone_at_the_new_version(cluster: ClusterProcesses) -> None:
+async def alone_at_the_new_version(cluster: Cluster) -> None:
     async def raised() -> bool:
         look = await cluster.status("n1")
         return look is not None and look.cluster_version == NEXT_VERSION
@@ -138,7 +138,7 @@ async def alone_at_the_new_version(cluster: ClusterProcesses) -> None:
 async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
     """Otherwise it would get a vote and stop at the next write. A cluster that has grown from one node
     would then have no quorum."""
-    async with ClusterProcesses(tmp_path, nodes=1, main=NEXT) as cluster, cluster.client() as kv:
+    async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster, cluster.client() as kv:
         await alone_at_the_new_version(cluster)
         cluster._main = COMMAND
         node = cluster.join("n2")
@@ -149,7 +149,7 @@ async def test_an_older_program_does_not_join(tmp_path: Path) -> None:
 
 
 async def test_an_older_program_refuses_a_log_that_raises_the_version(tmp_path: Path) -> None:
-    async with ClusterProcesses(tmp_path, nodes=1, main=NEXT) as cluster:
+    async with Cluster(tmp_path, nodes=1, main=NEXT) as cluster:
         await alone_at_the_new_version(cluster)
         cluster.kill("n1")  # its state on the disk is older
         cluster._main = COMMAND
