@@ -16,6 +16,8 @@ import pytest
 from aiohttp.test_utils import TestServer
 
 import kvstore
+from docs.site.order_picture import draw
+from docs.site.shop_tables import DOCS, PAGES, PICTURE, documents, written
 from services.contracts.events import ORDER_TYPES, USER_TYPES
 from services.contracts.orders import HoldReason
 from services.orders import job_handlers
@@ -30,14 +32,12 @@ from services.users.command import create_staff as create_staff_command
 from services.users.service import create_staff
 from tests.support.rig.cluster import ROOT
 from tests.support.shop.event_history import check_every_change_has_its_event
-from tests.support.shop.order_picture import draw
 from tests.support.shop.page_lines import Shell, functions_of, lines_of
 from tests.support.shop.paid_shop import PaidShop
 from tests.support.shop.psp import API_KEY, WEBHOOK_SECRET
-from tests.support.shop.services_page import DOCS, PAGES, PICTURE, documents, written
 
 TEXT = "\n".join((DOCS / name).read_text(encoding="utf-8") for name in PAGES)
-REWRITE = "run `python -m tests.support.shop.services_page`"
+REWRITE = "run `python -m docs.site.shop_tables`"
 
 
 @pytest.mark.parametrize("name", PAGES)

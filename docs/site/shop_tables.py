@@ -1,4 +1,4 @@
-"""Writes the tables and the picture of the services' docs: `python -m tests.support.shop.services_page`.
+"""Writes the tables and the picture of the services' docs: `python -m docs.site.shop_tables`.
 
 Each part is between two marks, such as `<!-- states: begin -->` and `<!-- states: end -->`. Tests check that
 the pages are up to date.
@@ -18,6 +18,7 @@ import msgspec
 from aiohttp.test_utils import make_mocked_request
 
 import kvstore
+from docs.site.order_picture import draw
 from services.__main__ import main as commands
 from services.admin.audit.findings import CODES
 from services.admin.audit.run import audit as _declares_them_all  # noqa: F401
@@ -28,7 +29,6 @@ from services.shared.problems import PROBLEMS
 from services.users.app import create_app as create_users
 from tests.support.marks import filled
 from tests.support.rig.cluster import ROOT
-from tests.support.shop.order_picture import draw
 
 DOCS: Final = ROOT / "docs/shop"
 PICTURE: Final = DOCS / "order-states.svg"
