@@ -1,72 +1,34 @@
 """The website that `make docs` builds from the Markdown pages of this repository and the docstrings of `kvstore`.
 
 Sphinx reads this file. Each page stays where it is, so that its links also work on a code host.
+
+The sidebar is made from the lists of docs/README.md. A line of a page that ends with `<!-- generated: problems -->` is
+replaced by the table of this name (`PARTS`). On a code host, that line tells the reader where else to look.
 """
 
 from __future__ import annotations
 
 import gc
+import os
 import re
+import sys
+from pathlib import Path
 from typing import Any
 
-import kvstore
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.insert(0, str(ROOT))
+
+import kvstore  # noqa: E402
+from docs.site import order_picture, protocol_tables, redis_tables, shop_tables  # noqa: E402
+
+PARTS = {**shop_tables.PARTS, **protocol_tables.PARTS, **redis_tables.PARTS, "order_states": order_picture.image}
 
 gc.set_threshold(500_000)  # the trees of the pages are many objects that live until the end
 
 project = html_title = "kvstore"
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
 
-# The pages, in the order of the sidebar. The build fails if a page is missing here.
 root_doc = "README"
-NAVIGATION = {
-    "Use it": {
-        "docs/store/guide": "Guide",
-        "examples/README": "Examples",
-        "docs/store/redis": "Redis programs",
-        "docs/store/protocol": "Other languages",
-        "docs/store/consistency": "How fresh a read is",
-        "docs/operate/deploy": "Deploy",
-        "docs/operate/operations": "Operations",
-        "docs/store/console": "The console",
-        "docs/operate/backups": "Backups to the second",
-        "docs/store/performance": "Performance",
-        "docs/operate/scale": "Scale",
-        "docs/operate/security": "Security",
-        "docs/operate/certificates": "Certificates",
-        "docs/operate/access-keys": "Access keys",
-        "docs/site/reference": "Reference",
-        "CHANGELOG": "Changelog",
-    },
-    "The shop": {
-        "docs/shop/start": "Your own shop",
-        "docs/shop/pages": "In the browser",
-        "docs/shop/import": "Import and export",
-        "docs/shop/services": "Services",
-        "docs/shop/search": "Search and lists of products",
-        "docs/shop/prices": "Tax, shipping and coupons",
-        "docs/shop/invoices": "Invoices",
-        "docs/shop/emails": "Mails",
-        "docs/shop/store-credit": "Store credit",
-        "docs/shop/payments": "Payment providers",
-        "docs/shop/stripe": "Stripe",
-        "docs/site/providers": "Their interface",
-        "docs/shop/events": "Events",
-        "docs/operate/traces": "Traces",
-        "docs/shop/users": "The user service",
-        "docs/shop/orders": "The order service",
-    },
-    "Work on it": {
-        "CONTRIBUTING": "Contributing",
-        "docs/architecture": "Architecture",
-        "docs/develop/raft": "Consensus",
-        "docs/develop/testing": "Testing",
-        "docs/verified": "Results of the campaigns",
-        "docs/develop/simulation": "The simulation",
-        "docs/develop/mutants": "Mutants",
-        "docs/develop/old-bugs": "Old bugs",
-        "bench/README": "Benchmarks",
-    },
-}
 include_patterns = ["*.md", "*/*.md", "docs/*/*.md"]
 exclude_patterns = [".*", "build", "data"]
 
@@ -84,11 +46,21 @@ html_extra_path = ["index.html"]
 
 
 def add_navigation(_app: Any, page: str, text: list[str]) -> None:
-    """Add the table of contents to the start page. It is not in the file, because a code host would show it as text."""
-    if page == root_doc:
-        for caption, pages in NAVIGATION.items():
-            lines = "\n".join(f"{title} </{name}>" for name, title in pages.items())
-            text[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n{lines}\n```\n"
+    """Add the table of contents to the start page. It is not in the file, because a code host would show it as text.
+
+    Each section of docs/README.md becomes a group. The build fails if a page is missing there.
+    """
+    if page != root_doc:
+        return
+    text[0] += "\n```{toctree}\n:hidden:\nAll pages </docs/README>\n```\n"
+    for section in (ROOT / "docs/README.md").read_text(encoding="utf-8").split("\n## ")[1:]:
+        links = re.findall(r"^- \[(.+?)\]\((\S+)\.md\)", section, re.MULTILINE)
+        lines = "\n".join(f"{title} <{os.path.normpath(f'/docs/{name}')}>" for title, name in links)
+        text[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {section.splitlines()[0]}\n{lines}\n```\n"
+
+
+def add_generated_parts(_app: Any, _page: str, text: list[str]) -> None:
+    text[0] = re.sub(r"(?m)^.*<!-- generated: (\w+) -->$", lambda mark: PARTS[mark[1]](), text[0])
 
 
 def translate_docstring(_app: Any, _kind: str, _name: str, _of: Any, _options: Any, lines: list[str]) -> None:
@@ -123,5 +95,6 @@ def hide_signature(_app: Any, kind: str, _name: str, of: Any, *_more: Any) -> tu
 
 def setup(app: Any) -> None:
     app.connect("source-read", add_navigation)
+    app.connect("source-read", add_generated_parts)
     app.connect("autodoc-process-docstring", translate_docstring)
     app.connect("autodoc-process-signature", hide_signature)

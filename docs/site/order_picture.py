@@ -9,6 +9,7 @@ The picture has its own background, and follows the reader's light or dark mode.
 
 from __future__ import annotations
 
+from base64 import b64encode
 from enum import StrEnum
 from html import escape
 from typing import Any, Final, NamedTuple
@@ -152,6 +153,12 @@ _PANELS: Final = (
 )
 WIDTH: Final = 1310
 HEIGHT: Final = 1105
+
+
+def image() -> str:
+    """Return the diagram as an HTML image. An inline SVG would apply its styles to the whole page."""
+    source = f"data:image/svg+xml;base64,{b64encode(draw().encode()).decode()}"
+    return f'<img alt="The states of an order, a payment, a refund, a shipment and a return" src="{source}">'
 
 
 def draw() -> str:

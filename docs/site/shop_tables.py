@@ -1,37 +1,21 @@
-"""Writes the tables and the picture of the services' docs: `python -m docs.site.shop_tables`.
-
-Each part is between two marks, such as `<!-- states: begin -->` and `<!-- states: end -->`. Tests check that
-the pages are up to date.
-"""
+"""The tables of the pages in docs/shop/, made from the code of the services."""
 
 from __future__ import annotations
 
-import asyncio
 import enum
 import re
-import sys
-from collections.abc import Callable
 from typing import Any, Final
 
 import click
-import msgspec
-from aiohttp.test_utils import make_mocked_request
 
-import kvstore
-from docs.site.order_picture import draw
 from services.__main__ import main as commands
 from services.admin.audit.findings import CODES
 from services.admin.audit.run import audit as _declares_them_all  # noqa: F401
 from services.contracts.states import MACHINES
-from services.orders.app import create_app as create_orders
 from services.orders.job_handlers import PARK_REASONS
 from services.shared.problems import PROBLEMS
-from services.users.app import create_app as create_users
-from tests.support.marks import filled
-from tests.support.rig.cluster import ROOT
+from tests.support.shop.openapi import documents
 
-DOCS: Final = ROOT / "docs/shop"
-PICTURE: Final = DOCS / "order-states.svg"
 _METHODS: Final = ("get", "post", "put", "patch", "delete")
 
 
@@ -45,26 +29,6 @@ def states() -> str:
             lines.append(f"| {source} | {event} | `{one.target}` | {one.guard} | {one.effects} |")
         parts.append(f"**{machine.noun.capitalize()}**\n\n" + "\n".join(lines))
     return "\n\n".join(parts)
-
-
-def documents() -> list[dict[str, Any]]:
-    """Return the published documents of the user service and the order service."""
-
-    async def read() -> list[dict[str, Any]]:
-        # The services do not use the store before they are started.
-        store = kvstore.connect("127.0.0.1:1")
-        found = []
-        for app in (create_users(store), create_orders(store)):
-            request = make_mocked_request("GET", "/openapi.json")
-            handler = next(route.handler for route in app.router.routes() if _path_of(route) == "/openapi.json")
-            found.append(msgspec.json.decode((await handler(request)).body))
-        return found
-
-    return asyncio.run(read())
-
-
-def _path_of(route: Any) -> str:
-    return str(route.resource.canonical) if route.resource is not None else ""
 
 
 def _endpoints_of(document: dict[str, Any]) -> str:
@@ -131,7 +95,7 @@ def options(*commands_of_page: str) -> str:
 
 
 def checks() -> str:
-    """Return a table of the auditor's checks, in the order of their declaration."""
+    """Return a table of the auditor's checks, sorted by code."""
     lines = ["| code | what must hold |", "|---|---|"]
     return "\n".join([*lines, *(f"| `{code}` | {proves} |" for code, proves in sorted(CODES.items()))])
 
@@ -156,35 +120,14 @@ def _default(option: click.Option, names: list[str]) -> str:
     return ", ".join(dict.fromkeys(defaults))
 
 
-# The pages, with their generated parts. A test runs the curl lines of all of them, in this order.
-PAGES: Final[dict[str, dict[str, Callable[[], str]]]] = {
-    "services.md": {"problems": problems, "checks": checks},
-    "users.md": {"endpoints": lambda: _endpoints_of(documents()[0]), "options": lambda: options("users")},
-    "orders.md": {
-        "endpoints": lambda: _endpoints_of(documents()[1]),
-        "states": states,
-        "reasons": reasons,
-        "options": lambda: options("orders", "worker"),
-    },
-    "events.md": {},
-    "prices.md": {},
-    "store-credit.md": {},
-    "invoices.md": {},
-    "pages.md": {"options": lambda: options("pages")},
+PARTS: Final = {
+    "problems": problems,
+    "checks": checks,
+    "states": states,
+    "reasons": reasons,
+    "users_endpoints": lambda: _endpoints_of(documents()[0]),
+    "orders_endpoints": lambda: _endpoints_of(documents()[1]),
+    "users_options": lambda: options("users"),
+    "orders_options": lambda: options("orders", "worker"),
+    "pages_options": lambda: options("pages"),
 }
-
-
-def written(name: str) -> str:
-    """Return a page with new generated parts. Raises `ValueError` if it has no marks for one."""
-    return filled((DOCS / name).read_text(encoding="utf-8"), PAGES[name])
-
-
-def main() -> int:
-    for path, text in (*((DOCS / name, written(name)) for name in PAGES), (PICTURE, draw())):
-        path.write_text(text, encoding="utf-8")
-        print(f"{path.name} is written")
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -29,7 +29,7 @@ def test_the_pages_name_only_files_that_exist() -> None:
 
 
 def test_the_site_has_all_pages_and_needs_no_network(tmp_path: Path) -> None:
-    """The build itself fails if a link is broken, or if a page is missing in the navigation."""
+    """The build itself fails if a link is broken, a table cannot be made, or a page is missing in docs/README.md."""
     pytest.importorskip("sphinx", reason="`make` installs it")
     command = [sys.executable, "-m", "sphinx", "-q", "--fail-on-warning", "--keep-going", "-c", "docs/site", "."]
     built = subprocess.run([*command, str(tmp_path)], cwd=ROOT, capture_output=True, text=True)
@@ -39,5 +39,6 @@ def test_the_site_has_all_pages_and_needs_no_network(tmp_path: Path) -> None:
     for page in tmp_path.rglob("*.html"):
         loaded = re.findall(r"<(?:script|link|img)\b[^>]*\b(?:src|href)=\"(?:https?:)?//[^\"]*", page.read_text())
         assert loaded == [], f"{page.name} loads something from the network"
+        assert "<!-- generated:" not in page.read_text(), f"{page.name} lacks a generated table"
     reference = (tmp_path / "docs" / "site" / "reference.html").read_text()
     assert {name for name in kvstore.__all__ if f'id="kvstore.{name}"' not in reference} == set()

@@ -6,16 +6,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.kvstore.redis.page import PAGE, PARTS, names
+from tests.kvstore.redis.page import listed, names, there
 from tests.kvstore.redis.real import needs_redis, redis_server
-from tests.support.marks import filled
 
 VERSION = b"redis_version:7.0.15"
 
 
-def test_the_tables_of_the_page_are_up_to_date() -> None:
-    text = PAGE.read_text(encoding="utf-8")
-    assert filled(text, PARTS) == text, "run `python -m tests.kvstore.redis.page`"
+async def test_the_page_explains_each_missing_command() -> None:
+    known = {name: is_there for name, is_there in (await there()).items() if "|" not in name}
+    assert listed("Not there") == {name for name, is_there in known.items() if not is_there}
+    assert {known.get(name) for name in listed("A little different")} == {True}
 
 
 @needs_redis

@@ -15,7 +15,6 @@ from aiohttp import StreamReader, web
 from aiohttp.test_utils import make_mocked_request
 from msgspec import Struct
 
-from docs.site.shop_tables import documents
 from services.contracts.orders import LINES_MAX
 from services.orders.api.products import SkuInput
 from services.orders.checkout.placement import OrderInput
@@ -24,6 +23,7 @@ from services.shared.http.in_flight import STATE, State
 from services.shared.problems import Problem
 from services.shared.store.ids import Timestamp
 from services.shared.store.records import body_of, encode
+from tests.support.shop.openapi import documents
 
 READER = BodyReader(OrderInput)
 

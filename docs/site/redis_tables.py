@@ -1,0 +1,102 @@
+"""The tables of docs/store/redis.md, made from a running gateway and from the limits in the code."""
+
+from __future__ import annotations
+
+import asyncio
+import tomllib
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.protocol.model import (
+    BLOCK_ARGUMENTS_MAX,
+    BLOCK_BYTES_MAX,
+    BLOCK_COMMANDS_MAX,
+    BLOCK_RECORDS_MAX,
+    REPLACED_BYTES_MAX,
+    SCANNED_BYTES_MAX,
+    VALUE_BYTES_MAX,
+)
+from kvstore.redis.gateway.requests import ARGUMENT_BYTES_MAX
+from kvstore.redis.reply import REPLY_BYTES_MAX
+from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
+from kvstore.work import WORK_US_MAX
+from tests.kvstore.redis.page import listed, names, there
+from tests.support.imports import ROOT
+
+
+def commands() -> str:
+    """Return two tables: the commands that are the same as in Redis, and those that lack subcommands."""
+    groups, known, different = names(), asyncio.run(there()), listed("A little different")
+    same: dict[str, list[str]] = {group: [] for group in groups.values()}
+    incomplete = []
+    for name in sorted(name for name in groups if "|" not in name and known[name]):
+        if text := _subcommands(name, known):
+            incomplete.append((_listed([name]), text))
+        elif name not in different:
+            same[groups[name]].append(name)
+    return "\n\n".join(
+        [
+            "### The same as in Redis",
+            _table("about", "commands", [(group, _listed(found)) for group, found in same.items() if found]),
+            "### Missing subcommands",
+            _table("command", "subcommands", incomplete),
+        ]
+    )
+
+
+def _subcommands(name: str, known: dict[str, bool]) -> str:
+    """Say which subcommands a command has, if some are missing. No command has HELP."""
+    have: dict[bool, list[str]] = {True: [], False: []}
+    for one, is_there in known.items():
+        command, _, subcommand = one.partition("|")
+        if command == name and subcommand not in ("", "help"):
+            have[is_there].append(f"`{subcommand.upper()}`")
+    if not have[False]:
+        return ""
+    if len(have[True]) < len(have[False]):
+        return f"It has only {' and '.join(have[True])}"
+    return f"It does not have {', '.join(have[False])}"
+
+
+def _listed(found: Iterable[str]) -> str:
+    return " ".join(f"`{name.upper()}`" for name in found)
+
+
+def _table(first: str, second: str, rows: Iterable[tuple[str, str]]) -> str:
+    return "\n".join([f"| {first} | {second} |", "|---|---|", *[f"| {left} | {right} |" for left, right in rows]])
+
+
+def limits() -> str:
+    """Return a table of the limits that a program can meet."""
+    rows = {
+        "the value of a string": f"{STRING_BYTES_MAX:,} bytes",
+        "a member of another type, such as a field with its value": f"{VALUE_BYTES_MAX >> 20} MiB",
+        "the name of a key": f"{KEY_NAME_BYTES_MAX:,} bytes",
+        "a command, a whole transaction, or the writes of a script": f"{BLOCK_BYTES_MAX >> 20} MiB, "
+        f"{BLOCK_COMMANDS_MAX:,} commands and {BLOCK_ARGUMENTS_MAX:,} arguments",
+        "the work of each of these, if it writes": f"[{WORK_US_MAX / 1e6:g} s of counted work]"
+        "(../develop/bounded-work.md). Most large writes meet this limit first: see below",
+        "what it writes and deletes": f"{BLOCK_RECORDS_MAX:,} records. Each member of a large key is a record. In a "
+        "sorted set, it is two. A time to live is one more",
+        "the bytes of its records": f"{SCANNED_BYTES_MAX >> 20} MiB that it reads, {REPLACED_BYTES_MAX >> 20} MiB that "
+        "it replaces or deletes, and about 50 MiB that it makes and replaces together",
+        "an argument of a script": f"{ARGUMENT_BYTES_MAX >> 20} MiB",
+        "a reply": f"{REPLY_BYTES_MAX >> 20} MiB",
+        "a pattern": "about 6,000 bytes. With a member of 1 MiB, about 30 bytes",
+        "a message of `PUBLISH`": "1 MiB with its channel",
+    }
+    return _table("", "at most", rows.items())
+
+
+def failures() -> str:
+    """Return a table of the tests of Redis and of fakeredis that fail here, or do not run."""
+    rows = []
+    for suite, file in (("Redis", "tcl.toml"), ("fakeredis", "fakeredis.toml")):
+        known = tomllib.loads((ROOT / "tests/campaigns/redis_suites" / file).read_text(encoding="utf-8"))
+        for one in (*known["fails"], *known.get("skipped", ())):
+            tests = ", ".join(f"`{name.partition('::')[2]}`" for name in one["tests"])
+            rows.append((one["reason"], f"{suite}{', sometimes' if one.get('sometimes') else ''}: {tests}"))
+    return _table("reason", "tests", rows)
+
+
+PARTS: Final = {"limits": limits, "failures": failures, "commands": commands}

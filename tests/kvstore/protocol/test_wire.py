@@ -1,0 +1,48 @@
+"""`wire.txt` pins what clients in other languages rely on: tags, fields in their order, types, defaults, and enums.
+
+After an intended change, `python -m tests.kvstore.protocol.test_wire` writes the file. Review its diff: a new line, or
+a new last field with a default, is compatible. Any other change breaks clients.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from enum import IntEnum
+from inspect import get_annotations
+from pathlib import Path
+
+from msgspec import Struct
+from msgspec.structs import fields
+
+from kvstore.protocol import codec, errors, intents, model
+
+PINNED = Path(__file__).with_name("wire.txt")
+
+
+def _lines() -> Iterator[str]:
+    for module in (codec, model, intents):
+        yield f"# {module.__name__}. The number before a name is its tag."
+        for name, kind in vars(module).items():
+            if not isinstance(kind, type) or kind.__module__ != module.__name__ or name.startswith("_"):
+                continue
+            if issubclass(kind, IntEnum):
+                yield f"{name}: " + ", ".join(f"{each.value} {each.name}" for each in kind)
+            elif issubclass(kind, Struct):
+                tag = kind.__struct_config__.tag
+                yield f"{'' if tag is None else f'{tag} '}{name}({', '.join(_fields(kind))})"
+    yield "UNAVAILABLE_CODES: " + " ".join(sorted(errors.UNAVAILABLE_CODES))
+
+
+def _fields(struct: type[Struct]) -> Iterator[str]:
+    types = {name: kind for base in reversed(struct.__mro__) for name, kind in get_annotations(base).items()}
+    for field in fields(struct):
+        default = field.default_factory() if callable(field.default_factory) else field.default
+        yield f"{field.name}: {types[field.name]}" + ("" if field.required else f" = {default!r}")
+
+
+def test_tags_and_fields_are_as_pinned() -> None:
+    assert list(_lines()) == PINNED.read_text(encoding="utf-8").splitlines(), __doc__
+
+
+if __name__ == "__main__":
+    PINNED.write_text("\n".join(_lines()) + "\n", encoding="utf-8")

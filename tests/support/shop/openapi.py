@@ -1,0 +1,33 @@
+"""The OpenAPI documents of the services, read without a store."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+from aiohttp.test_utils import make_mocked_request
+
+import kvstore
+from services.orders.app import create_app as create_orders
+from services.users.app import create_app as create_users
+
+
+def documents() -> list[dict[str, Any]]:
+    """Return the published documents of the user service and the order service."""
+
+    async def read() -> list[dict[str, Any]]:
+        # The services do not use the store before they are started.
+        store = kvstore.connect("127.0.0.1:1")
+        found = []
+        for app in (create_users(store), create_orders(store)):
+            request = make_mocked_request("GET", "/openapi.json")
+            handler = next(route.handler for route in app.router.routes() if _path_of(route) == "/openapi.json")
+            found.append(msgspec.json.decode((await handler(request)).body))
+        return found
+
+    return asyncio.run(read())
+
+
+def _path_of(route: Any) -> str:
+    return str(route.resource.canonical) if route.resource is not None else ""
