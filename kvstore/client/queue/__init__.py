@@ -17,6 +17,8 @@
   is promised.
 - Give different work different subjects. A job replaces one with the same kind, subject and due time, also when it is
   retried. Only one job with the same kind and subject stays parked, until another one finishes.
+- A failed job stays in its partition, so all workers of a queue need the same handlers and settings. Stop a worker that
+  cannot reach the systems that its handlers call: the others then take over its partitions.
 
 | module | has |
 |---|---|
