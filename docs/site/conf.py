@@ -9,6 +9,7 @@ replaced by the table of this name (`PARTS`). On a code host, that line tells th
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import re
 import sys
@@ -24,6 +25,7 @@ from docs.site import order_picture, protocol_tables, redis_tables, shop_tables 
 PARTS = {**shop_tables.PARTS, **protocol_tables.PARTS, **redis_tables.PARTS, "order_states": order_picture.image}
 
 gc.set_threshold(500_000)  # the trees of the pages are many objects that live until the end
+logging.getLogger("kvstore").setLevel(logging.WARNING)  # `redis_tables` starts an embedded store
 
 project = html_title = "kvstore"
 extensions = ["myst_parser", "sphinx.ext.autodoc"]
