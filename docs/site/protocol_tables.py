@@ -11,8 +11,7 @@ from typing import Annotated, Any, Union, get_args, get_origin
 from msgspec import NODEFAULT, Raw, Struct
 from msgspec.structs import fields
 
-from kvstore.protocol import codec, errors, model
-from kvstore.protocol import intents
+from kvstore.protocol import codec, errors, intents, model
 
 _PLAIN = {bytes: "bin", str: "str", int: "int", bool: "bool", float: "float", NoneType: "nil", Raw: "array"}
 _UNIONS = {model.Operation: "operation", model.OperationResult: "result", codec.RelayableFrame: "frame"}

@@ -358,7 +358,7 @@ class _Lane:
             trouble = str(failure)
         else:
             trouble = f"the store has needed {took_s:.1f} s for the request before it" if took_s > _SLOW_S else ""
-        if trouble and (self._mark or not self._writes):  # the other lanes may have waited for the turn of a script
+        if trouble and (self._defers or not self._writes):  # the other lanes may have waited for the turn of a script
             store.note_trouble(trouble)
         if failure is None and not future.cancelled():
             result = future.result()
