@@ -47,9 +47,9 @@ _REFUSAL = ErrorResult("out_of_range", "refused, as this server was told to")
 
 
 class AnsweringConnection(asyncio.Protocol):
-    def __init__(self, address: str, answers: dict[int, bytes]) -> None:
+    def __init__(self, address: str, responses: dict[int, bytes]) -> None:
         self._address = address
-        self._answers = answers
+        self._responses = responses
         self._reader = codec.FrameReader()
         self._status = NodeStatus("answerer", "answerer", "leader", "answerer", address, 1, 1, 1, 1, 1, 1, (), ())
 
@@ -62,7 +62,7 @@ class AnsweringConnection(asyncio.Protocol):
             frame = codec.decode_client_frame(body)
             if isinstance(frame, (codec.Write, codec.Read)):
                 # A request is an array whose first item is its tag.
-                result = self._answers[bytes(frame.request)[1]]
+                result = self._responses[bytes(frame.request)[1]]
                 out.append(codec.encode_frame(codec.Answer(frame.id, Raw(result))))
             elif isinstance(frame, codec.StatusRequest):
                 out.append(codec.encode_frame(codec.StatusAnswer(frame.id, self._status)))
@@ -73,15 +73,15 @@ class AnsweringConnection(asyncio.Protocol):
 
 
 async def serve(port: int, refuse: str) -> None:
-    answers = {}
+    responses = {}
     for kind, result in _RESULTS.items():
         tag: int = kind.__struct_config__.tag  # type: ignore[attr-defined]
-        answers[tag] = codec.encode_result(_REFUSAL if kind.__name__ == refuse else result)
+        responses[tag] = codec.encode_result(_REFUSAL if kind.__name__ == refuse else result)
     loop = asyncio.get_running_loop()
     ended = asyncio.Event()
     loop.add_signal_handler(signal.SIGTERM, ended.set)
     address = f"127.0.0.1:{port}"
-    server = await loop.create_server(partial(AnsweringConnection, address, answers), "127.0.0.1", port, backlog=1024)
+    server = await loop.create_server(partial(AnsweringConnection, address, responses), "127.0.0.1", port, backlog=1024)
     await ended.wait()
     server.close()
 

@@ -27,7 +27,7 @@ _TXN_RECORDS = 1000
 _TXN_BYTES = 256 * 1024
 # Transactions at the same time: enough for the four log entries that the leader has in flight.
 _UNDER_WAY = 12
-_ANSWER_S = 60.0
+_RESPONSE_S = 60.0
 
 Loaded = Callable[[int], None]
 
@@ -66,7 +66,7 @@ async def _load(endpoints: str, first: int, last: int, value_bytes: int, loaded:
             )
             loaded(len(numbers))
 
-    async with kvstore.connect(endpoints, timeout_s=_ANSWER_S) as kv, asyncio.TaskGroup() as writers:
+    async with kvstore.connect(endpoints, timeout_s=_RESPONSE_S) as kv, asyncio.TaskGroup() as writers:
         for _ in range(_UNDER_WAY):
             writers.create_task(write())
 

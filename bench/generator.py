@@ -40,7 +40,7 @@ from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import CloseSession, ErrorResult, OpenSession, SessionResult
 
 # If a request has no answer for this long, the cluster is not serving. Percentiles would not show this.
-ANSWER_S = 10.0
+RESPONSE_S = 10.0
 # The first request id. Ids from here on always take five bytes, so the fields of an answer have fixed places.
 _FIRST_ID = 0x10000
 # length, array(6) and tag 2, uint32 id, uint64 session, uint32 seq, uint32 acked_below; the request follows.
@@ -50,8 +50,8 @@ _WRITE_BODY_BYTES = _WRITE.size - 4
 _READ = struct.Struct(">IHBIBB")
 _READ_BODY_BYTES = _READ.size - 4
 # length, array(3) and tag 2, uint32 id, the result's array header and its tag.
-_ANSWER = struct.Struct(">IHBIBB")
-_ANSWER_HEAD = 0x9302
+_RESPONSE = struct.Struct(">IHBIBB")
+_RESPONSE_HEAD = 0x9302
 _UINT32, _UINT64 = 0xCE, 0xCF
 
 _now = time.monotonic_ns
@@ -108,7 +108,7 @@ class Generator:
             connection = Connection(self, stream)
             self._open.append(connection)
             await loop.create_connection(partial(_same, connection), host, port)
-        await self._or_failure(asyncio.gather(*(connection.ready for connection in self._open)), ANSWER_S)
+        await self._or_failure(asyncio.gather(*(connection.ready for connection in self._open)), RESPONSE_S)
 
     async def run(self, begin_ns: int, end_ns: int) -> None:
         """Send requests from now on, and count the answers between the two moments. Return when all are answered."""
@@ -116,11 +116,11 @@ class Generator:
         self._loading = len(self._open)
         for connection in self._open:
             connection.start()
-        await self._or_failure(self._idle.wait(), (end_ns - _now()) / 1e9 + ANSWER_S)
+        await self._or_failure(self._idle.wait(), (end_ns - _now()) / 1e9 + RESPONSE_S)
 
     async def close(self) -> None:
         """End the sessions. Otherwise each run would leave its sessions in the store."""
-        await self._or_failure(asyncio.gather(*(connection.close_session() for connection in self._open)), ANSWER_S)
+        await self._or_failure(asyncio.gather(*(connection.close_session() for connection in self._open)), RESPONSE_S)
         for connection in self._open:
             connection.close()
 
@@ -230,14 +230,14 @@ class Connection(asyncio.Protocol):
         answered = 0
         while end - at >= 4:
             # This is the shortest answer with the fixed layout. The codec decodes shorter frames.
-            if end - at >= _ANSWER.size:
-                size, head, kind, number, _, tag = _ANSWER.unpack_from(data, at)
+            if end - at >= _RESPONSE.size:
+                size, head, kind, number, _, tag = _RESPONSE.unpack_from(data, at)
             else:
                 size, head, kind, number, tag = int.from_bytes(data[at : at + 4], "big"), 0, 0, 0, 0
             after = at + 4 + size
             if after > end:
                 break
-            if head != _ANSWER_HEAD or kind != _UINT32 or tag != self._tag or not self._loading:
+            if head != _RESPONSE_HEAD or kind != _UINT32 or tag != self._tag or not self._loading:
                 read = self._other_frame(data[at + 4 : after])
                 if read is None:
                     at = after
@@ -274,7 +274,7 @@ class Connection(asyncio.Protocol):
             if isinstance(frame, codec.Answer):
                 result = codec.decode_result(frame.result)
                 if isinstance(result, SessionResult):
-                    self._session_answer(result)
+                    self._session_response(result)
                     return None
                 if isinstance(result, ErrorResult):
                     self._refused(result.code, result.message)
@@ -289,7 +289,7 @@ class Connection(asyncio.Protocol):
             self._generator.fail(f"{self._generator.spec.address} sent an invalid frame: {error}")
         return None
 
-    def _session_answer(self, result: SessionResult) -> None:
+    def _session_response(self, result: SessionResult) -> None:
         if not self.ready.done():
             self._session = result.session
             self.ready.set_result(None)

@@ -145,7 +145,7 @@ class _Child:
                 pipe.close()
 
     def _line(self) -> str:
-        # The wait is limited, because the generator fails by itself after its ANSWER_S.
+        # The wait is limited, because the generator fails by itself after its RESPONSE_S.
         assert self._process.stdout is not None
         return self._process.stdout.readline().strip()
 

@@ -24,7 +24,7 @@ Put = Callable[[bytes, bytes], Coroutine[None, None, object]]
 _TICK_S = 0.002
 # Writes without an answer at the same time: some seconds' worth. With more, the rate is not kept, and the run fails.
 _UNANSWERED_MAX = 20_000
-ANSWER_S = 60.0
+RESPONSE_S = 60.0
 # As many writers find the highest rate as the core benchmark has connections at most.
 _WRITERS_AT_MOST = 256
 _VALUES = 100

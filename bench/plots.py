@@ -41,7 +41,7 @@ def throughput(measurements: Sequence[Measurement]) -> Figure:
     return figure
 
 
-def processor_time(measurements: Sequence[Measurement]) -> Figure:
+def cpu_time(measurements: Sequence[Measurement]) -> Figure:
     """Draw one bar for each workload and system at 64 connections, divided by process. Leaves out the generator."""
     shown = [one for one in measurements if (one.connections, one.pipeline) == (64, 1) and one.cpu_us_per_op]
     shown.sort(key=lambda one: one.workload)

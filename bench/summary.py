@@ -109,7 +109,7 @@ def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
         yield f"## Paid sales\n\n{tables.sales(summary.sales)}"
     sections = [
         ("Throughput over connections", "throughput.svg", plots.throughput(merged), ""),
-        ("Processor time for each operation", "processor.svg", plots.processor_time(merged), ""),
+        ("Processor time for each operation", "processor.svg", plots.cpu_time(merged), ""),
     ]
     if summary.over_load:
         steps = tail.latency_table("per second", [(number(one.per_second), one) for one in summary.over_load])

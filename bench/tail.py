@@ -264,7 +264,7 @@ def _frozen() -> Iterator[None]:
 @asynccontextmanager
 async def _client(cluster: MeasuredCluster) -> AsyncIterator[Client]:
     with _frozen():
-        async with kvstore.connect(cluster.endpoints, timeout_s=paced.ANSWER_S) as kv:
+        async with kvstore.connect(cluster.endpoints, timeout_s=paced.RESPONSE_S) as kv:
             yield kv
 
 
@@ -281,7 +281,7 @@ def _etcd_round(peer: etcd.Etcd, rate: float, options: Options) -> EtcdRound:
         async def put(key: bytes, value: bytes) -> None:
             await call(etcd_grpc.put(key, value))
 
-        async with etcd_grpc.connect(peer.leader, etcd_grpc.PUT, paced.ANSWER_S) as call:
+        async with etcd_grpc.connect(peer.leader, etcd_grpc.PUT, paced.RESPONSE_S) as call:
             begin = time.monotonic() + _SETTLE_S
             writes = PacedWrites(put, rate, options.records, options.value_bytes)
             await asyncio.sleep(_SETTLE_S + options.steady_s)

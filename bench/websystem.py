@@ -17,7 +17,7 @@ PROCESSES = 2  # processes that answer HTTP, for every system
 # The product of all orders. There is more in stock than any run sells, because a refused order fails the run.
 SKU, PRODUCT_NAME, PRICE, CURRENCY, STOCK = "hot-1", "A kettle that everyone wants", 2995, "EUR", 10**9
 # The longest time for a request that prepares or checks something. After it, something hangs.
-_ANSWER_S = 10.0
+_RESPONSE_S = 10.0
 
 
 class Workload(StrEnum):
@@ -57,7 +57,7 @@ def wait_ready(server: Process, url: str, said: str, processes: int = PROCESSES)
 
     def is_ready() -> bool:
         try:
-            with urllib.request.urlopen(f"{url}/readyz", timeout=_ANSWER_S) as response:
+            with urllib.request.urlopen(f"{url}/readyz", timeout=_RESPONSE_S) as response:
                 return bool(response.status == 200)
         except OSError:  # not listening or not ready yet; `wait_until` checks whether it has ended
             return False
@@ -70,8 +70,8 @@ def send(method: str, url: str, headers: Mapping[str, str], body: bytes | None =
     """Return the body of a successful answer. Raises BenchError for every other answer."""
     request = urllib.request.Request(url, body, dict(headers), method=method)
     try:
-        with urllib.request.urlopen(request, timeout=_ANSWER_S) as answer:
-            return bytes(answer.read())
+        with urllib.request.urlopen(request, timeout=_RESPONSE_S) as response:
+            return bytes(response.read())
     except urllib.error.HTTPError as error:
         raise BenchError(f"{method} {url} was answered {error.code}: {error.read()[:400]!r}") from None
     except OSError as error:

@@ -18,7 +18,7 @@ from bench.results import BenchError
 
 # The time that wrk may need beyond its own duration. It starts and ends within milliseconds, or after its own timeout.
 _GRACE_S = 30.0
-_ANSWER_S = 10  # the same for every system; a later answer fails the run
+_RESPONSE_S = 10  # the same for every system; a later answer fails the run
 
 
 class WrkResult(Struct, frozen=True, array_like=True):
@@ -48,7 +48,7 @@ class Wrk:
     ) -> WrkResult:
         """Run the load and return its result. Raises BenchError if a request fails; the message names `who`."""
         command = [self._program, "--threads", "1", "--connections", str(connections)]
-        command += ["--duration", f"{max(1, round(duration_s))}s", "--timeout", f"{_ANSWER_S}s"]
+        command += ["--duration", f"{max(1, round(duration_s))}s", "--timeout", f"{_RESPONSE_S}s"]
         command += ["--script", str(script), url, "--", *arguments]
         printed = run_tool(command, timeout_s=duration_s + _GRACE_S)
         found = re.search(r"^RESULT (.*)$", printed, re.MULTILINE)
@@ -57,8 +57,8 @@ class Wrk:
         result = msgspec.json.decode(found.group(1), type=WrkResult)
         if result.unexpected:
             first = re.search(r"^UNEXPECTED (.*)$", printed, re.MULTILINE)
-            answer = f"; the first answer was: {first.group(1)}" if first else ""
-            raise BenchError(f"{who}: {result.unexpected} of {result.requests} requests were refused{answer}")
+            response = f"; the first answer was: {first.group(1)}" if first else ""
+            raise BenchError(f"{who}: {result.unexpected} of {result.requests} requests were refused{response}")
         if result.errors or not result.requests:
             raise BenchError(f"{who}: {result.errors} errors beside {result.requests} answers")
         return result

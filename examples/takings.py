@@ -27,11 +27,11 @@ async def take_page(kv: kvstore.Client, orders: aiohttp.ClientSession) -> bool:
     """Count the next page of events. Return whether more are waiting."""
     cursor = await kv.get(CURSOR)
     after = {"starting_after": cursor.text} if cursor else {}
-    async with orders.get("/v1/events", params=QUERY | after) as answer:
-        if answer.status in (401, 403, 410):  # a person has to decide: the token is gone, or events are
-            raise RuntimeError((await answer.json(content_type=None))["detail"])
-        answer.raise_for_status()
-        page = await answer.json()
+    async with orders.get("/v1/events", params=QUERY | after) as response:
+        if response.status in (401, 403, 410):  # a person has to decide: the token is gone, or events are
+            raise RuntimeError((await response.json(content_type=None))["detail"])
+        response.raise_for_status()
+        page = await response.json()
     sums: Counter[str] = Counter()
     for event in page["data"]:
         data = event["data"]

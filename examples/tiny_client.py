@@ -52,19 +52,19 @@ class Client:
         while True:
             is_sent = False
             try:
-                if is_sent := bool(self.socket) or (answer := self.connect())[0] == WELCOME:
-                    answer = self.exchange(frame)
+                if is_sent := bool(self.socket) or (response := self.connect())[0] == WELCOME:
+                    response = self.exchange(frame)
             except OSError as error:
-                answer = [FAILURE, 0, "closed", str(error), ""]  # id 0: the connection has ended
+                response = [FAILURE, 0, "closed", str(error), ""]  # id 0: the connection has ended
             except BaseException:  # such as Ctrl-C: the next request must not take the answer to this one
                 self.close()
                 raise
-            if answer[0] == ANSWER and answer[2][0] != ERROR_RESULT:
-                return answer[2]
-            code, message, leader = (*answer[2][1:3], "") if answer[0] == ANSWER else answer[2:5]
-            if answer[0] == ANSWER and code not in TRY_AGAIN | NOT_FINAL:
+            if response[0] == ANSWER and response[2][0] != ERROR_RESULT:
+                return response[2]
+            code, message, leader = (*response[2][1:3], "") if response[0] == ANSWER else response[2:5]
+            if response[0] == ANSWER and code not in TRY_AGAIN | NOT_FINAL:
                 raise Error(code, message)
-            in_doubt |= changes and (code == "outcome_unknown" or (is_sent and answer[1] == 0))
+            in_doubt |= changes and (code == "outcome_unknown" or (is_sent and response[1] == 0))
             self.close()
             if code not in TRY_AGAIN or time.monotonic() > deadline:
                 raise Error("outcome_unknown" if in_doubt else code, message)
@@ -75,9 +75,9 @@ class Client:
     def connect(self) -> Any:
         host, _, port = self.addresses[0].rpartition(":")
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout=2.0)
-        answer = self.exchange([HELLO, 1, 2, self.cluster_id, *self.key])
-        self.cluster_id = answer[3] if answer[0] == WELCOME else self.cluster_id  # a session is for one cluster
-        return answer
+        response = self.exchange([HELLO, 1, 2, self.cluster_id, *self.key])
+        self.cluster_id = response[3] if response[0] == WELCOME else self.cluster_id  # a session is for one cluster
+        return response
 
     def exchange(self, frame: list[Any]) -> Any:
         self.socket.sendall(len(body := msgpack.packb(frame)).to_bytes(4, "big") + body)

@@ -27,7 +27,7 @@ def test_decode_order(benchmark: BenchmarkFixture) -> None:
     assert isinstance(benchmark(codec.decode_mutation, request), model.Txn)
 
 
-def test_encode_answer(benchmark: BenchmarkFixture) -> None:
+def test_encode_response(benchmark: BenchmarkFixture) -> None:
     result = codec.encode_result(model.PutResult(123_456))
     assert benchmark(lambda: codec.encode_frame(codec.Answer(70_000, Raw(result))))
 

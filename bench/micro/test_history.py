@@ -32,6 +32,6 @@ def test_range_of_what_holds_now(benchmark: BenchmarkFixture, tmp_path: Path, ve
         entries.apply([codec.RawBatchItem(0, 0, 0, Raw(codec.encode_request(put))) for put in puts])
     machine.flush()
     assert machine.revision == KEYS * versions
-    answer = codec.decode_result(benchmark(machine.read, EVERYTHING))
-    assert [record.version for record in answer.records] == [versions] * KEYS  # type: ignore[union-attr]
+    response = codec.decode_result(benchmark(machine.read, EVERYTHING))
+    assert [record.version for record in response.records] == [versions] * KEYS  # type: ignore[union-attr]
     machine.close()

@@ -33,7 +33,7 @@ VALUE_BYTES_MAX = 16_000
 _QUOTA_BYTES = 8 << 30
 # `fill` keeps this many transactions in flight. Each has at most 128 operations, which is etcd's limit.
 _FILLERS, _TXN_PUTS = 32, 128
-_FILL_ANSWER_S = 60.0
+_FILL_RESPONSE_S = 60.0
 
 
 class _Header(Struct, frozen=True):
@@ -123,7 +123,7 @@ class Etcd:
                 while message := etcd_grpc.txn(islice(puts, each)):
                     await call(message)
 
-            async with etcd_grpc.connect(self.leader, etcd_grpc.TXN, _FILL_ANSWER_S) as call:
+            async with etcd_grpc.connect(self.leader, etcd_grpc.TXN, _FILL_RESPONSE_S) as call:
                 await asyncio.gather(*(write() for _ in range(_FILLERS)))
 
         uvloop.run(write_all())

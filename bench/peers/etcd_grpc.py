@@ -35,7 +35,7 @@ _MESSAGE = struct.Struct(">IBIxI")
 _FIRST_WINDOW_BYTES, _WINDOW_BYTES = 65_535, 1 << 30
 # etcd estimates the bandwidth with pings: it sends the next one with the first request after the answer to the last.
 # A late answer saves both sides a packet for nearly every request.
-_PING_ANSWER_S = 1.0
+_PING_RESPONSE_S = 1.0
 # HPACK: POST and http from the static table, then the four headers that the first call has put into the dynamic table.
 _KNOWN_HEADERS = bytes((0x83, 0x86, 0xC1, 0xC0, 0xBF, 0xBE))
 
@@ -168,7 +168,7 @@ class Channel(asyncio.Protocol, Generic[_T]):
         elif kind == _SETTINGS and not flags & _ACK:
             self._out.append(_frame(_SETTINGS, _ACK))
         elif kind == _PING and not flags & _ACK:
-            asyncio.get_running_loop().call_later(_PING_ANSWER_S, self._out.append, _frame(_PING, _ACK, payload))
+            asyncio.get_running_loop().call_later(_PING_RESPONSE_S, self._out.append, _frame(_PING, _ACK, payload))
         elif kind == _GOAWAY or (kind == _RST_STREAM and stream in self._waiting):
             self._failed(f"etcd ended a call or a connection: {payload!r}")
 
@@ -205,10 +205,10 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
 
     async def call(message: bytes) -> None:
         if not failure:
-            waiting.add(answer := loop.create_future())
-            channel.call(message, answer)
+            waiting.add(response := loop.create_future())
+            channel.call(message, response)
             loop.call_soon(channel.flush)  # the calls of one turn of the loop go out together
-            await answer
+            await response
         if failure:
             raise BenchError(failure)
 

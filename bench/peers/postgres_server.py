@@ -49,7 +49,7 @@ class PostgresServer:
             os.chown(scratch, self._user.pw_uid, self._user.pw_gid)
         self._run([self._initdb, *_INITDB_OPTIONS, str(scratch / "data")], "initdb")
         self._serve("data", _PORT)
-        wait_until("PostgreSQL to answer", self._answers, self._servers)
+        wait_until("PostgreSQL to answer", self._responses, self._servers)
         settings = self.sql("-c", "SHOW fsync", "-c", "SHOW synchronous_commit").split()
         if settings != ["on", "on"]:
             raise BenchError(f"PostgreSQL runs with fsync, synchronous_commit {settings}, so it cannot be compared")
@@ -121,7 +121,7 @@ class PostgresServer:
         user = self._user.pw_name if self._user else None
         return Process(self.directory / f"{name}.log", command, user=user, directory=self.directory)
 
-    def _answers(self) -> bool:
+    def _responses(self) -> bool:
         try:
             self.sql("-c", "SELECT 1")
         except BenchError:  # it refuses while it starts; `wait_until` checks whether it has ended

@@ -47,18 +47,18 @@ class Connections:
             try:
                 if connection.transport is None:
                     await connection.open(self._port)
-                status, answer = await connection.ask(b"%b\r\n%b" % (request, body))
+                status, response = await connection.ask(b"%b\r\n%b" % (request, body))
             except OSError as error:
                 raise BenchError(f"{line.decode()}: {error}") from None
             self._free.put_nowait(connection)
             if status < 300:
-                return answer
+                return response
             if status != 503:
                 break
-            code = _CODE.search(answer)
+            code = _CODE.search(response)
             self.repeated[code[1].decode() if code else "503"] += 1
             await asyncio.sleep(pause_s)
-        raise BenchError(f"{line.decode()} was answered {status}: {answer[:400]!r}")
+        raise BenchError(f"{line.decode()} was answered {status}: {response[:400]!r}")
 
     def close(self) -> None:
         for connection in self._all:

@@ -12,7 +12,7 @@ from typing import Final, cast
 
 import uvloop
 
-_ANSWERS: Final = {b"DATA": b"354 go on\r\n", b"QUIT": b"221 bye\r\n"}
+_RESPONSES: Final = {b"DATA": b"354 go on\r\n", b"QUIT": b"221 bye\r\n"}
 
 
 class _Connection(asyncio.Protocol):
@@ -22,17 +22,17 @@ class _Connection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._write = cast("asyncio.Transport", transport).write
-        self._received, self._is_in_mail = b"", False
+        self._received, self._is_in_email = b"", False
         self._write(b"220 ready\r\n")
 
     def data_received(self, data: bytes) -> None:
         self._received += data
-        if not self._received.endswith(b"\r\n.\r\n" if self._is_in_mail else b"\r\n"):
+        if not self._received.endswith(b"\r\n.\r\n" if self._is_in_email else b"\r\n"):
             return
-        command = b"" if self._is_in_mail else self._received[:4].upper()
-        _Connection.mails += self._is_in_mail
-        self._received, self._is_in_mail = b"", command == b"DATA"
-        self._write(_ANSWERS.get(command) or b"250 %d\r\n" % _Connection.mails)
+        command = b"" if self._is_in_email else self._received[:4].upper()
+        _Connection.mails += self._is_in_email
+        self._received, self._is_in_email = b"", command == b"DATA"
+        self._write(_RESPONSES.get(command) or b"250 %d\r\n" % _Connection.mails)
 
 
 async def _serve(port: int) -> None:

@@ -38,7 +38,7 @@ from services.shared.store.master_keys import MASTER_KEY
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import encode
-from services.shared.work.jobs import MAIL_JOB, queue_of
+from services.shared.work.jobs import EMAIL_JOB, queue_of
 from services.users.authentication.signing_keys import SIGNING_KEYS
 from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python
@@ -65,7 +65,7 @@ class OurShop:
 
     _setup: Setup
     _cluster: MeasuredCluster
-    _mail_port: int
+    _email_port: int
 
     def __init__(self) -> None:
         self._ends = ExitStack()
@@ -84,7 +84,7 @@ class OurShop:
         asyncio.run(self._prepare_store(secret, is_new))
         cluster.url = self._url(ADMIN)
         if setup.has_documents:
-            self._start_mail_server()
+            self._start_email_server()
         self._start_programs()
         if is_new:
             asyncio.run(self._put_products())
@@ -99,7 +99,7 @@ class OurShop:
 
     @asynccontextmanager
     async def backlog(self) -> AsyncIterator[Callable[[], Awaitable[int]]]:
-        prefixes = WAITING, queue_of(Service.ORDERS, MAIL_JOB).jobs_prefix
+        prefixes = WAITING, queue_of(Service.ORDERS, EMAIL_JOB).jobs_prefix
         ranges = [kvstore.Range(one, kvstore.prefix_end(one), count_only=True) for one in prefixes]
         async with kvstore.connect(self._url(ADMIN)) as store:
 
@@ -118,7 +118,7 @@ class OurShop:
         report = msgspec.json.decode(done.stdout, type=Report)
         check_counts(report, asyncio.run(self._count_paid()), sales)
         if setup.has_documents:
-            self._check_mails()
+            self._check_emails()
         return f"{report.checks} checks of {sales:,} orders and their charges in {report.duration_s:.0f} s"
 
     def check(self) -> None:
@@ -146,27 +146,27 @@ class OurShop:
             self._roles["worker"].append(shop.add(name, worker))
         asyncio.run(shop.start(*shop.services))
 
-    def _start_mail_server(self) -> None:
+    def _start_email_server(self) -> None:
         """Start an SMTP server that takes each mail and drops it, and name it in the environment of the shop."""
         setup, (port,) = self._setup, free_ports(1)
         server = Process(setup.directory / "mail.log", python("bench.sale.mail_server", str(port)))
         self._ends.callback(server.start().stop)
-        self._roles["mail server"], self._mail_port = [server], port
+        self._roles["mail server"], self._email_port = [server], port
         setup.environment["MAIL_URL"] = f"smtp://127.0.0.1:{port}?from=Shop <shop@shop.example>"
         setup.environment["SHOP_URL"] = "https://shop.example"
         server.wait_for_port(port)
 
-    def _check_mails(self) -> None:
+    def _check_emails(self) -> None:
         """Raise BenchError unless the mail server has got a mail for each order with a contact."""
 
-        async def count_mailed() -> int:
+        async def count_emailed() -> int:
             async with kvstore.connect(self._url(ADMIN)) as store:
                 return sum([decode_order(record.value).is_mailed async for record in store.scan(prefix=ORDERS)])
 
-        with smtplib.SMTP("127.0.0.1", self._mail_port, "bench") as server:
-            mails, orders = int(server.noop()[1]), asyncio.run(count_mailed())
-        if not 0 < orders <= mails:
-            raise BenchError(f"the mail server has got {mails:,} mails for {orders:,} orders")
+        with smtplib.SMTP("127.0.0.1", self._email_port, "bench") as server:
+            messages, orders = int(server.noop()[1]), asyncio.run(count_emailed())
+        if not 0 < orders <= messages:
+            raise BenchError(f"the mail server has got {messages:,} mails for {orders:,} orders")
 
     async def _put_invoicing(self) -> None:
         with closing(Connections(self._setup.port, 1)) as service:

@@ -9,7 +9,7 @@ from typing import Literal, Protocol
 
 from msgspec import Struct
 
-from services.shared.emails.mailers import Mail
+from services.shared.emails.mailers import EmailMessage
 
 RefusalCode = Literal["unknown_node", "node_down", "would_lose_quorum", "sale_running"]
 NodeRole = Literal["leader", "follower", "down"]
@@ -77,7 +77,7 @@ class Controls(Protocol):
     async def sale(self) -> Sale | None:
         """Return the newest sale from memory, or None if there was none yet."""
 
-    async def mails(self, count: int) -> list[Mail]:
+    async def mails(self, count: int) -> list[EmailMessage]:
         """Return at most `count` mails of the shop, the newest first."""
 
     async def close(self) -> None:

@@ -22,7 +22,7 @@ from msgspec.structs import replace
 import kvstore
 from demo.page.controls import ControlRefused, Node, Sale
 from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
-from services.shared.emails.mailers import FileMailer, Mail
+from services.shared.emails.mailers import EmailMessage, FileMailer
 
 _SALE_KEY: Final = "users"  # the sale creates an account for staff
 
@@ -88,7 +88,7 @@ class DemoControls:
         """Return the progress that the newest sale has told last, or None if there was no sale yet."""
         return self._sale
 
-    async def mails(self, count: int) -> list[Mail]:
+    async def mails(self, count: int) -> list[EmailMessage]:
         return await asyncio.to_thread(FileMailer(Path(self._data_dir) / "mail").newest, count)
 
     async def close(self) -> None:

@@ -21,8 +21,8 @@ from services.shared.emails.writing import paragraphs_of
 
 _REFRESH_S: Final = 0.5  # an election takes about a second, so the page shows it
 _SALE_SHOWN_S: Final = 15.0  # the plot of a sale is at least this wide. Most sales are shorter
-_MAILS_SHOWN: Final = 30
-_MAILS_READ: Final = 1000  # to find those of one receiver. Each is a file
+_EMAILS_SHOWN: Final = 30
+_EMAILS_READ: Final = 1000  # to find those of one receiver. Each is a file
 _MARKS_MAX: Final = 20  # a killed node needs five seconds to come back, so a plot has fewer
 
 
@@ -33,12 +33,12 @@ class DemoPage:
 
     def pages(self) -> list[Page]:
         actions = {"kill": self._kill, "sale": self._start_sale}
-        return [Page("/demo", self._show, Who.ANYONE, actions, _changes), Page("/demo/mails", self._show_mails)]
+        return [Page("/demo", self._show, Who.ANYONE, actions, _changes), Page("/demo/mails", self._show_emails)]
 
-    async def _show_mails(self, visit: Visit) -> View:
+    async def _show_emails(self, visit: Visit) -> View:
         to = visit.parameter("to")
-        mails = [mail for mail in await self._controls.mails(_MAILS_READ) if to in ("", mail.to)]
-        return View("demo_mails.html", mails=mails[:_MAILS_SHOWN], paragraphs_of=paragraphs_of)
+        messages = [message for message in await self._controls.mails(_EMAILS_READ) if to in ("", message.to)]
+        return View("demo_mails.html", mails=messages[:_EMAILS_SHOWN], paragraphs_of=paragraphs_of)
 
     async def _show(self, visit: Visit) -> View:
         nodes, sale = await self._controls.nodes(), await self._controls.sale()

@@ -88,8 +88,10 @@ class Acquirer:
             operation = Operation(key, fingerprint, kind, 201, Raw(encode(OperationBody(key, kind, 201, None, None))))
             self._books.commit(Change(operation=operation, barred=outcome.barred))
             return operation
-        answer = OperationBody(key, kind, 201, charge_body(charge, actions_url), refund)
-        operation = Operation(key, fingerprint, kind, 201, Raw(encode(answer)), charge.id, refund.id if refund else "")
+        response = OperationBody(key, kind, 201, charge_body(charge, actions_url), refund)
+        operation = Operation(
+            key, fingerprint, kind, 201, Raw(encode(response)), charge.id, refund.id if refund else ""
+        )
         event = self._event(_event_type(charge, refund), key, charge, refund, in_answer=True)
         self._commit(Change(charge, refund, operation, event))
         self._settle_later(charge, refund)

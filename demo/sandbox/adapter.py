@@ -57,7 +57,7 @@ from services.shared.strict_json import decode_strictly
 # A bank takes one or two seconds to authorise, and rarely five. After ten seconds most customers have given up.
 TIMEOUT_S: Final = 10.0
 CONNECT_TIMEOUT_S: Final = 3.0  # a lost SYN packet is sent again after a second, so two may be lost
-ANSWER_BYTES_MAX: Final = 256 * 1024  # a page of a list has about 40 KiB
+RESPONSE_BYTES_MAX: Final = 256 * 1024  # a page of a list has about 40 KiB
 
 _STATUS_UNCLEAR: Final = 408  # "request timeout" may come from a proxy
 # 429: too many requests. 401 and 403: the provider does not accept the shop's API key. The operator can correct that,
@@ -294,21 +294,21 @@ class SandboxProvider:
                 headers=headers,
                 timeout=self._timeout,
                 allow_redirects=False,  # another address must not get the API key
-            ) as answer:
-                return answer.status, await _read(answer)
+            ) as response:
+                return response.status, await _read(response)
         except TimeoutError:
             raise ProviderUnknown("timeout", f"no answer within {self._timeout.total:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
 
 
-async def _read(answer: aiohttp.ClientResponse) -> bytes:
+async def _read(response: aiohttp.ClientResponse) -> bytes:
     parts, size = [], 0
-    async for part in answer.content.iter_any():
+    async for part in response.content.iter_any():
         parts.append(part)
         size += len(part)
-        if size > ANSWER_BYTES_MAX:
-            raise ProviderUnknown("answer_too_large", f"the answer has more than {ANSWER_BYTES_MAX} bytes")
+        if size > RESPONSE_BYTES_MAX:
+            raise ProviderUnknown("answer_too_large", f"the answer has more than {RESPONSE_BYTES_MAX} bytes")
     return b"".join(parts)
 
 

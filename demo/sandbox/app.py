@@ -43,7 +43,7 @@ from aiohttp import web
 from aiohttp.typedefs import Middleware
 
 from demo.sandbox.acquirer import Acquirer
-from demo.sandbox.bodies import json_answer
+from demo.sandbox.bodies import json_response
 from demo.sandbox.books import Books
 from demo.sandbox.connection_faults import ConnectionFaults
 from demo.sandbox.control import Control, Lists
@@ -129,17 +129,17 @@ def _frame(books: Books, api_key: Renewed[str]) -> Middleware:
             finally:
                 await books.synced()
         except Refusal as refusal:
-            return json_answer(refusal.body, refusal.http_status)
+            return json_response(refusal.body, refusal.http_status)
         except web.HTTPRedirection:
             raise
         except web.HTTPException as error:
-            return json_answer(Refusal(error.status, "http", error.reason).body, error.status)
+            return json_response(Refusal(error.status, "http", error.reason).body, error.status)
         except Exception as error:
             log.error("unexpected error", method=request.method, path=request.path, exc_info=error)
-            return json_answer(Refusal(500, "internal", "The error is in the sandbox's log").body, 500)
+            return json_response(Refusal(500, "internal", "The error is in the sandbox's log").body, 500)
 
     return frame
 
 
 async def _alive(request: web.Request) -> web.Response:
-    return json_answer(b'{"status":"ok"}')
+    return json_response(b'{"status":"ok"}')

@@ -88,6 +88,6 @@ def read_key(key: str | None) -> str:
     return key
 
 
-def json_answer(body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
+def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None = None) -> web.Response:
     """Make a response from JSON."""
     return web.Response(body=body, status=status, content_type="application/json", headers=headers)

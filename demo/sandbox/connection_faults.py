@@ -12,7 +12,7 @@ from typing import Final
 
 from aiohttp import web
 
-from demo.sandbox.bodies import json_answer
+from demo.sandbox.bodies import json_response
 from demo.sandbox.failures import Failure
 from demo.sandbox.rules import Refusal
 
@@ -33,7 +33,7 @@ class ConnectionFaults:
     async def fail(self, request: web.Request, failure: Failure, hold_ms: int) -> web.Response:
         """Fail the request in the way that `failure` says. A timeout holds the connection for `hold_ms`."""
         if failure in (Failure.ERROR_BEFORE, Failure.ERROR_AFTER):
-            return json_answer(Refusal(500, "internal", "Something went wrong").body, 500)
+            return json_response(Refusal(500, "internal", "Something went wrong").body, 500)
         if failure in (Failure.TIMEOUT_BEFORE, Failure.TIMEOUT_AFTER, Failure.ACTS_LATE):
             await self.pause(hold_ms)
         _reset(request)

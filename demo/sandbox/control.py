@@ -10,7 +10,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from demo.sandbox.acquirer import Acquirer
-from demo.sandbox.bodies import ChargebackBody, VerdictBody, json_answer, read_body
+from demo.sandbox.bodies import ChargebackBody, VerdictBody, json_response, read_body
 from demo.sandbox.books import CHARGE, REFUND, Books, page
 from demo.sandbox.failures import TOKENS, Failures, Settings
 from demo.sandbox.operations import Operations
@@ -36,18 +36,18 @@ class Lists:
     async def list_charges(self, request: web.Request) -> web.Response:
         charges, has_more = _page(request, self._books.charges, CHARGE)
         url = self._operations.actions_url(request)
-        return json_answer(encode({"data": [charge_body(one, url) for one in charges], "has_more": has_more}))
+        return json_response(encode({"data": [charge_body(one, url) for one in charges], "has_more": has_more}))
 
     async def list_refunds(self, request: web.Request) -> web.Response:
         refunds, has_more = _page(request, self._books.refunds, REFUND)
-        return json_answer(encode({"data": refunds, "has_more": has_more}))
+        return json_response(encode({"data": refunds, "has_more": has_more}))
 
     async def read_charge(self, request: web.Request) -> web.Response:
         charge = self._books.charge(request.match_info["charge"])
-        return json_answer(encode(charge_body(charge, self._operations.actions_url(request))))
+        return json_response(encode(charge_body(charge, self._operations.actions_url(request))))
 
     async def read_refund(self, request: web.Request) -> web.Response:
-        return json_answer(encode(_refund(request, self._books)))
+        return json_response(encode(_refund(request, self._books)))
 
 
 def _refund(request: web.Request, books: Books) -> Refund:
@@ -78,12 +78,12 @@ class Control:
         self._operations = operations
 
     async def read_failures(self, request: web.Request) -> web.Response:
-        return json_answer(encode(self._failures.settings))
+        return json_response(encode(self._failures.settings))
 
     async def put_failures(self, request: web.Request) -> web.Response:
         """Replace all settings. A setting that is left out gets its default. The counts of failures stay."""
         self._failures.settings = await read_body(request, Settings)
-        return json_answer(encode(self._failures.settings))
+        return json_response(encode(self._failures.settings))
 
     async def counts(self, request: web.Request) -> web.Response:
         """Return the counts of failures and webhooks since the start of this process, and the size of the books."""
@@ -97,16 +97,16 @@ class Control:
                 "operations": len(self._books.operations),
             },
         }
-        return json_answer(encode(counts))
+        return json_response(encode(counts))
 
     async def tokens(self, request: web.Request) -> web.Response:
-        return json_answer(encode(TOKENS))
+        return json_response(encode(TOKENS))
 
     async def settle(self, request: web.Request) -> web.Response:
-        return json_answer(encode({"settled": self._acquirer.settle_all()}))
+        return json_response(encode({"settled": self._acquirer.settle_all()}))
 
     async def forget_keys(self, request: web.Request) -> web.Response:
-        return json_answer(encode({"forgotten": self._books.forget_keys()}))
+        return json_response(encode({"forgotten": self._books.forget_keys()}))
 
     # --- money that moves without the merchant ------------------------------------------------------------------------
 
@@ -128,7 +128,7 @@ class Control:
         return self._charge(request, self._acquirer.warn_of_fraud(request.match_info["charge"]))
 
     async def fail_refund(self, request: web.Request) -> web.Response:
-        return json_answer(encode(self._acquirer.fail_refund(_refund(request, self._books))))
+        return json_response(encode(self._acquirer.fail_refund(_refund(request, self._books))))
 
     def _charge(self, request: web.Request, charge: Charge) -> web.Response:
-        return json_answer(encode(charge_body(charge, self._operations.actions_url(request))))
+        return json_response(encode(charge_body(charge, self._operations.actions_url(request))))

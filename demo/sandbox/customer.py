@@ -8,7 +8,7 @@ from typing import Final
 from aiohttp import web
 
 from demo.sandbox.acquirer import Acquirer
-from demo.sandbox.bodies import CardBody, json_answer, read_body
+from demo.sandbox.bodies import CardBody, json_response, read_body
 from demo.sandbox.books import Books
 from demo.sandbox.failures import CARDS
 from demo.sandbox.records import Charge, ChargeStatus, encode
@@ -40,7 +40,7 @@ class Customer:
         token = CARDS.get(body.card.replace(" ", ""))
         if token is None:
             raise Refusal(422, "unknown_card", "This is not one of the test cards")
-        return json_answer(encode({"token": token}), 201)
+        return json_response(encode({"token": token}), 201)
 
     async def show_action(self, request: web.Request) -> web.Response:
         return _page(self._books.charge_of_action(request.match_info["action"]))

@@ -44,7 +44,7 @@ class Failure(StrEnum):
     WEBHOOK_LOST = "webhook_lost"  # never sent
 
 
-OF_ANSWERS: Final[tuple[Failure, ...]] = tuple(
+OF_RESPONSES: Final[tuple[Failure, ...]] = tuple(
     one for one in Failure if one is not Failure.DECLINE and not one.startswith("webhook")
 )
 OF_WEBHOOKS: Final[tuple[Failure, ...]] = tuple(one for one in Failure if one.startswith("webhook"))
@@ -64,7 +64,7 @@ class Settings(Struct, frozen=True, forbid_unknown_fields=True):
     settle_ms: _Milliseconds = 1_000
 
     def __post_init__(self) -> None:
-        for kinds in (OF_ANSWERS, OF_WEBHOOKS):
+        for kinds in (OF_RESPONSES, OF_WEBHOOKS):
             if sum(self.rates.get(one, 0.0) for one in kinds) > 1.0 + 1e-9:
                 raise ValueError("the rates for requests, and those for webhooks, may add up to 1 at most")
 
@@ -93,7 +93,7 @@ def _tokens() -> dict[str, Plan]:
     }
     for code in ("declined", "insufficient_funds", "stolen_card", "expired_card"):
         tokens[f"tok_{code}"] = Plan(first=declined, decline=code)
-    for failure in OF_ANSWERS:
+    for failure in OF_RESPONSES:
         tokens[f"tok_{failure}"] = Plan(failure=failure)
         for kind in (OperationKind.CAPTURE, OperationKind.VOID, OperationKind.REFUND):
             tokens[f"tok_{kind}_{failure}"] = Plan(failure=failure, at=kind)
@@ -130,12 +130,12 @@ class Failures:
         self.counts: Counter[Failure] = Counter()
         self._arrivals: LRUCache[str, int] = LRUCache(ARRIVALS_MAX)
 
-    def of_answer(self, key: str, kind: OperationKind | None, plan: Plan) -> Failure | None:
+    def of_response(self, key: str, kind: OperationKind | None, plan: Plan) -> Failure | None:
         """Choose the failure for a request with this key, or None. `kind` is None for a look-up."""
         arrival = self._arrived(key if kind is not None else f"find {key}")
-        if arrival == 1 and kind is plan.at and plan.failure in OF_ANSWERS:
+        if arrival == 1 and kind is plan.at and plan.failure in OF_RESPONSES:
             return self._counted(plan.failure)
-        return self._counted(self._drawn(OF_ANSWERS, f"{kind} {key} {arrival}"))
+        return self._counted(self._drawn(OF_RESPONSES, f"{kind} {key} {arrival}"))
 
     def declines(self, key: str) -> bool:
         """Return whether the payment with this key is declined at random. Call it once for each payment."""

@@ -11,7 +11,7 @@ from msgspec import Struct
 from yarl import URL
 
 from demo.sandbox.acquirer import Acquirer, Outcome
-from demo.sandbox.bodies import AmountBody, AuthoriseBody, VoidBody, VoidByKeyBody, json_answer, read_body, read_key
+from demo.sandbox.bodies import AmountBody, AuthoriseBody, VoidBody, VoidByKeyBody, json_response, read_body, read_key
 from demo.sandbox.books import Books
 from demo.sandbox.connection_faults import ConnectionFaults
 from demo.sandbox.failures import NO_TOKEN, Failure, Failures, Plan, plan_of
@@ -90,7 +90,7 @@ class Operations:
         """Return the result of the request with this key. Look-ups may also fail at random, but never because of a
         token."""
         key = read_key(request.query.get("key"))
-        failure = self._failures.of_answer(key, None, Plan())
+        failure = self._failures.of_response(key, None, Plan())
         settings = self._failures.settings
         if failure is Failure.SLOW:
             await self._faults.pause(settings.slow_ms)
@@ -101,7 +101,7 @@ class Operations:
             raise Refusal(404, "not_found", "Nothing was done with this key")
         charge, refund = self._books.charges.get(operation.charge), self._books.refunds.get(operation.refund)
         shown = charge_body(charge, self.actions_url(request)) if charge is not None else None
-        return json_answer(encode(OperationBody(key, operation.kind, operation.http_status, shown, refund)))
+        return json_response(encode(OperationBody(key, operation.kind, operation.http_status, shown, refund)))
 
     def actions_url(self, request: web.Request) -> str:
         """Return the address under which customers approve payments. Raises `Refusal`."""
@@ -123,23 +123,23 @@ class Operations:
         plan: Plan,
         decide: Callable[[], Outcome],
     ) -> web.Response:
-        failure, settings = self._failures.of_answer(key, kind, plan), self._failures.settings
+        failure, settings = self._failures.of_response(key, kind, plan), self._failures.settings
         charge_id, actions_url = request.match_info.get("charge", ""), self.actions_url(request)
 
         def act() -> web.Response:
             is_replay = self._books.remembers(key)
             operation = self._acquirer.act(key, kind, charge_id, body, actions_url, decide)
             headers = {"Idempotent-Replayed": "true"} if is_replay else None
-            return json_answer(bytes(operation.body), operation.http_status, headers)
+            return json_response(bytes(operation.body), operation.http_status, headers)
 
         if failure is Failure.ACTS_LATE:
             self._faults.later(settings.late_ms, act)
         if failure in _NOT_CARRIED_OUT:
             return await self._faults.fail(request, failure, settings.hold_ms)
-        answer = act()  # the middleware sends it when it is on the disk
+        response = act()  # the middleware sends it when it is on the disk
         if failure is Failure.SLOW:
             await self._faults.pause(settings.slow_ms)
         elif failure is not None:
             await self._books.synced()
             return await self._faults.fail(request, failure, settings.hold_ms)
-        return answer
+        return response

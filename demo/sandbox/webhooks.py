@@ -134,8 +134,8 @@ class Webhooks:
             try:
                 async with self._session.post(
                     self._url, data=body, headers=headers, timeout=_TIMEOUT, allow_redirects=False
-                ) as answer:
-                    return 200 <= answer.status < 300
+                ) as response:
+                    return 200 <= response.status < 300
             except (aiohttp.ClientError, OSError, TimeoutError):
                 return False
 

@@ -45,7 +45,7 @@ _QUANTITY_MAX: Final = 5  # of one order. So 500 pieces are some 170 orders
 _DEMAND: Final = 1.2  # times the stock: enough that some buyers get nothing
 # By default, an account's unpaid orders may hold 10 pieces of a scarce product. With an account for each 25 pieces of
 # the stock, two fifths of it can wait for their payment. Each account costs a password hash in each sale.
-_PIECES_FOR_AN_ACCOUNT: Final = 25
+_UNITS_FOR_AN_ACCOUNT: Final = 25
 _ACCOUNTS_MAX: Final = 50
 _SIGN_INS_AT_ONCE: Final = 4  # more would only wait for the cores that hash the passwords
 _ADDRESSES: Final = 50_000  # each sale has its own network addresses, so that no throttle remembers the last one
@@ -122,7 +122,7 @@ class FlashSale:
 
     async def _prepare(self) -> None:
         password = secret("SHOPPERS_PASSWORD")  # the same in each sale, because the accounts stay
-        count = min(_ACCOUNTS_MAX, 1 + (self._options.pieces - 1) // _PIECES_FOR_AN_ACCOUNT)
+        count = min(_ACCOUNTS_MAX, 1 + (self._options.pieces - 1) // _UNITS_FOR_AN_ACCOUNT)
         self._accounts = [
             self._account(f"flash-buyer{number}@example.com", password, self._buyers_tally) for number in range(count)
         ]
@@ -155,13 +155,13 @@ class FlashSale:
     # --- selling ------------------------------------------------------------------------------------------------------
 
     async def _sell(self) -> None:
-        pieces, wanted, self._began_s = self._options.pieces, 0, time.monotonic()
+        units, wanted, self._began_s = self._options.pieces, 0, time.monotonic()
         self._change(state="selling")
         # At the end of the stock, a buyer takes one piece instead of several. Only a few do, but each wants less then.
-        demand = max(pieces * _DEMAND, pieces + _QUANTITY_MAX**2)
+        demand = max(units * _DEMAND, units + _QUANTITY_MAX**2)
         async with asyncio.TaskGroup() as group:
             while wanted < demand:
-                await asyncio.sleep(self._began_s + self._options.seconds * wanted / pieces - time.monotonic())
+                await asyncio.sleep(self._began_s + self._options.seconds * wanted / units - time.monotonic())
                 quantity = self._chance.randint(1, _QUANTITY_MAX)
                 wanted += quantity
                 group.create_task(self._buy(self._sale.buyers, quantity))
@@ -241,13 +241,13 @@ def checked(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buy
     `orders` are all orders of the product, as the order service lists them. `acknowledged` has the pieces of each order
     that a buyer was told of, by its id. `buyers` are the ids of the buyers' accounts."""
 
-    def pieces_of(order: Any, field: str = "quantity") -> int:
+    def units_of(order: Any, field: str = "quantity") -> int:
         return sum(line[field] for line in order["lines"] if line["sku"] == sale.sku)
 
-    kept = [(one, pieces_of(one) - pieces_of(one, "cancelled")) for one in orders if one["state"] not in _ENDED]
-    sold, taken = sum(pieces for _, pieces in kept), sale.pieces - sale.left
-    paid = sum(pieces for one, pieces in kept if one["captured"])
-    found = {one["id"]: pieces_of(one) for one in orders if one["user_id"] in buyers}
+    kept = [(one, units_of(one) - units_of(one, "cancelled")) for one in orders if one["state"] not in _ENDED]
+    sold, taken = sum(units for _, units in kept), sale.pieces - sale.left
+    paid = sum(units for one, units in kept if one["captured"])
+    found = {one["id"]: units_of(one) for one in orders if one["user_id"] in buyers}
     failure = ""
     if lost := acknowledged.items() - found.items():
         failure = f"{len(lost)} orders that buyers were told of are missing, or have other pieces"

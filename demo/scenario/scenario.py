@@ -37,7 +37,7 @@ from demo.page.local_cluster import DemoFailed, LocalCluster, dev_store
 from demo.scenario.guest_sale import invoice_of, sell_to_guest
 from demo.scenario.order_life import OrderLife, post, stock_of
 from demo.scenario.report import Report, Step
-from demo.seed.drawings import picture_for
+from demo.seed.drawings import image_for
 from demo.shoppers.accounts import Account
 from demo.shoppers.client import Broken, GaveUp, Refused, ServiceClient
 from demo.shoppers.tally import Tally
@@ -298,9 +298,9 @@ class _Scenario:
         """Raise `DemoFailed` if a service is not ready."""
         for url in urls:
             try:
-                async with self._session.get(f"{url}/readyz", timeout=aiohttp.ClientTimeout(2.0)) as answer:
-                    if answer.status != 200:
-                        raise DemoFailed(f"{url} says: {(await answer.json())['detail']}")
+                async with self._session.get(f"{url}/readyz", timeout=aiohttp.ClientTimeout(2.0)) as response:
+                    if response.status != 200:
+                        raise DemoFailed(f"{url} says: {(await response.json())['detail']}")
             except (aiohttp.ClientError, TimeoutError, OSError) as error:
                 raise DemoFailed(f"{url} does not answer: {error or type(error).__name__}") from None
 
@@ -374,9 +374,9 @@ async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str)
     """Give the demo's product its picture. Raises `DemoFailed`."""
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream"}
     try:
-        async with session.get(f"{orders_url}/v1/products/{SKU}", raise_for_status=True) as answer:
-            url = f"{orders_url}/v1/catalogue/products/{(await answer.json())['product_id']}/pictures"
-        async with session.post(url, data=picture_for("A cup"), headers=headers, raise_for_status=True):
+        async with session.get(f"{orders_url}/v1/products/{SKU}", raise_for_status=True) as response:
+            url = f"{orders_url}/v1/catalogue/products/{(await response.json())['product_id']}/pictures"
+        async with session.post(url, data=image_for("A cup"), headers=headers, raise_for_status=True):
             pass
     except aiohttp.ClientError as error:
         raise DemoFailed(f"the picture of {SKU} was not stored: {error}") from None

@@ -1,6 +1,6 @@
 """Draws pictures for the products of test data: a flat illustration on a soft background.
 
-    Path("cup.png").write_bytes(picture_for("A blue cup"))
+    Path("cup.png").write_bytes(image_for("A blue cup"))
 
 The name of the product decides the shape (`shapes.toml`) and the colour. An unknown thing is drawn as a parcel.
 """
@@ -72,7 +72,7 @@ class Motif(NamedTuple):
     colour: Colour
 
 
-def picture_for(name: str) -> bytes:
+def image_for(name: str) -> bytes:
     """Return a PNG file for a product with this name. The same name always gives the same picture."""
     file = io.BytesIO()
     draw(motif_of(name, zlib.crc32(name.encode()))).save(file, "PNG")

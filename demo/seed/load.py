@@ -35,7 +35,7 @@ from services.orders.api.invoices import InvoicingInput, checked_invoicing
 from services.orders.api.prices_and_coupons import CouponInput, PriceTablesInput, checked_coupon, checked_tables
 from services.orders.catalogue.categories import Categories
 from services.orders.catalogue.inputs import PictureInput, input_of, product_of
-from services.orders.catalogue.resizing import Picture, picture_of
+from services.orders.catalogue.resizing import ResizedImage, image_of
 from services.orders.catalogue.writes import ProductWrite, StoredProduct, product_write
 from services.orders.records.invoices import SETTINGS_KEY
 from services.orders.records.prices import NEW_VERSION, TABLES_KEY, StoredTables, coupon_key
@@ -119,15 +119,15 @@ async def load_texts(store: kvstore.Client) -> None:
     await store.txn([kvstore.absent(key) for key in texts], [kvstore.Put(key, encode(texts[key])) for key in texts])
 
 
-async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
+async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
     """Give pictures to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
     `KvError`."""
     loading = Loading()
-    drawn: dict[Motif, asyncio.Task[Picture]] = {}  # some 700, of 10 KB each
+    drawn: dict[Motif, asyncio.Task[ResizedImage]] = {}  # some 700, of 10 KB each
 
-    async def picture(motif: Motif) -> Picture:
+    async def picture(motif: Motif) -> ResizedImage:
         if motif not in drawn:
-            drawn[motif] = asyncio.create_task(asyncio.to_thread(lambda: picture_of(draw(motif))))
+            drawn[motif] = asyncio.create_task(asyncio.to_thread(lambda: image_of(draw(motif))))
         return await drawn[motif]
 
     async def write_of(before: StoredProduct, motifs: dict[str, Motif]) -> ProductWrite:
@@ -150,12 +150,12 @@ async def load_pictures(store: kvstore.Client, seed: int, count: int, loaded: Lo
         )
 
     # Products with the same pictures come together. Otherwise each batch would send many more files to the store.
-    motifs = (wanted_pictures(seed, number) for number in range(1, count + 1))
+    motifs = (wanted_images(seed, number) for number in range(1, count + 1))
     await _load(iter(sorted(motifs, key=lambda own: list(own.values()))), write, loading, loaded)
     return loading
 
 
-def wanted_pictures(seed: int, number: int) -> dict[str, Motif]:
+def wanted_images(seed: int, number: int) -> dict[str, Motif]:
     """Return the motif of each variant of a product, by SKU. If their options say no colour, the products of a category
     take turns with three colours. So neighbours differ, and there are few pictures to draw."""
     given, (turn, which) = product(seed, number).product, divmod(number - 1, len(CATEGORIES))

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator
 from random import Random
 from typing import Any, Final
 
-from demo.shoppers.client import Answer, GaveUp, Refused, ServiceClient, StreamEvent
+from demo.shoppers.client import GaveUp, Refused, Response, ServiceClient, StreamEvent
 
 # The delivery address of all customers.
 # In the tables of the test data, the first is at home, two have other tax rates, and the last is an export.
@@ -105,7 +105,7 @@ class Account:
 
     async def _renew(self) -> None:
         try:
-            answer = await self._users.send(
+            response = await self._users.send(
                 "POST", "/v1/sessions/refresh", body={"refresh_token": self._refresh}, headers=self._headers,
                 allowed=_SESSION_OVER,
             )  # fmt: skip
@@ -113,18 +113,18 @@ class Account:
             self._good_until = 0.0
             await self.sign_in()
         else:
-            self._take(answer)
+            self._take(response)
 
-    def _take(self, answer: Answer) -> None:
-        self._access, self._refresh = answer.body["access_token"], answer.body["refresh_token"]
-        self._account = answer.body["account_token"]
-        self.user_id = answer.body["user_id"]
+    def _take(self, response: Response) -> None:
+        self._access, self._refresh = response.body["access_token"], response.body["refresh_token"]
+        self._account = response.body["account_token"]
+        self.user_id = response.body["user_id"]
         self._renew_at = time.monotonic() + self._chance.uniform(*RENEW_AFTER_S)
-        self._good_until = time.monotonic() + answer.body["expires_in"] - _MARGIN_S
+        self._good_until = time.monotonic() + response.body["expires_in"] - _MARGIN_S
 
     async def ask(
         self, method: str, template: str, *parts: object, allowed: tuple[str, ...] = (), **more: Any
-    ) -> Answer:
+    ) -> Response:
         """Send a request to the order service. Raises `Refused`, `GaveUp`, `Broken`."""
         token = await self.token()
         more["headers"] = self._headers | more.get("headers", {})
@@ -141,7 +141,7 @@ class Account:
 
     async def do(
         self, template: str, *parts: object, key: str, body: Any = None, allowed: tuple[str, ...] = (), seen: str = "*"
-    ) -> Answer:
+    ) -> Response:
         """Send a command with POST. The service carries it out once, even if it has to be sent again. `seen` is the
         version of the order that the command is for, or `*` for any."""
         headers = {"If-Match": seen}

@@ -33,7 +33,7 @@ PAUSES_S: Final = (0.2, 1.5)
 _BODY_CHARS: Final = 400  # the part of an answer that an error message quotes
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     body: Any
     is_replayed: bool
@@ -94,7 +94,7 @@ class ServiceClient:
         allowed: Sequence[str] = (),
         query: str = "",
         headers: dict[str, str] | None = None,
-    ) -> Answer:
+    ) -> Response:
         """Send a request until there is an answer. `template` is the path with `{}` for each of `parts`. `allowed` are
         the codes of problems that may come. `body` is sent as JSON, unless it is bytes. Raises `Refused`,
         `GaveUp`, `Broken`."""
@@ -138,7 +138,7 @@ class ServiceClient:
         began: float,
         attempts: int,
         allowed: Sequence[str],
-    ) -> Answer | None:
+    ) -> Response | None:
         """Check an answer and return it. None means that the request has to be sent again. Raises `Refused`,
         `Broken`."""
         status = response.status
@@ -149,7 +149,7 @@ class ServiceClient:
         if 200 <= status < 300:
             self._tally.answered(endpoint, str(status), _since_ms(began))
             replayed = response.headers.get("Idempotent-Replayed") == "true"
-            return Answer(status, body, replayed, attempts)
+            return Response(status, body, replayed, attempts)
         code = body.get("code") if isinstance(body, dict) else None
         kind = PROBLEMS.get(code) if isinstance(code, str) else None
         if kind is None or kind.status != status or response.content_type != PROBLEM_TYPE:

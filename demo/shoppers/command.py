@@ -107,9 +107,9 @@ def show_report(console: Console, report: ShoppersReport) -> None:
         endpoints.add_column(column, justify="right")
     endpoints.add_column("answers")
     for one in report.endpoints:
-        answers = ", ".join(f"{count} {what}" for what, count in one.answers.items())
+        responses = ", ".join(f"{count} {what}" for what, count in one.answers.items())
         figures = (one.p50_ms, one.p99_ms, one.longest_ms)
-        endpoints.add_row(one.endpoint, str(one.requests), *(f"{figure:.1f}" for figure in figures), answers)
+        endpoints.add_row(one.endpoint, str(one.requests), *(f"{figure:.1f}" for figure in figures), responses)
     outcomes = Table("outcome", title="Visits", title_justify="left", box=None, pad_edge=False)
     outcomes.add_column("count", justify="right")
     for what, count in report.outcomes.items():

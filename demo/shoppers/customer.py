@@ -18,7 +18,7 @@ from urllib.parse import urlencode
 import aiohttp
 from msgspec import Struct
 
-from demo.sandbox.failures import OF_ANSWERS, OF_WEBHOOKS
+from demo.sandbox.failures import OF_RESPONSES, OF_WEBHOOKS
 from demo.shoppers.accounts import ADDRESSES, Account, Guest
 from demo.shoppers.client import Broken, GaveUp, Refused
 from demo.shoppers.ledger import Ledger, OrderNote
@@ -34,8 +34,8 @@ DECLINED: Final = (
 )  # fmt: skip
 ODD: Final = (
     "tok_pending", "tok_refund_pending", "tok_refund_fails",
-    *(f"tok_{failure}" for failure in (*OF_ANSWERS, *OF_WEBHOOKS)),
-    *(f"tok_{kind}_{failure}" for kind in ("capture", "void", "refund") for failure in OF_ANSWERS),
+    *(f"tok_{failure}" for failure in (*OF_RESPONSES, *OF_WEBHOOKS)),
+    *(f"tok_{kind}_{failure}" for kind in ("capture", "void", "refund") for failure in OF_RESPONSES),
 )  # fmt: skip
 ACTION: Final = ("tok_requires_action",)
 TOKENS: Final = ((GOOD, 50), (DECLINED, 10), (ODD, 25), (ACTION, 15))
@@ -231,18 +231,18 @@ class Customer:
                 "payment_method_unavailable",
             )  # some leave many orders unpaid
             path = "/v1/guest-orders" if self._is_guest else "/v1/orders"
-            answers = await self._command(path, body=body | self._coupon, allowed=allowed)
+            responses = await self._command(path, body=body | self._coupon, allowed=allowed)
         except Refused as refused:
             self._ledger.refused(placement)
             if refused.code == "coupon_used_up":
                 self._tally.outcomes[f"(used up: {self._coupon['coupon']})"] += 1
             raise Left("sold_out" if refused.code == "insufficient_stock" else refused.code) from None
         if isinstance(account, Guest):
-            answers = [*map(account.take_order, answers)]
+            responses = [*map(account.take_order, responses)]
             self._tally.outcomes["(orders of guests)"] += 1
-        note = self._ledger.placed(placement, answers[0])
-        if any(answer["id"] != note.id for answer in answers):
-            self._tally.error(f"placed_twice: one Idempotency-Key, orders {[answer['id'] for answer in answers]}")
+        note = self._ledger.placed(placement, responses[0])
+        if any(response["id"] != note.id for response in responses):
+            self._tally.error(f"placed_twice: one Idempotency-Key, orders {[response['id'] for response in responses]}")
         self._tally.outcomes["(orders placed)"] += 1
         self._tally.outcomes["(orders with a coupon)"] += bool(self._coupon)
         return note
@@ -345,8 +345,8 @@ class Customer:
             async with self._session.post(
                 payment["action_url"] or payment["action_qr"], data={"decision": decision}, allow_redirects=False,
                 timeout=aiohttp.ClientTimeout(_ACTION_TIMEOUT_S),
-            ) as answer:  # fmt: skip
-                self._tally.outcomes[f"(bank {decision}: {answer.status})"] += 1
+            ) as response:  # fmt: skip
+                self._tally.outcomes[f"(bank {decision}: {response.status})"] += 1
         except (aiohttp.ClientError, TimeoutError, OSError):
             self._tally.outcomes["(bank away)"] += 1
         if self._happens(0.8):  # otherwise the customer closes the page too early

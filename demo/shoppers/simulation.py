@@ -47,7 +47,7 @@ class Options(Struct, frozen=True, kw_only=True):
     packers: int = 3
     think_s: float = 0.2
     patience_s: float = 15.0
-    answer_patience_s: float = 30.0
+    response_patience_s: float = 30.0
 
 
 class StaffCredentials(Struct, frozen=True):
@@ -183,4 +183,4 @@ class Simulation:
         return Account(number, email, password, users, orders, chance)
 
     def _client(self, urls: Sequence[str], chance: Random) -> ServiceClient:
-        return ServiceClient(self._session, urls, self.tally, chance, self.options.answer_patience_s)
+        return ServiceClient(self._session, urls, self.tally, chance, self.options.response_patience_s)

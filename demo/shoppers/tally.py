@@ -64,7 +64,7 @@ class Tally:
         self.stories: list[str] = []
         self.error_count = 0
         self._latencies: dict[str, Histogram] = {}
-        self._answers: dict[str, Counter[str]] = {}
+        self._responses: dict[str, Counter[str]] = {}
 
     @property
     def requests(self) -> int:
@@ -73,7 +73,7 @@ class Tally:
     def answered(self, endpoint: str, what: str, latency_ms: float) -> None:
         """Count an answer. `what` is its status or the problem's code, or the reason why there was no answer."""
         self._latencies.setdefault(endpoint, Histogram()).add(latency_ms)
-        self._answers.setdefault(endpoint, Counter())[what] += 1
+        self._responses.setdefault(endpoint, Counter())[what] += 1
 
     def error(self, story: str) -> None:
         """Count an error of the services. `story` describes it."""
@@ -84,8 +84,8 @@ class Tally:
     def problems(self) -> dict[str, int]:
         """Return the counts of all problems and missing answers, over all endpoints."""
         total: Counter[str] = Counter()
-        for answers in self._answers.values():
-            total.update({what: count for what, count in answers.items() if not what.isdigit()})
+        for responses in self._responses.values():
+            total.update({what: count for what, count in responses.items() if not what.isdigit()})
         return dict(total.most_common())
 
     def endpoints(self) -> list[EndpointStatistics]:
@@ -96,7 +96,7 @@ class Tally:
                 round(histogram.percentile_ms(0.5), 1),
                 round(histogram.percentile_ms(0.99), 1),
                 round(histogram.longest_ms, 1),
-                dict(self._answers[endpoint].most_common()),
+                dict(self._responses[endpoint].most_common()),
             )
             for endpoint, histogram in sorted(self._latencies.items())
         ]

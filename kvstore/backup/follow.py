@@ -85,19 +85,19 @@ class Follower:
         Raises OSError if the disk fails, `StartupError` if the directory belongs to another cluster, and `Refused` if
         the cluster refuses the access key.
         """
-        is_away = False
+        is_unavailable = False
         try:
             while True:
                 try:
                     has_all = await self.poll()
                 except Unavailable as error:
-                    if not is_away:
+                    if not is_unavailable:
                         self._log.warning("waiting for the cluster", error=str(error))
-                    is_away = has_all = True
+                    is_unavailable = has_all = True
                 else:
-                    if is_away:
+                    if is_unavailable:
                         self._log.info("the cluster answers again")
-                    is_away = False
+                    is_unavailable = False
                 if has_all:
                     await asyncio.sleep(POLL_S)
         except OSError as error:

@@ -43,22 +43,26 @@ def status(digest: bool, output: str, connection: Connection) -> int:
 
     async def look(client: Client) -> tuple[Answers, str]:
         nodes = await _ask_all(client, timeout_s, digest=digest)
-        knows_leader = any(not isinstance(answer, KvError) and answer.leader for _, answer in nodes)
-        return nodes, await _why_unusable(client, nodes) if knows_leader else f"no node leads; {_who_answers(nodes)}"
+        knows_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
+        return nodes, await _why_unusable(client, nodes) if knows_leader else f"no node leads; {_who_responds(nodes)}"
 
     with progress("hashing") if digest else nullcontext():
         nodes, why_not = connection.call(look)
     if output == "json":
         print_json(
             [
-                {"member": as_json(member), "status": None, "error": {"code": answer.code, "message": answer.message}}
-                if isinstance(answer, KvError)
-                else {"member": as_json(member), "status": as_json(answer), "error": None}
-                for member, answer in nodes
+                {
+                    "member": as_json(member),
+                    "status": None,
+                    "error": {"code": response.code, "message": response.message},
+                }
+                if isinstance(response, KvError)
+                else {"member": as_json(member), "status": as_json(response), "error": None}
+                for member, response in nodes
             ]
         )
     else:
-        print_table(STATUS_COLUMNS, [_status_row(member, answer, _problems(nodes)) for member, answer in nodes])
+        print_table(STATUS_COLUMNS, [_status_row(member, response, _problems(nodes)) for member, response in nodes])
     if why_not:
         say(f"the cluster cannot be used now: {why_not}", err=True)
     return UNAVAILABLE if why_not else 0
@@ -87,7 +91,7 @@ def health(output: str, connection: Connection) -> int:
         return await _why_unusable(client, nodes), nodes
 
     why_not, nodes = connection.call(look)
-    text = f"not healthy: {why_not}" if why_not else f"healthy: {_who_answers(nodes)}"
+    text = f"not healthy: {why_not}" if why_not else f"healthy: {_who_responds(nodes)}"
     print_result(output, {"healthy": not why_not, "reason": why_not, "problems": _problems(nodes)}, text)
     return UNAVAILABLE if why_not else 0
 
@@ -107,36 +111,36 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
         except KvError as error:
             return error
 
-    answers = await asyncio.gather(*map(ask, members))
-    committed = max((answer.commit_index for answer in answers if not isinstance(answer, KvError)), default=0)
+    responses = await asyncio.gather(*map(ask, members))
+    committed = max((response.commit_index for response in responses if not isinstance(response, KvError)), default=0)
 
-    async def compared(member: Member, answer: NodeStatus | KvError) -> NodeStatus | KvError:
-        if isinstance(answer, KvError) or answer.storage_error or answer.behind:
-            return answer
-        applied = answer.applied_index
+    async def compared(member: Member, response: NodeStatus | KvError) -> NodeStatus | KvError:
+        if isinstance(response, KvError) or response.storage_error or response.behind:
+            return response
+        applied = response.applied_index
         with suppress(KvError, TimeoutError):  # then its last answer counts
             async with asyncio.timeout(wait_s):
                 while applied < committed:
                     await asyncio.sleep(_POLL_S)
                     applied = (await member_status(client, member)).applied_index
         if applied >= committed:
-            return answer
-        return msgspec.structs.replace(answer, behind=f"it is {committed - applied} entries behind")
+            return response
+        return msgspec.structs.replace(response, behind=f"it is {committed - applied} entries behind")
 
-    return list(zip(members, await asyncio.gather(*map(compared, members, answers)), strict=True))
+    return list(zip(members, await asyncio.gather(*map(compared, members, responses)), strict=True))
 
 
 def _problems(nodes: Answers) -> dict[str, str]:
     """Return, by name, why members do not do their part."""
-    has_leader = any(not isinstance(answer, KvError) and answer.leader for _, answer in nodes)
+    has_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
 
-    def problem(answer: NodeStatus | KvError) -> str:
-        if isinstance(answer, KvError):
-            return answer.message
-        is_cut_off = has_leader and not answer.leader
-        return answer.storage_error or answer.behind or ("it knows no leader" if is_cut_off else "")
+    def problem(response: NodeStatus | KvError) -> str:
+        if isinstance(response, KvError):
+            return response.message
+        is_cut_off = has_leader and not response.leader
+        return response.storage_error or response.behind or ("it knows no leader" if is_cut_off else "")
 
-    return {member.name: why for member, answer in nodes if (why := problem(answer))}
+    return {member.name: why for member, response in nodes if (why := problem(response))}
 
 
 async def _why_unusable(client: Client, nodes: Answers) -> str:
@@ -144,22 +148,22 @@ async def _why_unusable(client: Client, nodes: Answers) -> str:
     try:
         await probe_quorum(client)
     except KvError as error:
-        return f"{error}; {_who_answers(nodes)}"
-    answers = [answer for _, answer in nodes if not isinstance(answer, KvError)]
+        return f"{error}; {_who_responds(nodes)}"
+    responses = [response for _, response in nodes if not isinstance(response, KvError)]
     voters = {member.name for member, _ in nodes if member.voter}
-    failed = sorted(voters & {answer.name for answer in answers if answer.storage_error})
+    failed = sorted(voters & {response.name for response in responses if response.storage_error})
     if failed and 2 * len(failed) >= len(voters):  # reads need no disk, so the read above succeeds
         return f"it accepts no writes: the disk has failed on {', '.join(failed)}"
     # A cluster without a backup still serves. A probe that failed for it would turn a risk into an outage.
-    alarms = {alarm for answer in answers for alarm in answer.alarms if not alarm.startswith("backup_")}
+    alarms = {alarm for response in responses for alarm in response.alarms if not alarm.startswith("backup_")}
     what = "it accepts no writes that need space" if "quota" in alarms else "a node cannot catch up"
     return f"{what} (alarm: {', '.join(sorted(alarms))})" if alarms else ""
 
 
-def _who_answers(nodes: Answers) -> str:
+def _who_responds(nodes: Answers) -> str:
     problems = _problems(nodes)
     voters = [member.name for member, _ in nodes if member.voter]
-    silent = [member.name for member, answer in nodes if member.voter and isinstance(answer, KvError)]
+    silent = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
     working = [name for name in voters if name not in problems]
     text = f"{len(working)} of {len(voters)} voters answer"
     text += " and are up to date" if len(working) + len(silent) < len(voters) else ""
@@ -326,21 +330,23 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
     print_result(output, {"leader": leader}, f"{leader or 'nobody yet'} leads")
 
 
-def _status_row(member: Member, answer: NodeStatus | KvError, problems: dict[str, str]) -> tuple[str, ...]:
-    if isinstance(answer, KvError):
-        what, note = ("another node", answer.message) if answer.code == "wrong_node" else ("unreachable", answer.code)
+def _status_row(member: Member, response: NodeStatus | KvError, problems: dict[str, str]) -> tuple[str, ...]:
+    if isinstance(response, KvError):
+        what, note = (
+            ("another node", response.message) if response.code == "wrong_node" else ("unreachable", response.code)
+        )
         return (member.name, member.client_address, what, "", "", "", "", "", "", note)
-    notes = problems.get(member.name), *(f"alarm: {alarm}" for alarm in answer.alarms), answer.digest
+    notes = problems.get(member.name), *(f"alarm: {alarm}" for alarm in response.alarms), response.digest
     return (
         member.name,
         member.client_address,
-        answer.role,
-        answer.leader,
-        str(answer.term),
-        str(answer.commit_index),
-        str(answer.applied_index),
-        str(answer.revision),
-        answer.tls,
+        response.role,
+        response.leader,
+        str(response.term),
+        str(response.commit_index),
+        str(response.applied_index),
+        str(response.revision),
+        response.tls,
         ", ".join(filter(None, notes)),
     )
 

@@ -24,7 +24,7 @@ _SOURCE, _TARGET = "REDIS_URL", "KVSTORE_REDIS_URL"
 _INCOMPLETE = 1
 
 
-class _Away(click.ClickException):
+class _Unavailable(click.ClickException):
     exit_code = 3
 
 
@@ -154,8 +154,12 @@ def _servers_may_fail(transfers: list[Transfer]) -> Iterator[None]:
             )
         if copied := sum(transfer.copied.total() for transfer in transfers):
             text += f" Before that, {copied:,} keys were copied"
-        is_away = isinstance(error, (redis.ConnectionError, redis.TimeoutError))
-        kind = _Away if is_away and not isinstance(error, redis.AuthenticationError) else click.ClickException
+        is_unavailable = isinstance(error, (redis.ConnectionError, redis.TimeoutError))
+        kind = (
+            _Unavailable
+            if is_unavailable and not isinstance(error, redis.AuthenticationError)
+            else click.ClickException
+        )
         raise kind(text) from None
 
 

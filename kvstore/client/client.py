@@ -482,8 +482,8 @@ class Client:
         after, more = 0, True
         while more:
             request = ListLeases(after)
-            answer = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
-            page = expect(answer, LeaseList)
+            response = await self._read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
+            page = expect(response, LeaseList)
             for lease in page.leases:
                 yield lease
             more = page.more
@@ -1228,8 +1228,8 @@ class Client:
     async def _write(self, request: model.Mutation, timeout: float | None) -> object:
         if self.around_request is not None:
             with self.around_request(request):
-                return await self._answer(self._begin_write(request, timeout), request)
-        return await self._answer(self._begin_write(request, timeout), request)
+                return await self._respond(self._begin_write(request, timeout), request)
+        return await self._respond(self._begin_write(request, timeout), request)
 
     def _begin_write(self, request: model.Mutation, timeout: float | None) -> WriteCall:
         body = _encode(request)
@@ -1245,8 +1245,8 @@ class Client:
     ) -> object:
         if self.around_request is not None:
             with self.around_request(request):
-                return await self._answer(self._begin_read(request, level, revision, timeout, route, address), request)
-        return await self._answer(self._begin_read(request, level, revision, timeout, route, address), request)
+                return await self._respond(self._begin_read(request, level, revision, timeout, route, address), request)
+        return await self._respond(self._begin_read(request, level, revision, timeout, route, address), request)
 
     def _begin_read(
         self, request: model.Read, level: int, revision: int, timeout: float | None, route: Route, address: str = ""
@@ -1298,7 +1298,7 @@ class Client:
             call = self._begin_read(request, codec.ReadLevel.LINEARIZABLE, 0, timeout, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
 
-    async def _answer(self, call: Call, request: object = None) -> object:
+    async def _respond(self, call: Call, request: object = None) -> object:
         seen = self._revision
         try:
             result = await call.future
@@ -1326,14 +1326,14 @@ class Client:
             address=address,
         )
         state.dispatcher.submit(call)
-        return expect(await self._answer(call), codec.StatusAnswer).status
+        return expect(await self._respond(call), codec.StatusAnswer).status
 
     async def _admin(self, make_frame: Callable[[int], codec.ClientFrame], timeout: float | None) -> tuple[Member, ...]:
         state = self._loop_state()
         loop = state.loop
         call = AdminCall(state.dispatcher, loop, loop.time() + self._timeout(timeout), make_frame, changes=True)
         state.dispatcher.submit(call)
-        return expect(await self._answer(call), codec.AdminAnswer).members
+        return expect(await self._respond(call), codec.AdminAnswer).members
 
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult:
         if request.revision:

@@ -238,7 +238,7 @@ async def serving(
         accept: Callable[[], asyncio.Protocol] = partial(_accept, runner.server)
         if certificate:
             accept = accept_tls(
-                accept, certificate=certificate, key=key, plain_answer=_NEEDS_TLS, handshakes_max=CONNECTIONS_MAX
+                accept, certificate=certificate, key=key, plain_response=_NEEDS_TLS, handshakes_max=CONNECTIONS_MAX
             )
         try:
             server = await asyncio.get_running_loop().create_server(accept, host, port)

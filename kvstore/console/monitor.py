@@ -32,9 +32,11 @@ from kvstore.protocol.model import LEASE_ID_MAX, Member, NodeStatus
 SAMPLE_EVERY_S: Final = 0.5  # an election takes about a second, so it shows in the plots
 SAMPLES_FOR_S: Final = 60.0  # for longer times, there are the metrics of the nodes
 VIEWED_WITHIN_S: Final = 180.0  # somebody who comes back from another page finds the plots without a gap
-VIEW_WITHIN_S: Final = 1.5  # above `_STATUS_TIMEOUT_S` and `_ANSWERS_WITHIN_S` together, which a first sample may take
+VIEW_WITHIN_S: Final = (
+    1.5  # above `_STATUS_TIMEOUT_S` and `_RESPONSES_WITHIN_S` together, which a first sample may take
+)
 _FRESH_S: Final = 2 * SAMPLE_EVERY_S  # one sample may be late
-_ANSWERS_WITHIN_S: Final = 0.3  # a later answer counts for the next sample
+_RESPONSES_WITHIN_S: Final = 0.3  # a later answer counts for the next sample
 _STATUS_TIMEOUT_S: Final = 0.7  # a busy node answers sooner. A dead one is down in the second sample after its death
 _PROBE_TIMEOUT_S: Final = defaults.TIMEOUT_S  # as long as programs wait. So the plots show how long they were held up
 _NO_LEASE: Final = LEASE_ID_MAX  # the store counts its own ids up from 1
@@ -216,7 +218,7 @@ class _Sampler:
             asking = node.probe.start(self._group)
             if not node.probe.error:  # do not wait for a node that is down
                 awaited.append(asking)
-        await asyncio.wait(awaited, timeout=_ANSWERS_WITHIN_S)
+        await asyncio.wait(awaited, timeout=_RESPONSES_WITHIN_S)
 
         statuses = self._statuses()
         best = max(statuses, key=lambda one: (one.term, one.role == "leader", one.applied_index), default=None)

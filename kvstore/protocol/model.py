@@ -43,7 +43,7 @@ REQUEST_BYTES_MAX = 1536 * 1024
 RESULT_BYTES_MAX = 1024 * 1024
 TXN_OPERATIONS_MAX = 1024
 # The answers that the store keeps for one session, until the client acknowledges them.
-ANSWERS_MAX = 1024
+RESPONSES_MAX = 1024
 LEASE_TTL_MS_MIN = 1000  # the leader looks for expired leases once a second
 LEASE_TTL_MS_MAX = 10 * 365 * 24 * 3600 * 1000  # ten years: a record that should live longer needs no lease
 LEASE_KEYS_MAX = 16_384  # one log entry deletes all records of a lease

@@ -47,7 +47,7 @@ from kvstore.raft.proposals import Proposals, Proposed
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
-from kvstore.raft.timer import Alarm
+from kvstore.raft.timer import ResettableTimer
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
     AppendReply,
@@ -138,7 +138,7 @@ class RaftNode:
         self._identify_due = False  # members reported identities that the configuration may not hold yet
         self._leads = False  # the role of the engine after its last call
         self._was_term = 0
-        self._alarm = Alarm(env, self._wake)
+        self._alarm = ResettableTimer(env, self._wake)
         self._scheduled = False
         self._running = False
         self._failure: KvError | None = None

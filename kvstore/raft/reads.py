@@ -156,9 +156,9 @@ class ReadIndex:
             self._take_ready()
         elif isinstance(message, ReadRequest):
             if self._engine.is_leader:
-                self._waiting.append(lambda index: self._answer(peer, message.id, index))
+                self._waiting.append(lambda index: self._respond(peer, message.id, index))
             else:
-                self._answer(peer, message.id, 0)
+                self._respond(peer, message.id, 0)
         elif peer == self._asked_of:
             for asked in self._asked:
                 if asked.id == message.id:
@@ -200,7 +200,7 @@ class ReadIndex:
         else:
             self._until_applied.append((index, done))
 
-    def _answer(self, peer: str, asked: int, index: int) -> None:
+    def _respond(self, peer: str, asked: int, index: int) -> None:
         self._engine.tell_commit()
         self._send(peer, ReadReply(self._engine.term, asked, index))
 

@@ -11,7 +11,7 @@ from kvstore.system.env import Environment, Timer
 SOONEST_S = 0.001
 
 
-class Alarm:
+class ResettableTimer:
     __slots__ = ("_at", "_env", "_timer", "_wake")
 
     def __init__(self, env: Environment, wake: Callable[[], None]) -> None:

@@ -23,7 +23,7 @@ from kvstore.protocol.model import Member
 from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
 from kvstore.raft.membership.bootstrap import is_founded_with
 from kvstore.raft.snapshot.state_directory import StateDirectory
-from kvstore.raft.wire.connection import UNBORN
+from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.system.env import Chance, Files
 from kvstore.system.shortage import lacked_by
 
@@ -71,7 +71,7 @@ def _parent(path: str) -> str:
 class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
     """The content of `META`.
 
-    - `cluster_id`: in a restored directory it is `UNBORN` and the founding id, until the cluster is born.
+    - `cluster_id`: in a restored directory it is `NOT_BOOTSTRAPPED` and the founding id, until the cluster is born.
     - `ancestors`: the clusters from which this one was restored or recovered, the nearest first.
     - `founders`: the node ids from which the cluster was born, if this node was a founder.
     - `first_members`: only in a restored directory, until the cluster is born.
@@ -103,13 +103,13 @@ class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
         return f"{google_crc32c.value(covered):08x}"
 
     @property
-    def is_born(self) -> bool:
-        return not self.cluster_id.startswith(UNBORN)
+    def is_bootstrapped(self) -> bool:
+        return not self.cluster_id.startswith(NOT_BOOTSTRAPPED)
 
     @property
     def lineage(self) -> tuple[str, ...]:
         """The ancestors of a cluster that is made from this directory."""
-        return (self.cluster_id, *self.ancestors) if self.is_born else self.ancestors
+        return (self.cluster_id, *self.ancestors) if self.is_bootstrapped else self.ancestors
 
 
 def read_meta(files: Files, path: str) -> Meta:
@@ -211,7 +211,7 @@ class DataDirectory:
         meta = meta_of(self._files, self.path)
         if meta is None:
             return None
-        recorded = meta.cluster_id.removeprefix(UNBORN)
+        recorded = meta.cluster_id.removeprefix(NOT_BOOTSTRAPPED)
         if meta.name == EMBEDDED_NODE != name:
             raise StartupError(
                 f"{self.path} holds a store for `open_embedded`. For a node, restore a backup with --name {name}",

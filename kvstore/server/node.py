@@ -9,7 +9,7 @@ calls `reply` exactly once with the answer, at once or later on the loop:
   request on (`relay.py`);
 - a write that only reads is served as a linearizable read (`read_only.py`);
 - reads are checked here, and go to `Reads`;
-- write intents go to `Turns`, which may also make a write wait;
+- write intents go to `WriteIntents`, which may also make a write wait;
 - watches go to the `WatchHub`, which sends their events through the client's connection;
 - status, membership and hand-over of leadership go to consensus.
 
@@ -44,9 +44,9 @@ from kvstore.protocol import codec, defaults, limits, model, versions
 from kvstore.protocol.addresses import cannot_listen
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.log.storage_failure import StorageFailure, check_room
-from kvstore.raft.membership.bootstrap import Birth, born_id
+from kvstore.raft.membership.bootstrap import Bootstrap, bootstrapped_id
 from kvstore.raft.node import RaftNode
-from kvstore.raft.wire.connection import UNBORN
+from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.access.authentication import Admission, ended
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
@@ -62,7 +62,7 @@ from kvstore.server.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
 from kvstore.server.upgrade import upgrade
 from kvstore.server.writes.batcher import Batcher, line_of, operations_in
-from kvstore.server.writes.intents import Turns
+from kvstore.server.writes.intents import WriteIntents
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.server.writes.maintenance import Maintenance
 from kvstore.server.writes.quota import QUOTA, Quota
@@ -157,13 +157,13 @@ class ServerNode:
         self._running = False  # true while requests are taken
         self._started = self._stopped = False
         self._directory: DataDirectory
-        self.birth: Birth | None = None  # while this node waits for it
+        self.bootstrap: Bootstrap | None = None  # while this node waits for it
         self._raft: RaftNode
         self._log_clock: LogClock
         self._command_clock: CommandClock
         self._batcher: Batcher
         self._screening: Screening
-        self._turns: Turns
+        self._turns: WriteIntents
         self._reads: Reads
         self._read_only: ReadOnlyWrites
         self._watches: WatchHub
@@ -222,7 +222,7 @@ class ServerNode:
         if joins:
             self._directory.first_log(self._env.chance)
             meta = Meta.of(options.name, options.cluster_id, options.ancestors)
-        elif meta is None or not meta.is_born:
+        elif meta is None or not meta.is_bootstrapped:
             meta = await self._found_cluster(meta)
         options = self.options = msgspec.structs.replace(
             options, cluster_id=meta.cluster_id, ancestors=meta.ancestors, founders=meta.founders
@@ -251,18 +251,18 @@ class ServerNode:
             )
         founding, members, ancestors = options.founding_id, options.members, options.ancestors
         if restored is not None:
-            founding, ancestors = restored.cluster_id.removeprefix(UNBORN), restored.ancestors
+            founding, ancestors = restored.cluster_id.removeprefix(NOT_BOOTSTRAPPED), restored.ancestors
             moved = {member.name: member for member in options.members}
             members = tuple(moved.get(member.name, member) for member in restored.first_members)
         # Restored founders all have the same data. A sole founder has nobody whose data could replace its own.
         node_id = self._directory.first_log(self._env.chance, may_have_data=restored is not None or len(members) == 1)
         own = model.Member(options.name, "", "", node_id, True)
-        self.birth = Birth(self._env, self._log, founding, own, members, options.peer_listen)
+        self.bootstrap = Bootstrap(self._env, self._log, founding, own, members, options.peer_listen)
         await self._open_listeners()
-        founders = await self.birth.wait()
-        meta = Meta.of(options.name, born_id(founding, founders), ancestors, founders)
+        founders = await self.bootstrap.wait()
+        meta = Meta.of(options.name, bootstrapped_id(founding, founders), ancestors, founders)
         self._directory.claim(meta)
-        self.birth = None
+        self.bootstrap = None
         self._log.info("the cluster is born", cluster_id=meta.cluster_id)
         return meta
 
@@ -443,7 +443,9 @@ class ServerNode:
             if self._batcher.entry_version < versions.VERSION:
                 versions.check(mutation, self._batcher.entry_version)
         except Refused as error:
-            kept = self.machine.kept_answer(frame, actor)  # an earlier attempt may have come before the store was full
+            kept = self.machine.kept_response(
+                frame, actor
+            )  # an earlier attempt may have come before the store was full
             reply(refusal(frame.id, error) if kept is None else codec.Answer(frame.id, msgspec.Raw(kept)))
             return
         except Unavailable as error:
@@ -805,7 +807,7 @@ class ServerNode:
             self.options.cluster_id,
         )
         self._read_only = ReadOnlyWrites(lambda: self.machine, self._reads, self._batcher)
-        self._turns = Turns(env, lambda: self.machine, self._batcher, self._failure)
+        self._turns = WriteIntents(env, lambda: self.machine, self._batcher, self._failure)
         self._watches = WatchHub(env, raft, lambda: self.machine, self._failure, self.time)
         self._relay = Relay(
             env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure, self.time
@@ -864,8 +866,8 @@ class ServerNode:
             return shutting_down()
         if self._lost is not None:
             return Unavailable(self._lost.message, code="storage_failed")
-        if self.birth is not None:
-            return Unavailable(self.birth.why_waiting)
+        if self.bootstrap is not None:
+            return Unavailable(self.bootstrap.why_waiting)
         # The listeners open a moment before the directory is claimed (`start`).
         return starting() if not self._started or self._raft.failure is None else not_leading(self._raft)
 

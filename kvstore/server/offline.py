@@ -21,9 +21,9 @@ from kvstore.protocol.model import AccessKey, Member, SkipRevisions
 from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
 from kvstore.raft.members import Configuration, newest_configuration
-from kvstore.raft.membership.bootstrap import born_id, founding_id, from_backup
+from kvstore.raft.membership.bootstrap import bootstrapped_id, founding_id, from_backup
 from kvstore.raft.snapshot.state_directory import StateDirectory
-from kvstore.raft.wire.connection import UNBORN
+from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.assembly import EXTENSION, open_machine
 from kvstore.server.identity import UNFINISHED, DataDirectory, Meta, check_name, read_meta
 from kvstore.server.upgrade import upgrade
@@ -94,7 +94,7 @@ def restore(
                 else:
                     restored = _fill(filling, file, configuration, progress)
             founding = from_backup(founding_id([member.name for member in members], token), restored.backup_sha256)
-            directory.claim(Meta.of(name, UNBORN + founding, restored.ancestors, first_members=members))
+            directory.claim(Meta.of(name, NOT_BOOTSTRAPPED + founding, restored.ancestors, first_members=members))
             _begin_log(files, data_dir, f"{chance.getrandbits(64):016x}", first_index(restored.revision))
         except BaseException as error:
             _empty(files, data_dir, error)
@@ -299,7 +299,7 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
                     code="removed_from_cluster",
                 )
             # Change the id first. After a crash here, no other node talks to this one, and it cannot lead alone.
-            new_id = born_id(founding_id([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id])
+            new_id = bootstrapped_id(founding_id([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id])
             directory.claim(Meta.of(name, new_id, ancestors))
             alone = Configuration((Member(name, own.peer_address, own.client_address, wal.node_id, True),))
             wal.set_term(wal.term + 1, None)  # so messages of its old leader are out of date

@@ -21,9 +21,9 @@ def holding(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
     """Take `amount` of a pool, and return a `Reply` that gives it back."""
     usage.add(caller, amount)
 
-    def give_back(answer: codec.ServerFrame) -> None:
+    def give_back(response: codec.ServerFrame) -> None:
         usage.add(caller, -amount)
-        reply(answer)
+        reply(response)
 
     return give_back
 

@@ -75,7 +75,7 @@ from kvstore.state.feed import Changed, Feed, LargeRevision, Place, place_of, re
 from kvstore.state.leases import EXPIRED_PER_ENTRY_MAX, EXPIRED_RECORDS_PER_ENTRY_MAX, Leases, listed
 from kvstore.state.mvcc import Overlay, ReadView, Records, Retention
 from kvstore.state.prefetch import named_keys
-from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_answer
+from kvstore.state.sessions import POSITION_BITS, TOO_MANY, TTL_MS, Session, Sessions, expired_response
 from kvstore.state.sizes import count_page
 from kvstore.state.storage import layout
 from kvstore.state.storage.layout import (
@@ -112,7 +112,7 @@ SILENCE_MS = 5_000
 
 # The answers to one entry are in memory together, and those in sessions are stored in one record. A full entry of usual
 # requests has about 100 KiB of answers. Only requests that ask for large records reach this limit.
-ANSWERS_BYTES_PER_ENTRY_MAX = 32 * 1024 * 1024
+RESPONSES_BYTES_PER_ENTRY_MAX = 32 * 1024 * 1024
 
 # The leases in a page of changes. With the largest record, they still fit into a frame.
 RENEWALS_PER_PAGE = 20_000
@@ -337,7 +337,7 @@ class Machine:
         for item in paced(entry.items, _REQUEST_US):
             request = item.request
             kind = type(request)
-            if size_bytes > ANSWERS_BYTES_PER_ENTRY_MAX:
+            if size_bytes > RESPONSES_BYTES_PER_ENTRY_MAX:
                 answered(_OVERLOADED)  # not executed and not kept: the same request may succeed in a later entry
                 continue
             if sent_back >= SENT_BACK_PER_ENTRY_MAX or len(changes) > CHANGES_PER_ENTRY_MAX:
@@ -364,24 +364,24 @@ class Machine:
                     continue
                 session = admitted
             if not rights.is_admin and (denied := _denied(rights, request) or self.extension.refusal(request, rights)):
-                answer = denied
+                response = denied
             elif kind in _OPERATIONS:
-                answer = execute(view, request)  # type: ignore[arg-type]
+                response = execute(view, request)  # type: ignore[arg-type]
             elif kind is RunCommands:
                 changed_before = len(changes)
-                answer = self.extension.apply(view, request, self._position, entry.clocks, log_time_ms)  # type: ignore[arg-type]
+                response = self.extension.apply(view, request, self._position, entry.clocks, log_time_ms)  # type: ignore[arg-type]
                 self._unflushed_requests += _as_requests(request, len(changes) - changed_before)  # type: ignore[arg-type]
             else:
-                answer = self._administer(view, _number_in_entry(view, len(results)), item)
-            if answer is SENT_BACK:
+                response = self._administer(view, _number_in_entry(view, len(results)), item)
+            if response is SENT_BACK:
                 sent_back += 1
                 if session is not None:
                     sessions.send_back(session, item)
             elif session is not None:
                 # A refusal is kept as well. Otherwise a copy of the request that comes late could take effect.
-                settle(session, item, answer)
-            size_bytes += len(answer)
-            answered(answer)
+                settle(session, item, response)
+            size_bytes += len(response)
+            answered(response)
         if len(self.worked) > 1:
             self.worked.append((0, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
         self._commit(index, term, log_time_ms, entry.clocks, view, None)
@@ -465,10 +465,10 @@ class Machine:
         sessions, owner = self._sessions, view.leases.rights.number
         if isinstance(request, KeepSession):
             kept = sessions.keep(item, owner)
-            return expired_answer if kept is None else codec.encode_result(SessionResult(kept.id, TTL_MS))
+            return expired_response if kept is None else codec.encode_result(SessionResult(kept.id, TTL_MS))
         if isinstance(request, CloseSession):
             if not sessions.close(item.session, owner):
-                return expired_answer
+                return expired_response
             return codec.encode_result(SessionResult(item.session, TTL_MS))
         if isinstance(request, OpenSession):
             if not sessions.has_room(owner, not view.leases.rights.is_admin):
@@ -580,7 +580,7 @@ class Machine:
             return None if self._sessions.has_room(rights.number, not rights.is_admin) else TOO_MANY
         return _denied(rights, request) or self.extension.refusal(request, rights, is_screening=True)
 
-    def kept_answer(self, write: codec.Write, actor: int) -> bytes | None:
+    def kept_response(self, write: codec.Write, actor: int) -> bytes | None:
         """Return the answer that an earlier attempt of this write has got, or None."""
         session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)
         if session is None or rights is None or session.owner != rights.number:

@@ -28,7 +28,7 @@ from typing import Any
 
 from kvstore.protocol.codec import BatchItem
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import ANSWERS_MAX
+from kvstore.protocol.model import RESPONSES_MAX
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.deadlines import Deadlines
 from kvstore.state.storage import layout
@@ -48,11 +48,11 @@ from kvstore.state.txn import refused
 TTL_MS = 60_000
 SESSIONS_MAX = 100_000
 # Checked before a request is executed. So its answer, of at most about 1 MiB, may go beyond this.
-ANSWERS_BYTES_MAX = 4 * 1024 * 1024
+RESPONSES_BYTES_MAX = 4 * 1024 * 1024
 # The answers of all sessions, each with the memory that Python needs for it. A busy client has about 1 MiB. Admin keys
 # have no such limit: they would need the next answer to make room.
-ALL_ANSWERS_BYTES_MAX = 512 * 1024 * 1024
-_ANSWER_OVERHEAD_BYTES = 100
+ALL_RESPONSES_BYTES_MAX = 512 * 1024 * 1024
+_RESPONSE_OVERHEAD_BYTES = 100
 POSITION_BITS = 16
 
 # One ExpireSessions ends at most this many sessions, so that no entry takes long to apply.
@@ -71,7 +71,7 @@ _EXPIRED = refused(Refused("the session is unknown or has expired; open a new on
 _STALE = refused(Refused("this sequence number was acknowledged before", code="stale_sequence"))
 _FULL = refused(
     Refused(
-        f"the session holds {ANSWERS_MAX} answers or {ANSWERS_BYTES_MAX} bytes that are not acknowledged; "
+        f"the session holds {RESPONSES_MAX} answers or {RESPONSES_BYTES_MAX} bytes that are not acknowledged; "
         "acknowledge some first",
         code="session_full",
     )
@@ -98,19 +98,19 @@ class Session:
 
     @property
     def memory_bytes(self) -> int:
-        return self.size_bytes + _ANSWER_OVERHEAD_BYTES * len(self.answers)
+        return self.size_bytes + _RESPONSE_OVERHEAD_BYTES * len(self.answers)
 
     def acknowledge(self, acked_below: int) -> int:
         """Forget every answer below `acked_below`, and return the bytes of memory that they took. O(these answers)."""
-        answers, freed_bytes = self.answers, 0
+        responses, freed_bytes = self.answers, 0
         below: Iterable[int] = range(self.acked_below, acked_below)
-        if acked_below - self.acked_below > len(answers):
-            below = [seq for seq in answers if seq < acked_below]
+        if acked_below - self.acked_below > len(responses):
+            below = [seq for seq in responses if seq < acked_below]
         for seq in below:
-            answer = answers.pop(seq, None)
-            if answer is not None:
-                self.size_bytes -= len(answer)
-                freed_bytes += len(answer) + _ANSWER_OVERHEAD_BYTES
+            response = responses.pop(seq, None)
+            if response is not None:
+                self.size_bytes -= len(response)
+                freed_bytes += len(response) + _RESPONSE_OVERHEAD_BYTES
         self.acked_below = acked_below
         return freed_bytes
 
@@ -119,7 +119,6 @@ class Sessions:
     """All open sessions. `begin` and `prepare` enclose the requests of one log entry."""
 
     __slots__ = (
-        "_answer_bytes",
         "_by_owner",
         "_counts",
         "_deadlines",
@@ -128,6 +127,7 @@ class Sessions:
         "_opened",
         "_outcomes",
         "_owners",
+        "_response_bytes",
         "_unwritten",
         "by_id",
         "now_ms",
@@ -137,7 +137,7 @@ class Sessions:
     def __init__(self) -> None:
         self.by_id: dict[int, Session] = {}
         self._by_owner: dict[int, dict[int, None]] = {}  # the ids of each owner, in order
-        self._counts, self._answer_bytes = Usage(), Usage()  # by owner
+        self._counts, self._response_bytes = Usage(), Usage()  # by owner
         self.outcomes_from = 1  # after the last `prepare`: the first log index whose `o` a start needs
         self._deadlines = Deadlines(self._deadline_of)
         self._unwritten: dict[int, int] = {}  # session -> log index of its first change that `s` lacks; oldest first
@@ -168,26 +168,26 @@ class Sessions:
         seq, acked_below = item.seq, item.acked_below
         if acked_below > session.acked_below:
             self._acknowledge(session, acked_below)
-        answer = session.answers.get(seq)
-        if answer is None:
+        response = session.answers.get(seq)
+        if response is None:
             if seq < session.acked_below:
-                answer = _STALE if seq > 0 else _BAD_SEQUENCE
-            elif len(session.answers) >= ANSWERS_MAX or session.size_bytes >= ANSWERS_BYTES_MAX:
-                answer = _FULL
-            elif has_share and not self._answer_bytes.allows(ALL_ANSWERS_BYTES_MAX, owner):
-                answer = _SHARE_FULL
+                response = _STALE if seq > 0 else _BAD_SEQUENCE
+            elif len(session.answers) >= RESPONSES_MAX or session.size_bytes >= RESPONSES_BYTES_MAX:
+                response = _FULL
+            elif has_share and not self._response_bytes.allows(ALL_RESPONSES_BYTES_MAX, owner):
+                response = _SHARE_FULL
             else:
                 return session
         self._outcomes += (item.session, seq, acked_below, None)
-        return answer
+        return response
 
-    def settle(self, session: Session, item: BatchItem, answer: bytes) -> None:
+    def settle(self, session: Session, item: BatchItem, response: bytes) -> None:
         """Keep the answer of an admitted request that was executed."""
         seq = item.seq
-        session.answers[seq] = answer
-        session.size_bytes += len(answer)
-        self._answer_bytes.add(session.owner, len(answer) + _ANSWER_OVERHEAD_BYTES)
-        self._outcomes += (session.id, seq, item.acked_below, answer)
+        session.answers[seq] = response
+        session.size_bytes += len(response)
+        self._response_bytes.add(session.owner, len(response) + _RESPONSE_OVERHEAD_BYTES)
+        self._outcomes += (session.id, seq, item.acked_below, response)
 
     def send_back(self, session: Session, item: BatchItem) -> None:
         """Note that an admitted request was not executed. The client may send it again."""
@@ -307,9 +307,9 @@ class Sessions:
         for key, encoded in storage.scan(OUTCOME + pack_u64(outcomes_from), family_end(OUTCOME)):
             sessions._replay(int.from_bytes(key[1:], "big"), layout.decode_outcome_record(encoded), covered)
         sessions._by_owner = {owner: dict.fromkeys(sorted(ids)) for owner, ids in sessions._by_owner.items()}
-        sessions._answer_bytes = Usage()
+        sessions._response_bytes = Usage()
         for session in sessions.by_id.values():
-            sessions._answer_bytes.add(session.owner, session.memory_bytes)
+            sessions._response_bytes.add(session.owner, session.memory_bytes)
         known = [(session.last_ms + TTL_MS, session.id) for session in sessions.by_id.values()]
         sessions._deadlines = Deadlines(sessions._deadline_of, known)
         return sessions
@@ -323,7 +323,7 @@ class Sessions:
             if session_id not in self.by_id:
                 self._add(session_id, now_ms, owner)
         for at in range(0, len(outcomes), 4):
-            session_id, seq, acked_below, answer = outcomes[at : at + 4]
+            session_id, seq, acked_below, response = outcomes[at : at + 4]
             session = self.by_id.get(session_id)
             # If the session is missing, it ended later. If it is covered, its `s` record has this request already.
             if session is None or covered.get(session_id, 0) >= index:
@@ -331,9 +331,9 @@ class Sessions:
             self._touch(session, now_ms)
             if acked_below > session.acked_below:
                 session.acknowledge(acked_below)
-            if isinstance(answer, bytes):
-                session.answers[seq] = answer
-                session.size_bytes += len(answer)
+            if isinstance(response, bytes):
+                session.answers[seq] = response
+                session.size_bytes += len(response)
         for session_id in record.ended:
             if session_id in self.by_id:
                 self._end(session_id)
@@ -353,7 +353,7 @@ class Sessions:
         self._counts.add(session.owner)
 
     def _acknowledge(self, session: Session, acked_below: int) -> None:
-        self._answer_bytes.add(session.owner, -session.acknowledge(acked_below))
+        self._response_bytes.add(session.owner, -session.acknowledge(acked_below))
 
     def _touch(self, session: Session, now_ms: int) -> None:
         session.last_ms = now_ms
@@ -368,8 +368,8 @@ class Sessions:
         if not of_owner:
             del self._by_owner[session.owner]
         self._counts.add(session.owner, -1)
-        self._answer_bytes.add(session.owner, -session.memory_bytes)
+        self._response_bytes.add(session.owner, -session.memory_bytes)
         self._unwritten.pop(session_id, None)
 
 
-expired_answer = _EXPIRED
+expired_response = _EXPIRED

@@ -126,10 +126,10 @@ class Dialler:
         """Return all addresses of a name, in the order of the system's resolver. Raises OSError."""
         if _is_address(host):  # this needs no look-up
             return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-        answer = self._look_ups.get((host, port))
-        if answer is None:
-            answer = self._begin(host, port)
-        found = await asyncio.shield(answer)
+        response = self._look_ups.get((host, port))
+        if response is None:
+            response = self._begin(host, port)
+        found = await asyncio.shield(response)
         if isinstance(found, OSError):
             raise OSError(found.errno, f"the name {host} cannot be looked up: {found.strerror or found}")
         return found
@@ -137,7 +137,7 @@ class Dialler:
     def _begin(self, host: str, port: int) -> asyncio.Future[Sequence[AddressInfo] | OSError]:
         if len(self._look_ups) >= LOOK_UPS_MAX:
             raise OSError(errno.EAGAIN, f"{LOOK_UPS_MAX} names are being looked up; try again")
-        answer: asyncio.Future[Sequence[AddressInfo] | OSError] = self._loop.create_future()
+        response: asyncio.Future[Sequence[AddressInfo] | OSError] = self._loop.create_future()
 
         def look_up() -> None:
             found: Sequence[AddressInfo] | OSError
@@ -156,8 +156,8 @@ class Dialler:
             threading.Thread(target=look_up, name=f"look up {host}", daemon=True).start()
         except RuntimeError as error:  # the system has no more threads
             raise OSError(errno.EAGAIN, f"the name {host} cannot be looked up now: {error}") from error
-        self._look_ups[host, port] = answer
-        return answer
+        self._look_ups[host, port] = response
+        return response
 
     def _answered(self, host: str, port: int, found: Sequence[AddressInfo] | OSError) -> None:
         self._look_ups[host, port].set_result(found)

@@ -42,7 +42,7 @@ class Clock(Protocol):
     def wall_ms(self) -> int:
         """Return milliseconds since 1970 by this machine's clock, which may jump."""
 
-    def processor_wait_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         """Return how many seconds the calling thread has waited for a processor since it began.
 
         Returns 0.0 if the system does not tell.
@@ -215,7 +215,7 @@ async def listen(
     address: str,
     factory: Callable[[], asyncio.Protocol],
     refused: Refusal,
-    plain_answer: bytes | None,
+    plain_response: bytes | None,
     room: Room,
     purpose: Purpose | None = None,
     tell: Callable[[KvError], bytes] | None = None,
@@ -223,7 +223,7 @@ async def listen(
     """Do the same as `Network.listen`. If the node has certificates, the connections use TLS.
 
     - `refused(peer, error)` is called for each connection whose handshake fails.
-    - `plain_answer` is sent to those who do not use TLS. If it is None, they are welcome.
+    - `plain_response` is sent to those who do not use TLS. If it is None, they are welcome.
     - `room()` returns how many handshakes may be under way, at least 1.
     - `purpose` and `tell` are those of `Check`.
     """
@@ -236,7 +236,7 @@ async def listen(
         factory,
         env.scheduler.call_later,
         refused,
-        None if tls.accepts_plain else plain_answer,
+        None if tls.accepts_plain else plain_response,
         room,
         Check(tls.trust, purpose, tell),
     )
@@ -283,7 +283,7 @@ class SystemClock:
         return time.time_ns() // 1_000_000
 
     @staticmethod
-    def processor_wait_s() -> float:
+    def cpu_wait_s() -> float:
         # Only Linux tells this. It takes about 20 us, so do not ask at every sync.
         try:
             with open("/proc/thread-self/schedstat", "rb", buffering=0) as file:

@@ -26,7 +26,7 @@ class LoopPauses:
     """The pauses of the loop that calls `start`. `lengths` has each of them, and `by_cause_s` their sum in seconds."""
 
     def __init__(self, clock: Clock, scheduler: Scheduler, computed_s: Callable[[], float] = time.thread_time) -> None:
-        self._clocks = clock.monotonic, computed_s, clock.processor_wait_s
+        self._clocks = clock.monotonic, computed_s, clock.cpu_wait_s
         self._countdown = Countdown(scheduler.call_later)
         self.lengths = Meter()
         self.by_cause_s = {"blocked": 0.0, "computing": 0.0, "waiting_for_processor": 0.0}

@@ -230,7 +230,7 @@ def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: 
     help="Look for each picture in this folder first, by the name of its file.",
 )  # fmt: skip
 @click.option(
-    "--picture-network", "picture_networks", multiple=True, callback=parsed_networks,
+    "--picture-network", "image_networks", multiple=True, callback=parsed_networks,
     help="An internal address or network from which pictures may come, such as 10.1.0.0/16. May be repeated.",
 )  # fmt: skip
 @click.option("--json", "as_json", is_flag=True, help="Print each remark as a line of JSON, and then the counts.")

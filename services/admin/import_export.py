@@ -18,11 +18,11 @@ from services.contracts.catalogue.imports import REASONS, Counts, FieldChange, R
 from services.contracts.catalogue.obstacles import OBSTACLES
 from services.contracts.currencies import MINOR_DIGITS
 from services.orders.catalogue.import_export.export import export
-from services.orders.catalogue.import_export.image_sources import file_name, picture_sources
+from services.orders.catalogue.import_export.image_sources import file_name, image_sources
 from services.orders.catalogue.import_export.importer import Importer, Report, open_file
 from services.orders.catalogue.resizing import SIDES
 from services.orders.records.prices import TABLES_KEY, decode_tables
-from services.orders.records.products import PRODUCTS, decode_product, picture_file_key
+from services.orders.records.products import PRODUCTS, decode_product, image_file_key
 from services.shared.events.sending import Networks
 from services.shared.private_files import make_private_directory, private
 from services.shared.store.ids import now_ms
@@ -37,7 +37,7 @@ async def run_import(
     currency: str,
     encoding: str,
     pictures: Path | None,
-    picture_networks: Networks,
+    image_networks: Networks,
     is_dry_run: bool,
     as_json: bool,
 ) -> Counts:
@@ -45,7 +45,7 @@ async def run_import(
     `ValueError` if the currency does not exist."""
     report, began_ms, console = Report(), now_ms(), Console(stderr=True)
     columns = (TextColumn("rows"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    async with kvstore.connect(endpoints) as store, picture_sources(pictures, picture_networks) as sources:
+    async with kvstore.connect(endpoints) as store, image_sources(pictures, image_networks) as sources:
         currency = currency.upper() or await _usual_currency(store)
         if currency not in MINOR_DIGITS:
             raise ValueError(f"There is no currency {currency}. Give three letters, such as EUR")
@@ -127,28 +127,28 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
         print("The import broke off. Each imported product is whole. Run the same command again: it doubles nothing.")
 
 
-async def run_export(endpoints: str, path: Path, pictures: Path | None) -> None:
+async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
     """Write the catalogue into a file, and its pictures into a folder. The file gets its name when all is complete.
     Raises `KvError`, `OSError`."""
     unfinished, hashes = path.with_name(f"{path.name}.part"), set[str]()
 
-    def name_picture(picture_hash: str) -> str:
-        hashes.add(picture_hash)
-        return file_name(picture_hash, "large")
+    def name_image(image_hash: str) -> str:
+        hashes.add(image_hash)
+        return file_name(image_hash, "large")
 
-    if pictures is not None:
-        make_private_directory(pictures)
+    if images is not None:
+        make_private_directory(images)
     async with kvstore.connect(endpoints) as store:
         with _new(unfinished) as file:
-            async for part in export(store, name_picture):
+            async for part in export(store, name_image):
                 file.write(part)
         for one, size in ((one, size) for one in hashes for size in SIDES):
             # Staff may have removed the picture since.
-            if pictures is not None and (record := await store.get(picture_file_key(one, size))):
-                with _new(pictures / file_name(one, size)) as file:
+            if images is not None and (record := await store.get(image_file_key(one, size))):
+                with _new(images / file_name(one, size)) as file:
                     file.write(record.value)
     unfinished.replace(path)
-    print(f"The catalogue is in {path}." + (f" Its {len(hashes)} pictures are in {pictures}." if pictures else ""))
+    print(f"The catalogue is in {path}." + (f" Its {len(hashes)} pictures are in {images}." if images else ""))
 
 
 def _new(path: Path) -> BinaryIO:

@@ -82,7 +82,7 @@ class CreditResult(Struct, frozen=True):
     amount: int = 0
 
 
-def answer_id(request_id: str) -> str:
+def response_id(request_id: str) -> str:
     """Return the id under which the answer to a signed request is signed. So it fits no other request."""
     return f"answer-{request_id}"
 

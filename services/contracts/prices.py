@@ -105,16 +105,16 @@ def whole_line(line: QuotedLine) -> Taxed:
     return Taxed(line.rate, line.total - line.tax, line.tax, line.total)
 
 
-def first_pieces(line: QuotedLine, count: int) -> int:
+def first_units(line: QuotedLine, count: int) -> int:
     """Return what the customer pays for the first `count` pieces of a line, with tax and after the discount."""
     return half_up(line.total * count, line.quantity)
 
 
-def pieces_of(line: QuotedLine, before: int, count: int) -> Taxed:
+def units_of(line: QuotedLine, before: int, count: int) -> Taxed:
     """Return what `count` pieces of a line cost. `before` is the number of pieces that earlier parts have taken. All
     parts together are exactly the line, however it is cut."""
-    taken = first_pieces(line, before)
-    return part_of(whole_line(line), taken, first_pieces(line, before + count) - taken)
+    taken = first_units(line, before)
+    return part_of(whole_line(line), taken, first_units(line, before + count) - taken)
 
 
 def price_without(total: int, gone: Iterable[tuple[QuotedLine, int]]) -> int:
@@ -122,7 +122,7 @@ def price_without(total: int, gone: Iterable[tuple[QuotedLine, int]]) -> int:
     does not keep. Shipping costs stay until the last piece is gone."""
     is_all_gone = None
     for line, count in gone:
-        total -= first_pieces(line, count) if count else 0
+        total -= first_units(line, count) if count else 0
         is_all_gone = is_all_gone is not False and count == line.quantity
     return 0 if is_all_gone else total
 

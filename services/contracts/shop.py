@@ -23,7 +23,7 @@ from services.shared.store.sealing import Personal
 NAME_CHARS_MAX: Final = 60  # it fits into the head of a page on a phone, in two lines
 TEXT_CHARS_MAX: Final = 60_000  # some twenty printed pages
 FRESH_S: Final = 10.0  # each process shows a new name or logo after about this time
-_ANSWER_WITHIN_S: Final = 2.0  # then a page or a mail does without the answer
+_RESPONSE_WITHIN_S: Final = 2.0  # then a page or a mail does without the answer
 _BODY_BYTES_MAX: Final = 4096
 
 log = structlog.get_logger("services")
@@ -44,7 +44,7 @@ class ShopBody(Struct, frozen=True):
         """The path of the logo at the pages, or an empty text."""
         return f"/logo?v={self.logo}" if self.logo else ""
 
-    def in_mails(self, shop_url: str) -> dict[str, str]:
+    def in_emails(self, shop_url: str) -> dict[str, str]:
         """Return the values for the templates of mails. Without a name, a mail has that of its sender."""
         values = {"shop_name": self.name, "shop_logo": self.logo and shop_url + self.logo_path}
         return {name: value for name, value in values.items() if value}
@@ -226,13 +226,13 @@ async def ask_for_shop(orders_url: str) -> ShopBody | None:
         return None
     try:
         async with (
-            asyncio.timeout(_ANSWER_WITHIN_S),
+            asyncio.timeout(_RESPONSE_WITHIN_S),
             aiohttp.ClientSession(connector=outgoing(), raise_for_status=True) as session,
-            session.get(f"{orders_url.rstrip('/')}/v1/shop", allow_redirects=False) as answer,
+            session.get(f"{orders_url.rstrip('/')}/v1/shop", allow_redirects=False) as response,
         ):
-            if not 0 < (answer.content_length or 0) <= _BODY_BYTES_MAX:
+            if not 0 < (response.content_length or 0) <= _BODY_BYTES_MAX:
                 raise aiohttp.ClientPayloadError("the answer has no length, or is too long")
-            return msgspec.json.decode(await answer.read(), type=ShopBody)
+            return msgspec.json.decode(await response.read(), type=ShopBody)
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
         log.debug("cannot read the shop's name now", error=str(error) or type(error).__name__)
         return None

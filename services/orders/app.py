@@ -31,7 +31,7 @@ from services.orders.api.settings import ShopApi
 from services.orders.api.staff import DeskEndpoints, NoteEndpoints
 from services.orders.api.stock import StockApi
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.images import Pictures
+from services.orders.catalogue.images import Images
 from services.orders.catalogue.limits import Limits
 from services.orders.catalogue.search.search import ProductSearch
 from services.orders.checkout.bodies import Quotes
@@ -39,7 +39,7 @@ from services.orders.checkout.budget import UnpaidBudget
 from services.orders.checkout.carts import Carts
 from services.orders.checkout.placement import OrderPlacement
 from services.orders.emails.owner import keep_summing_up
-from services.orders.emails.sending import OrderMails
+from services.orders.emails.sending import OrderEmails
 from services.orders.order.contacts import verify_guest
 from services.orders.order.order_store import OrderStore
 from services.orders.payments.declines import Declines
@@ -112,9 +112,9 @@ def create_app(
     methods = PaymentMethods(settings.providers, (settings.templates.shop_url, *settings.return_origins))
     pricing = Pricing(store)
     pay_within_ms = int(settings.pay_within_s * 1000)
-    budget, has_mails = UnpaidBudget(store), settings.mailer is not None
+    budget, has_emails = UnpaidBudget(store), settings.mailer is not None
     placement = OrderPlacement(
-        store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, budget, has_mails=has_mails
+        store, catalogue, pricing, carts, pay_within_ms, settings.limits, methods, budget, has_emails=has_emails
     )
     keys = FetchedKeys(store, settings.users_url)
     tokens = Tokens(keys)
@@ -129,12 +129,12 @@ def create_app(
         partial(open_texts, store),
     )
     declines = Declines(settings.declined_cards) if settings.declined_cards else None
-    pictures, streams, results = Pictures(store, catalogue), Streams(), PaymentResults(store, declines)
+    images, streams, results = Images(store, catalogue), Streams(), PaymentResults(store, declines)
     delivery = Delivery(store, EVENT_LOG, allowed=settings.webhook_networks)
     search = ProductSearch(store, catalogue.categories, settings.language)
     api.add(SearchApi(search), tag="Products")
     api.add(SkuApi(catalogue), tag="Products")
-    api.add(ProductApi(store, catalogue, pictures), tag="Products")
+    api.add(ProductApi(store, catalogue, images), tag="Products")
     api.add(CategoryApi(catalogue.categories), tag="Products")
     api.add(StockApi(catalogue), tag="Stock")
     api.add(TransferApi(store), tag="Import and export")
@@ -170,8 +170,8 @@ def create_app(
     app.cleanup_ctx.append(methods.running)
     app.cleanup_ctx.append(beside(partial(delivery.run, app[METRICS].registry), drains_with=app))
     if settings.mailer is not None:
-        mails = OrderMails(store, settings.mailer, settings.templates, known)
-        app.cleanup_ctx.append(beside(mails.worker.keep_running, drains_with=app))
+        messages = OrderEmails(store, settings.mailer, settings.templates, known)
+        app.cleanup_ctx.append(beside(messages.worker.keep_running, drains_with=app))
         app.cleanup_ctx.append(beside(partial(keep_summing_up, store)))
     app.on_shutdown.append(results.close)
     return app

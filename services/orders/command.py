@@ -23,7 +23,7 @@ from services.shared.command_line import (
     serving_options,
     webhook_network_option,
 )
-from services.shared.emails.options import mail_options, open_mail
+from services.shared.emails.options import email_options, open_email
 from services.shared.local_shop import ORDERS_PORT, SANDBOX_URL, USERS_URL
 from services.shared.options import print_done
 from services.shared.serving.serve import check_service_url
@@ -51,7 +51,7 @@ def provider_options(command: F) -> F:
 @serving_options(ORDERS_PORT)
 @allowance_option(4096)
 @webhook_network_option
-@mail_options("")
+@email_options("")
 @click.option(
     "--users-url", default=USERS_URL, show_default=True,
     help="Address of the user service, which publishes the keys that verify tokens.",
@@ -123,7 +123,7 @@ def main(
 
     if users_url:
         check_service_url("--users-url", users_url, options["insecure"])
-    mailer, templates = open_mail(options, EXAMPLES)
+    mailer, templates = open_email(options, EXAMPLES)
     settings = Settings(
         mailer=mailer,
         templates=templates,

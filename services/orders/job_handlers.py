@@ -83,7 +83,7 @@ from services.orders.rules.draft import (
     FullOrder,
     copied_order,
 )
-from services.shared.emails.mailers import MAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
+from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, TEMPLATE_FAILED
 from services.shared.store.ids import now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import call, join, traceparent
@@ -113,7 +113,7 @@ PARK_REASONS: Final = {
     DOCUMENT_FAILED: "An invoice or a credit note cannot be made. The worker's log says why. Correct it, then retry.",
     "contended": "Others kept changing the order. Retry.",
     MAILER_FAILED: "The mail server took no mail for hours. The service's log says why. Retry when it works again.",
-    MAIL_REFUSED: "The mail server refuses this mail or its receiver. If the cause is at the server, correct it, then"
+    EMAIL_REFUSED: "The mail server refuses this mail or its receiver. If the cause is at the server, correct it, then"
     " retry.",
     TEMPLATE_FAILED: "The template of a mail has an error. The service's log names it. Correct it, restart the service,"
     " then retry.",

@@ -41,7 +41,7 @@ from aiohttp import BodyPartReader, web
 from aiohttp.http_exceptions import HttpProcessingError
 from msgspec import Struct
 
-from services.contracts.catalogue.products import PICTURE_BYTES_MAX, SKU_BYTES_MAX
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX, SKU_BYTES_MAX
 from services.contracts.orders import LINES_MAX
 from services.pages.live import Streams
 from services.pages.rendering import View, read_style
@@ -95,7 +95,7 @@ class Page(Struct, frozen=True):
     actions: Mapping[str, Action] = {}
     changes: Callable[[Visit], AsyncGenerator[None, None]] | None = None
     is_file: bool = False
-    upload_bytes_max: int = PICTURE_BYTES_MAX
+    upload_bytes_max: int = IMAGE_BYTES_MAX
 
 
 def redirect(address: str) -> web.Response:

@@ -32,8 +32,8 @@ class Wait(Struct, frozen=True):
 
 def _to_ship(order: OrderBody) -> int:
     """Return how many pieces of a confirmed order are not shipped yet."""
-    pieces = sum(line.quantity - line.cancelled - line.shipped for line in order.lines)
-    return pieces if order.state is OrderState.CONFIRMED else 0
+    units = sum(line.quantity - line.cancelled - line.shipped for line in order.lines)
+    return units if order.state is OrderState.CONFIRMED else 0
 
 
 def owed(order: OrderBody) -> int:

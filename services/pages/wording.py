@@ -127,7 +127,7 @@ ATTENTION: Final = {
     "document_failed": N_("An invoice or a credit note could not be made. Have the cause removed, then run its job."),
     "address_erased": N_("The customer's address is erased. Cancel any unshipped pieces, and check the refunds."),
 }
-OWNER_MAILS: Final = {
+OWNER_EMAILS: Final = {
     "orders": N_("New orders"),
     "cancellations": N_("Cancelled orders"),
     "returns": N_("Returns to decide"),

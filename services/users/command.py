@@ -22,8 +22,8 @@ from services.shared.command_line import (
     serving_options,
     webhook_network_option,
 )
-from services.shared.emails.mailers import MAIL_DIRECTORY
-from services.shared.emails.options import mail_options, open_mail
+from services.shared.emails.mailers import EMAIL_DIRECTORY
+from services.shared.emails.options import email_options, open_email
 from services.shared.local_shop import ORDERS_URL, USERS_PORT
 from services.shared.options import print_done
 from services.shared.store.connecting import connect_service
@@ -36,7 +36,7 @@ from services.users.erasure.retention import Retention
 @serving_options(USERS_PORT)
 @allowance_option(512)
 @webhook_network_option
-@mail_options(MAIL_DIRECTORY)
+@email_options(EMAIL_DIRECTORY)
 @click.option(
     "--history-hours", type=click.IntRange(0, 100_000), default=Retention().history_s // 3600, show_default=True,
     help="How long the nodes keep history: their --history-age.",
@@ -109,7 +109,7 @@ def main(
     from services.users.orders_service import orders_subscriber
     from services.users.service import Settings
 
-    mailer, templates = open_mail(options, EXAMPLES)
+    mailer, templates = open_email(options, EXAMPLES)
     if mailer is None:
         raise click.UsageError("The user service needs mails: set MAIL_URL, or give --mail-directory")
     retention = Retention(

@@ -15,9 +15,9 @@ and the worker does nothing.
 
 Anybody can register with another person's email. So a stranger can let the shop send mails to somebody. Two rules keep
 that harmless:
-- A mail has nothing that a user has written: see `Mail`.
-- Each mailbox gets only some. Requests for further tokens are refused (`MAIL_ACCOUNT`). Further notices are dropped
-  (`MAIL_NOTICE`), because the change that they tell of has happened already. Notices about the second factor are never
+- A mail has nothing that a user has written: see `EmailMessage`.
+- Each mailbox gets only some. Requests for further tokens are refused (`EMAIL_ACCOUNT`). Further notices are dropped
+  (`EMAIL_NOTICE`), because the change that they tell of has happened already. Notices about the second factor are never
   dropped: no stranger can cause them, and a thief must not be able to hide them behind others. Requests for a
   new password count by address. So the worker limits those to all unverified `ada+…@` together: anybody can register
   many of them.
@@ -36,7 +36,7 @@ import kvstore
 from kvstore import Job, JobRun
 from services.contracts.email_addresses import email_or_none
 from services.contracts.shop import KnownShop, ask_for_shop
-from services.shared.emails.mailers import Mail, Mailer, NotSent, job_failure
+from services.shared.emails.mailers import EmailMessage, Mailer, NotSent, job_failure
 from services.shared.emails.writing import Templates
 from services.shared.problems import Problem
 from services.shared.store.leases import SharedLease
@@ -46,16 +46,16 @@ from services.shared.store.records import write
 from services.shared.work import jobs
 from services.users.records import (
     EmailChange,
-    MailedToken,
+    EmailedToken,
     User,
     email_change_key,
+    emailed_key,
     former_email_key,
-    mailed_key,
     secret_hash,
     secured_key,
     user_key,
 )
-from services.users.throttle import MAIL_ACCOUNT, MAIL_NOTICE, AttemptCounter, Rule, Throttle, mailbox_name
+from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE, AttemptCounter, Rule, Throttle, mailbox_name
 
 KIND: Final = "users.mail"
 
@@ -86,24 +86,24 @@ TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
 log = structlog.get_logger("services.users")
 
 
-def mail_job(purpose: str, user_id: int, secured: int = 0, mail_id: str = "") -> kvstore.Put:
+def email_job(purpose: str, user_id: int, secured: int = 0, email_id: str = "") -> kvstore.Put:
     """Return the write of a job that sends a mail. If the mail has a token, give the present revision of
     `secured/{user}`."""
-    subject = f"{purpose}/{user_id}/{mail_id or secrets.token_hex(8)}"
+    subject = f"{purpose}/{user_id}/{email_id or secrets.token_hex(8)}"
     return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, secured=secured)
 
 
-def ask_for_mail(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
-    """Write within `txn` a job that sends a mail: see `mail_job`."""
-    write(txn, [mail_job(purpose, user_id, secured)])
+def ask_for_email(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
+    """Write within `txn` a job that sends a mail: see `email_job`."""
+    write(txn, [email_job(purpose, user_id, secured)])
 
 
 def notice_to_former_email(user_id: int, former: bytes, lease: int) -> list[kvstore.Put]:
     """Return the writes that tell an account's former email of the change. `former` is an encoded `EmailChange` with
     that email. Each notice has its own record. Otherwise a thief could prevent it with a second change."""
-    mail_id = secrets.token_hex(8)
-    kept = kvstore.Put(former_email_key(user_id, mail_id), former, lease=lease)
-    return [kept, mail_job(NOTICE_EMAIL, user_id, mail_id=mail_id)]
+    email_id = secrets.token_hex(8)
+    kept = kvstore.Put(former_email_key(user_id, email_id), former, lease=lease)
+    return [kept, email_job(NOTICE_EMAIL, user_id, email_id=email_id)]
 
 
 def _former_key(job: Job) -> bytes:
@@ -141,32 +141,32 @@ class Mailing:
         job = run.job
         purpose, user_id = str(job.arguments["purpose"]), int(job.arguments["user"])
         try:
-            mail = await self._mail(job)
+            message = await self._mail(job)
             # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
-            if mail is not None and (job.attempt > 0 or await self._may_send(mail)):
-                await self._mailer.send(mail)
+            if message is not None and (job.attempt > 0 or await self._may_send(message)):
+                await self._mailer.send(message)
         except (NotSent, OSError) as error:
             log.error("mail failed", kind=purpose, user=user_id, attempt=job.attempt, why=str(error))
             raise job_failure(error) from None
         await run.finish(success=[kvstore.Delete(_former_key(job))] if purpose == NOTICE_EMAIL else [])
 
-    async def _may_send(self, mail: Mail) -> bool:
+    async def _may_send(self, message: EmailMessage) -> bool:
         """Count a notice, and return whether the mailbox may still get it."""
-        if mail.kind in (*_PAGES, NOTICE_FACTOR, NOTICE_CODES):
+        if message.kind in (*_PAGES, NOTICE_FACTOR, NOTICE_CODES):
             return True
-        return await self._has_room(MAIL_NOTICE, mail.to, mail.kind, mail.id)
+        return await self._has_room(EMAIL_NOTICE, message.to, message.kind, message.id)
 
-    async def _has_room(self, rule: Rule, to: str, kind: str, mail_id: str) -> bool:
+    async def _has_room(self, rule: Rule, to: str, kind: str, email_id: str) -> bool:
         """Count a mail by `rule`, and return whether the mailbox of `to` may still get it."""
         try:
             counter = AttemptCounter(rule, await mailbox_name(self._store, to))
             await self._throttle.count_attempt("mail_throttled", [counter])
         except Problem:
-            log.warning("a mail was dropped, because its mailbox has got too many", kind=kind, mail=mail_id)
+            log.warning("a mail was dropped, because its mailbox has got too many", kind=kind, mail=email_id)
             return False
         return True
 
-    async def _mail(self, job: Job) -> Mail | None:
+    async def _mail(self, job: Job) -> EmailMessage | None:
         """Return the mail, or None if there is nothing to send. Raises `NotSent`."""
         personal, purpose, user_id = (
             personal_data(self._store, Service.USERS),
@@ -189,9 +189,9 @@ class Mailing:
             log.error("the account's email is not valid, so no mail is sent", kind=purpose, user=user_id)
             return None
         is_limited = purpose == RESET and "+" in address and not user.is_email_verified and job.attempt == 0
-        if is_limited and not await self._has_room(MAIL_ACCOUNT, address, RESET, job.subject):
+        if is_limited and not await self._has_room(EMAIL_ACCOUNT, address, RESET, job.subject):
             return None
-        values = (await self._known.recent()).in_mails(self._templates.shop_url)
+        values = (await self._known.recent()).in_emails(self._templates.shop_url)
         if purpose in _PAGES:
             token = await self._draw(purpose, user, to, job.arguments["secured"])
             if not token:
@@ -203,8 +203,8 @@ class Mailing:
         """Draw a new token, and store its hash. Returns an empty text if the account was erased or secured
         meanwhile."""
         secret, now = secrets.token_urlsafe(32), self._clock_ms()
-        mailed = MailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
-        key = mailed_key(user.id, secret_hash(secret))
+        mailed = EmailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
+        key = emailed_key(user.id, secret_hash(secret))
         lease, value = await self._lease.take(), await personal_data(self._store, Service.USERS).encode(mailed, user.id)
         result = await self._store.txn(
             compare=[

@@ -9,7 +9,7 @@
 | `known-address/{user}` | `KnownAddresses`: network addresses with the right password | at erasure |
 | `address/{user}/{inverted id}` | `Address`: a postal address | by its owner, or at erasure |
 | `session/{user}/{session}` | `Session` | when it ends; 30 days after its last refresh |
-| `mailed/{user}/{hash}` | `MailedToken`: the purpose of a mailed token | when used; within two hours |
+| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of a mailed token | when used; within two hours |
 | `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; after a week |
 | `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; after a week |
 | `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | four hours after the last attempt |
@@ -140,7 +140,7 @@ class Session(Struct, frozen=True, tag_field="v", tag=1):
     user_agent: Personal[str]
 
 
-class MailedToken(Struct, frozen=True, tag_field="v", tag=1):
+class EmailedToken(Struct, frozen=True, tag_field="v", tag=1):
     """The purpose of a token that was mailed to `email`. `secured` is the revision of `secured/{user}` when somebody
     asked for the mail, or 0. The token is good as long as it is the present one."""
 
@@ -223,20 +223,20 @@ def session_key(user_id: int, session_id: str) -> bytes:
     return sessions_of(user_id) + session_id.encode()
 
 
-def mailed_of(user_id: int) -> bytes:
+def emailed_of(user_id: int) -> bytes:
     return b"%b%d/" % (MAILED, user_id)
 
 
-def mailed_key(user_id: int, token_hash: str) -> bytes:
-    return mailed_of(user_id) + token_hash.encode()
+def emailed_key(user_id: int, token_hash: str) -> bytes:
+    return emailed_of(user_id) + token_hash.encode()
 
 
 def email_change_key(user_id: int) -> bytes:
     return b"users/email-change/%d" % user_id
 
 
-def former_email_key(user_id: int, mail_id: str) -> bytes:
-    return b"users/former-email/%d/%b" % (user_id, mail_id.encode())
+def former_email_key(user_id: int, email_id: str) -> bytes:
+    return b"users/former-email/%d/%b" % (user_id, email_id.encode())
 
 
 def second_factor_key(user_id: int) -> bytes:

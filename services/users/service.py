@@ -12,7 +12,7 @@ import kvstore
 from services.contracts.credit import GRANTED_PER_DAY
 from services.shared.api.audit_api import AuditPages
 from services.shared.auth.tokens import Audience, Role, Tokens
-from services.shared.emails.mailers import MAIL_DIRECTORY, FileMailer, Mailer
+from services.shared.emails.mailers import EMAIL_DIRECTORY, FileMailer, Mailer
 from services.shared.emails.writing import Templates
 from services.shared.events.delivery import Delivery
 from services.shared.events.rounds import Subscriber
@@ -56,7 +56,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     a day, in minor units. `clock_ms` is for tests."""
 
     demands_second_factor: bool = True  # of staff and admins
-    mailer: Mailer = FileMailer(MAIL_DIRECTORY)
+    mailer: Mailer = FileMailer(EMAIL_DIRECTORY)
     templates: Templates = Templates()
     orders_url: str = ""  # for the shop's name and logo in mails
     retention: Retention = Retention()

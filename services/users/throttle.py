@@ -74,13 +74,13 @@ SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
 # A stranger can send at most some 50 mails a day to a `mailbox_name`. Every mail has a token that works for as long as
 # the longest pause. So somebody who keeps asking for mails in the owner's name does not lock the owner out.
-MAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
+EMAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 # Notices without a token, such as "your password was changed": five at once, and then one an hour.
-MAIL_NOTICE: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
-MAIL_ADDRESS: Final = Rule("mail-address", 20, 180.0, 5.0, 600.0)
+EMAIL_NOTICE: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
+EMAIL_FROM_ADDRESS: Final = Rule("mail-address", 20, 180.0, 5.0, 600.0)
 
 _OF_SIGN_INS: Final = SIGN_IN_PAIR, SIGN_IN_ACCOUNT, SIGN_IN_ADDRESS, SECOND_FACTOR
-for _rule in (*_OF_SIGN_INS, REGISTRATION, MAIL_ACCOUNT, MAIL_NOTICE, MAIL_ADDRESS):
+for _rule in (*_OF_SIGN_INS, REGISTRATION, EMAIL_ACCOUNT, EMAIL_NOTICE, EMAIL_FROM_ADDRESS):
     assert _rule.level_max * _rule.leak_s <= _KEPT_S, _rule.name
 
 
@@ -156,11 +156,11 @@ async def counts_of(store: kvstore.Client, txn: kvstore.Transaction, email: str,
     for counter in (
         AttemptCounter(SIGN_IN_ACCOUNT, name),
         AttemptCounter(SECOND_FACTOR, str(user_id)),
-        AttemptCounter(MAIL_ACCOUNT, await reset_name(store, email)),
-        AttemptCounter(MAIL_ACCOUNT, mailbox),
-        AttemptCounter(MAIL_ACCOUNT, f"to-{mailbox}"),
-        AttemptCounter(MAIL_ACCOUNT, f"user-{user_id}"),
-        AttemptCounter(MAIL_NOTICE, mailbox),
+        AttemptCounter(EMAIL_ACCOUNT, await reset_name(store, email)),
+        AttemptCounter(EMAIL_ACCOUNT, mailbox),
+        AttemptCounter(EMAIL_ACCOUNT, f"to-{mailbox}"),
+        AttemptCounter(EMAIL_ACCOUNT, f"user-{user_id}"),
+        AttemptCounter(EMAIL_NOTICE, mailbox),
     ):
         record = await txn.get(counter.key)
         if record is not None:

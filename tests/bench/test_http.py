@@ -292,9 +292,9 @@ class FakeRedis:
 def test_the_peer_for_users_answers_as_our_service_does() -> None:
     client = users.build(FakeRedis()).test_client()
     own = {"Authorization": header(Clock(), aud="users")}
-    answer = client.get("/user/7", headers=own)
-    assert (answer.status_code, answer.json) == (200, {"id": 7, "name": "Ada", "age": 36})
-    tag = answer.headers["ETag"]
+    response = client.get("/user/7", headers=own)
+    assert (response.status_code, response.json) == (200, {"id": 7, "name": "Ada", "age": 36})
+    tag = response.headers["ETag"]
     assert client.get("/user/7", headers={**own, "If-None-Match": tag}).status_code == 304
     assert client.get("/user/7", headers={**own, "If-None-Match": '"4"'}).status_code == 200
     assert client.get("/user/8", headers=own).status_code == 404

@@ -121,8 +121,8 @@ async def test_a_price_that_changed_is_read_again(pool: Any) -> None:
     service = Orders(pool)
     assert (await place(service, "old-price")).status_code == 201
     await pool.execute("UPDATE product SET price = price + 5, version = version + 1 WHERE sku = $1", SKU)
-    answer = await place(service, "new-price")
-    assert (answer.status_code, body(answer)["total"]) == (201, PRICE + 5)
+    response = await place(service, "new-price")
+    assert (response.status_code, body(response)["total"]) == (201, PRICE + 5)
     await pool.execute("UPDATE product SET price = price - 5, version = version + 1 WHERE sku = $1", SKU)
 
 
@@ -131,8 +131,8 @@ async def test_an_id_that_another_process_has_used_is_drawn_again(pool: Any) -> 
     taken = body(await place(other, "first-id"))["id"]
     service._ids = Ids(clock_ms=lambda: 0)  # behind the last id, so it counts up from there
     service._ids._last = taken - 1
-    answer = await place(service, "second-id")
-    assert (answer.status_code, body(answer)["id"]) == (201, taken + 1)
+    response = await place(service, "second-id")
+    assert (response.status_code, body(response)["id"]) == (201, taken + 1)
 
 
 async def test_the_product_is_on_sale(pool: Any) -> None:

@@ -24,8 +24,8 @@ def wipe(cluster: Cluster, *names: str) -> None:
 
 async def until_it_says(cluster: Cluster, name: str, words: str) -> None:
     async def says() -> bool:
-        answer = await cluster.ask(name, codec.StatusRequest(2), PATIENCE_S)
-        return isinstance(answer, codec.Failure) and words in answer.message
+        response = await cluster.ask(name, codec.StatusRequest(2), PATIENCE_S)
+        return isinstance(response, codec.Failure) and words in response.message
 
     await until(says, PATIENCE_S, f"{name} says {words!r}")
 
@@ -62,8 +62,8 @@ async def test_an_empty_majority_waits_and_the_survivor_keeps_the_data(tmp_path:
         joined = cluster.join("n4")
 
         async def knows_the_ancestor() -> bool:
-            answer = await cluster.ask(joined.name, codec.StatusRequest(2), PATIENCE_S)
-            return isinstance(answer, codec.StatusAnswer) and answer.status.ancestors == (first,)
+            response = await cluster.ask(joined.name, codec.StatusRequest(2), PATIENCE_S)
+            return isinstance(response, codec.StatusAnswer) and response.status.ancestors == (first,)
 
         await until(knows_the_ancestor, PATIENCE_S, "a node that joins names the ancestor as well")
 

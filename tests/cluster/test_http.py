@@ -27,8 +27,8 @@ class HttpCluster(Cluster):
 
     async def get(self, name: str, path: str, method: str = "GET") -> tuple[int, str]:
         url = f"http://127.0.0.1:{self.http[name]}{path}"
-        async with ClientSession() as session, session.request(method, url) as answer:
-            return answer.status, await answer.text()
+        async with ClientSession() as session, session.request(method, url) as response:
+            return response.status, await response.text()
 
     async def metrics(self, name: str) -> dict[tuple[str, ...], float]:
         status, text = await self.get(name, "/metrics")

@@ -40,9 +40,9 @@ async def test_a_cut_off_leader_acknowledges_nothing_and_the_majority_goes_on(tm
         # A client that can reach all nodes finds those that can serve it. So do linearizable reads through each node.
         await client.put(b"k", b"after")
         for name in others:
-            answer = await cluster.ask(name, read_of(codec.ReadLevel.LINEARIZABLE), 10)
-            assert isinstance(answer, codec.Answer)
-            assert value_in(answer) == b"after"
+            response = await cluster.ask(name, read_of(codec.ReadLevel.LINEARIZABLE), 10)
+            assert isinstance(response, codec.Answer)
+            assert value_in(response) == b"after"
 
         async def stepped_down() -> bool:
             status = await cluster.status(old)

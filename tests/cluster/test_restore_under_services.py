@@ -40,8 +40,8 @@ async def test_the_services_go_on_with_a_restored_store(tmp_path: Path) -> None:
         cluster = shop.clusters[Service.ORDERS]
 
         async def readiness(name: str) -> int:
-            async with session.get(f"{shop.url(name)}/readyz") as answer:
-                return answer.status
+            async with session.get(f"{shop.url(name)}/readyz") as response:
+                return response.status
 
         await shop_for_a_while(shop, seed=1)
         code, _, err = await run_command("backup", file, environment={"KVSTORE_ENDPOINTS": cluster.endpoints})

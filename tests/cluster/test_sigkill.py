@@ -141,15 +141,15 @@ class Campaign:
         if not up:
             await asyncio.wait(self._restarts.values(), return_when=asyncio.FIRST_COMPLETED)
             return
-        answers = await asyncio.gather(*(cluster.status(name) for name in up))
-        leader = leader_of([answer for answer in answers if answer is not None])
+        responses = await asyncio.gather(*(cluster.status(name) for name in up))
+        leader = leader_of([response for response in responses if response is not None])
         victim = leader if leader and chance.random() < 0.5 else chance.choice(up)
         victims = [victim]
         is_due = self.kills >= 2 and not self.double_kills  # also a short run kills two nodes at once
         if len(up) > 1 and (chance.random() < 0.2 or is_due):
             victims.append(chance.choice([name for name in up if name != victim]))
             self.double_kills += 1
-        followers_up = len(answers) == 3 and None not in answers and len(victims) == 1
+        followers_up = len(responses) == 3 and None not in responses and len(victims) == 1
         began = time.monotonic()
         for name in victims:
             cluster.kill(name)

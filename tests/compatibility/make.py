@@ -42,7 +42,7 @@ from tests.support.stores import embedded_store
 
 # The shop lives on this day. So its data are old for each test, and no test behaves differently when they get older.
 _LONG_AGO: Final = datetime(2025, 2, 1, tzinfo=UTC)
-_PICTURE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
+_IMAGE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
 _SHIRTS: Final = ("SHIRT S/blue", "衬衫 M")
 # Each write, and a read that shows it. No key ends within a thousand years.
 _REDIS: Final = {
@@ -93,9 +93,9 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
             paths += [f"{order}/{part}" for part in ("ship-to", "shipments", "returns", "refunds", "notes")]
             paths += [f"{order}/documents/{one['number']}" for one in await paid.get(f"{order}/documents", paid.staff)]
         paths.append(f"/v1/orders/{orders['returned']}")
-        answers = {path: await paid.get(path, paid.staff) for path in paths}
+        responses = {path: await paid.get(path, paid.staff) for path in paths}
         own = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
-        own_answers = {path: await _at_users(paid, paid.buyer, "GET", path) for path in own}
+        own_responses = {path: await _at_users(paid, paid.buyer, "GET", path) for path in own}
         with OwnGateway(store, Random(1)).connected() as redis:
             await redis.run(*(write.encode().split() for write in _REDIS))
             replies = {read: repr(*await redis.run(read.encode().split())) for read in _REDIS.values()}
@@ -103,7 +103,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         assert report.is_clean, report.violations
         await store.backup(directory / "shop.backup")
         emails = (paid.staff.email, paid.buyer.email, erased)
-        return Facts(keys, PASSWORD, *emails, orders, answers, own_answers, replies, factors)
+        return Facts(keys, PASSWORD, *emails, orders, responses, own_responses, replies, factors)
 
 
 async def _set_up(paid: PaidShop) -> list[str]:
@@ -116,7 +116,7 @@ async def _set_up(paid: PaidShop) -> list[str]:
     }
     for path, body in settings.items():
         await _as_staff(paid, "PUT", path, json=body)
-    await _as_staff(paid, "PUT", "/v1/shop/logo", data=_PICTURE)
+    await _as_staff(paid, "PUT", "/v1/shop/logo", data=_IMAGE)
     await _as_staff(paid, "POST", "/v1/shop/test-mail", json={"email": paid.staff.email})
     await paid.did(paid.staff, "/v1/subscriptions", {"name": "Books", "types": ["order.*"]})
     parent = await paid.did(paid.staff, "/v1/categories", {"name": "Home & Garden"})
@@ -130,7 +130,7 @@ async def _set_up(paid: PaidShop) -> list[str]:
         ],
     }  # fmt: skip
     product = f"/v1/catalogue/products/{(await paid.did(paid.staff, '/v1/catalogue/products', shirt))['id']}"
-    await _as_staff(paid, "POST", f"{product}/pictures", data=_PICTURE)
+    await _as_staff(paid, "POST", f"{product}/pictures", data=_IMAGE)
     await paid.did(paid.staff, "/v1/products/SHIRT%20S%2Fblue/stock", {"delta": 9, "reason": "received"})
     file = "SKU,Name,Regular price,Stock\nbowl,Bowl,9.50,5\nbad,Bad,none,5\n"
     await _as_staff(paid, "POST", "/v1/imports?currency=EUR", data=file.encode())
@@ -161,10 +161,10 @@ async def _sell(paid: PaidShop) -> dict[str, int]:
     await paid.payment_becomes(transfer, "requires_action")
 
     body = {"lines": lines, "ship_to": ADDRESS, "contact": {"email": "guest@example.net", "language": "zh"}}
-    answer = await paid.shop.orders.post(
+    response = await paid.shop.orders.post(
         "/v1/guest-orders", json=body, headers={"Idempotency-Key": secrets.token_hex()}
     )
-    of_guest = await answer.json()
+    of_guest = await response.json()
     await paid.did(
         Person(0, "", of_guest["token"]), f"/v1/orders/{of_guest['order']['id']}/payments", {"token": "tok_ok"}
     )
@@ -208,14 +208,14 @@ async def _until(paid: PaidShop, path: str, field: str, value: object) -> None:
 
 
 async def _as_staff(paid: PaidShop, method: str, path: str, **body: Any) -> None:
-    answer = await paid.shop.orders.request(method, path, headers=paid.staff.headers, **body)
-    assert answer.ok, await answer.text()
+    response = await paid.shop.orders.request(method, path, headers=paid.staff.headers, **body)
+    assert response.ok, await response.text()
 
 
 async def _at_users(paid: PaidShop, who: Person, method: str, path: str, body: object = None) -> Any:
-    answer = await paid.shop.users.request(method, path, json=body, headers=who.at_users)
-    assert answer.ok, await answer.text()
-    return await answer.json()
+    response = await paid.shop.users.request(method, path, json=body, headers=who.at_users)
+    assert response.ok, await response.text()
+    return await response.json()
 
 
 if __name__ == "__main__":

@@ -99,7 +99,7 @@ async def _has_all_data(paid: PaidShop, facts: Facts) -> None:
     paid.staff, paid.buyer = [await shop.sign_in(email, facts.password) for email in (facts.admin, facts.customer)]
     for path, then in facts.answers.items():
         assert _as_then(await paid.get(path, paid.staff), then) == then, path
-    for path, then in facts.own_answers.items():
+    for path, then in facts.own_responses.items():
         assert _as_then(await (await shop.users.get(path, headers=paid.buyer.at_users)).json(), then) == then, path
     for email, secret in facts.second_factors.items():
         body = {"email": email, "password": facts.password}

@@ -66,8 +66,8 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
     assert isinstance(commands, list)
     async with aiohttp.ClientSession() as session:
         for address in [*addresses, *(address.removesuffix("/docs") for address in addresses)]:
-            async with session.get(address) as answer:
-                assert (answer.status, answer.content_type) == (200, "text/html"), address
+            async with session.get(address) as response:
+                assert (response.status, response.content_type) == (200, "text/html"), address
     *others, create_staff = commands
     email = f"{secrets.token_hex(8)}@example.com"
     create_staff = f"{create_staff.replace('you@example.com', email)} --endpoints '{users_store}'"
@@ -84,11 +84,11 @@ async def everything_printed_works(statistics: dict[str, object], users_store: s
     )  # fmt: skip
     out, err = await shell.communicate()
     assert (shell.returncode, err) == (0, b""), script
-    status, *answers, staff = re.split(rb"\n(?={|staff)", out.strip())
+    status, *responses, staff = re.split(rb"\n(?={|staff)", out.strip())
     assert b"leader" in status
     assert staff.endswith(email.encode())
     if shutil.which("curl"):
-        product, order, placed = map(json.loads, answers)
+        product, order, placed = map(json.loads, responses)
         assert product["sku"] == "demo-cup"
         assert order["id"] != placed["id"]
 

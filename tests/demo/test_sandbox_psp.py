@@ -14,7 +14,7 @@ from aiohttp import web
 
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.connection_faults import ConnectionFaults
-from demo.sandbox.failures import CARDS, OF_ANSWERS, TOKENS, Failure, Failures, Plan, Settings
+from demo.sandbox.failures import CARDS, OF_RESPONSES, TOKENS, Failure, Failures, Plan, Settings
 from demo.sandbox.records import OperationKind
 from services.orders.providers.provider import (
     Authorise,
@@ -58,11 +58,11 @@ async def test_requests_without_the_api_key_are_refused(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         for headers in ({}, {"Authorization": "Bearer x"}, {"Authorization": API_KEY}, {"Authorization": "Bearer é"}):
             for path in ("/v1/charges", "/v1/operations?key=1", "/control/counts", "/nowhere"):
-                async with psp.session.get(psp.url + path, headers=headers) as answer:
-                    assert answer.status == 401
-                    assert (await answer.json())["error"]["code"] == "unauthorised"
-        async with psp.session.get(psp.url + "/readyz") as answer:
-            assert answer.status == 200
+                async with psp.session.get(psp.url + path, headers=headers) as response:
+                    assert response.status == 401
+                    assert (await response.json())["error"]["code"] == "unauthorised"
+        async with psp.session.get(psp.url + "/readyz") as response:
+            assert response.status == 200
         assert (await psp.ask("GET", "/nowhere"))[0] == 404
         assert (await psp.ask("PUT", "/v1/charges"))[0] == 405
 
@@ -87,8 +87,8 @@ async def test_requests_without_the_api_key_are_refused(tmp_path: Path) -> None:
 )
 async def test_bodies_that_are_refused(tmp_path: Path, body: bytes, status: int, code: str) -> None:
     async with Psp(tmp_path) as psp:
-        got, answer = await psp.ask("POST", "/v1/charges", data=body, headers={"Idempotency-Key": "k"})
-        assert (got, answer["error"]["code"]) == (status, code)
+        got, response = await psp.ask("POST", "/v1/charges", data=body, headers={"Idempotency-Key": "k"})
+        assert (got, response["error"]["code"]) == (status, code)
         assert (await psp.counted("books"))["charges"] == 0
 
 
@@ -96,8 +96,8 @@ async def test_a_key_is_needed(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         body = {**EUR, "token": "tok_ok", "reference": "r"}
         for headers in ({}, {"Idempotency-Key": ""}, {"Idempotency-Key": "k" * 256}, {"Idempotency-Key": "a b"}):
-            status, answer = await psp.ask("POST", "/v1/charges", json=body, headers=headers)
-            assert (status, answer["error"]["code"]) == (400, "idempotency_key")
+            status, response = await psp.ask("POST", "/v1/charges", json=body, headers=headers)
+            assert (status, response["error"]["code"]) == (400, "idempotency_key")
         assert (await psp.ask("GET", "/v1/operations"))[0] == 400
 
 
@@ -125,10 +125,10 @@ async def test_look_ups_and_lists(tmp_path: Path) -> None:
 async def test_cards_become_tokens_without_a_key(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         for card, token in CARDS.items():
-            async with psp.session.post(f"{psp.url}/v1/tokens", json={"card": f"{card[:4]} {card[4:]}"}) as answer:
-                assert (answer.status, await answer.json()) == (201, {"token": token})
-        async with psp.session.post(f"{psp.url}/v1/tokens", json={"card": "4111111111111111"}) as answer:
-            assert answer.status == 422
+            async with psp.session.post(f"{psp.url}/v1/tokens", json={"card": f"{card[:4]} {card[4:]}"}) as response:
+                assert (response.status, await response.json()) == (201, {"token": token})
+        async with psp.session.post(f"{psp.url}/v1/tokens", json={"card": "4111111111111111"}) as response:
+            assert response.status == 422
         assert set((await psp.ask("GET", "/control/tokens"))[1]) == set(TOKENS) >= set(CARDS.values())
 
 
@@ -171,9 +171,9 @@ async def test_operations_that_the_state_does_not_allow(tmp_path: Path) -> None:
 async def test_the_address_to_which_the_customer_returns(tmp_path: Path) -> None:
     async with Psp(tmp_path) as psp:
         body = {**EUR, "token": "tok_requires_action", "reference": "<b>", "return_url": "https://shop.test/back?o=1"}
-        status, answer = await psp.ask("POST", "/v1/charges", json=body, headers={"Idempotency-Key": "k"})
+        status, response = await psp.ask("POST", "/v1/charges", json=body, headers={"Idempotency-Key": "k"})
         assert status == 201
-        url = answer["charge"]["action_url"]
+        url = response["charge"]["action_url"]
         async with psp.session.get(url) as page:
             assert "&lt;b&gt;" in await page.text()
         async with psp.session.post(url, data={"decision": "maybe"}) as wrong:
@@ -194,21 +194,21 @@ async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
 
         async def ask() -> tuple[bytes, bool]:
             headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": payment.key}
-            async with psp.session.post(f"{psp.url}/v1/charges", json=body, headers=headers) as answer:
-                assert answer.status == 201
-                return await answer.read(), "Idempotent-Replayed" in answer.headers
+            async with psp.session.post(f"{psp.url}/v1/charges", json=body, headers=headers) as response:
+                assert response.status == 201
+                return await response.read(), "Idempotent-Replayed" in response.headers
 
-        answers = [*await asyncio.gather(*(ask() for _ in range(50))), await ask()]
-        assert len({answer for answer, _ in answers}) == 1
-        assert Counter(replayed for _, replayed in answers) == {False: 1, True: 50}
+        responses = [*await asyncio.gather(*(ask() for _ in range(50))), await ask()]
+        assert len({response for response, _ in responses}) == 1
+        assert Counter(replayed for _, replayed in responses) == {False: 1, True: 50}
         assert (await psp.counted("books")) == {"charges": 1, "refunds": 0, "operations": 1}
         # Copies of later requests get their own answers. The answer to the first request stays the same.
-        charge = json.loads(answers[0][0])["charge"]["id"]
+        charge = json.loads(responses[0][0])["charge"]["id"]
         capture = Capture(key=of(payment, Operation.CAPTURE), charge=charge, amount=400, currency="EUR")
         refund = Refund(key=of(payment, Operation.REFUND), charge=charge, amount=300, currency="EUR")
         assert len({await one for one in [psp.provider.capture(capture) for _ in range(5)]}) == 1
         assert len({await one for one in [psp.provider.refund(refund) for _ in range(5)]}) == 1
-        assert await ask() == (answers[0][0], True)
+        assert await ask() == (responses[0][0], True)
         (entry,) = await psp.provider.charges()
         assert (entry.charge.captured, entry.charge.refunded) == (400, 300)
 
@@ -222,8 +222,8 @@ async def test_a_key_belongs_to_one_request(tmp_path: Path) -> None:
             ("/v1/charges", {**body, "amount": 1001}),
             (f"/v1/charges/{charge.id}/captures", {"amount": 1000, "currency": "EUR"}),
         ):
-            status, answer = await psp.ask("POST", path, json=other, headers={"Idempotency-Key": payment.key})
-            assert (status, answer["error"]["code"]) == (409, "idempotency_key_reused")
+            status, response = await psp.ask("POST", path, json=other, headers={"Idempotency-Key": payment.key})
+            assert (status, response["error"]["code"]) == (409, "idempotency_key_reused")
         (entry,) = await psp.provider.charges()
         assert (entry.charge.authorised, entry.charge.captured) == (1000, 0)
 
@@ -287,7 +287,7 @@ async def test_a_request_can_be_carried_out_after_its_caller_gave_up(tmp_path: P
         assert len(await psp.provider.charges()) == 2
 
 
-async def test_a_slow_answer(tmp_path: Path) -> None:
+async def test_a_slow_response(tmp_path: Path) -> None:
     async with Psp(tmp_path, slow_ms=60_000) as psp:
         payment = a_payment("tok_slow")
         with pytest.raises(ProviderUnknown):
@@ -347,20 +347,20 @@ async def test_declines_by_chance_stay(tmp_path: Path) -> None:
 
 def test_the_seed_decides_the_failures() -> None:
     def drawn(seed: int, keys: list[str]) -> dict[str, list[Failure | None]]:
-        failures = Failures(Settings(seed=seed, rates=dict.fromkeys(OF_ANSWERS, 0.1)))
-        return {key: [failures.of_answer(key, OperationKind.AUTHORISE, Plan()) for _ in range(3)] for key in keys}
+        failures = Failures(Settings(seed=seed, rates=dict.fromkeys(OF_RESPONSES, 0.1)))
+        return {key: [failures.of_response(key, OperationKind.AUTHORISE, Plan()) for _ in range(3)] for key in keys}
 
     keys = [f"{number}:1:authorise" for number in range(1000)]
     assert drawn(1, keys) == drawn(1, keys[::-1])
     assert drawn(1, keys) != drawn(2, keys)
     counts = Counter(one for three in drawn(1, keys).values() for one in three)
     # 3,000 draws with probability 0.1 have a standard deviation of 16. Five of them are allowed.
-    assert all(abs(counts[failure] - 300) < 82 for failure in OF_ANSWERS), counts
+    assert all(abs(counts[failure] - 300) < 82 for failure in OF_RESPONSES), counts
 
 
 async def test_with_all_failures_there_is_still_one_charge_per_key(tmp_path: Path) -> None:
     """The caller follows the rules: it asks again until it gets an answer."""
-    rates = dict.fromkeys(OF_ANSWERS, 0.08) | {"decline": 0.2}
+    rates = dict.fromkeys(OF_RESPONSES, 0.08) | {"decline": 0.2}
     async with Psp(tmp_path, seed=3, rates=rates, hold_ms=20, late_ms=20, slow_ms=20) as psp:
 
         async def pay(payment: Authorise) -> Result:

@@ -65,8 +65,8 @@ async def test_a_restart_keeps_the_books(tmp_path: Path) -> None:
     async with Psp(tmp_path, settle_ms=10, late_ms=0) as psp:
         async with psp.session.post(
             f"{psp.url}/actions/{action.url.rpartition('/')[2]}", data={"decision": "approve"}
-        ) as answer:
-            assert answer.status == 200
+        ) as response:
+            assert response.status == 200
         # Pending work goes on: the delayed webhook, and pending payments.
         await psp.merchant.has(3)
         assert {key for _, key in psp.merchant.told} == {late.key, thinking.key, pending.key}

@@ -13,14 +13,14 @@ import pytest
 
 import kvstore
 from demo.seed.assortment import CATEGORIES
-from demo.seed.drawings import SHAPES, draw, motif_of, picture_for
-from demo.seed.load import can_sign_in, load_pictures, load_products, load_users, wanted_pictures
+from demo.seed.drawings import SHAPES, draw, image_for, motif_of
+from demo.seed.load import can_sign_in, load_images, load_products, load_users, wanted_images
 from demo.seed.outlines import polygons_of
 from demo.seed.people import user
 from demo.seed.products import product
 from services.contracts.addresses import checked_address
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.resizing import picture_of_upload
+from services.orders.catalogue.resizing import resize_upload
 from services.orders.records.products import decode_adjustment, decode_product
 from services.shared.problems import Problem
 from services.users.email_index import EMAILS
@@ -101,7 +101,7 @@ def test_each_thing_has_a_drawing() -> None:
     draw(motif_of("A cup", 0)._replace(drawing=";".join(f"{ink} dot 0 0 1" for ink in inks)))  # each ink has a colour
 
 
-def test_the_name_decides_the_picture() -> None:
+def test_the_name_decides_the_image() -> None:
     for name, shape in (
         ("A cup", "mug"),
         ("Egg Cup", "egg cup"),
@@ -110,12 +110,12 @@ def test_the_name_decides_the_picture() -> None:
     ):
         assert motif_of(name, 0).drawing == SHAPES[shape]
     assert motif_of("Copper Cup, sea blue", 1) == motif_of("A blue mug", 2) != motif_of("A red mug", 2)
-    assert picture_for("A cup") == picture_for("A cup")
-    assert picture_of_upload(picture_for("A cup")).files
+    assert image_for("A cup") == image_for("A cup")
+    assert resize_upload(image_for("A cup")).files
 
 
 def test_neighbours_in_a_small_shop_look_different() -> None:
-    first = [next(iter(wanted_pictures(1, number).values())) for number in range(1, 97)]
+    first = [next(iter(wanted_images(1, number).values())) for number in range(1, 97)]
     assert all(one != other for one, other in itertools.pairwise(first))
 
 
@@ -134,8 +134,10 @@ async def test_products_are_as_the_service_would_have_written_them(store: kvstor
     async with Shop(store, with_users=False) as shop:
         staff = await shop.staff()
         body = msgspec.to_builtins(wanted.product) | {"category_ids": loaded.product.category_ids}
-        answer = await shop.orders.put(f"/v1/catalogue/products/{loaded.product.id}", json=body, headers=staff.headers)
-        assert (await answer.json())["categories"][0]["path"] == list(wanted.category)
+        response = await shop.orders.put(
+            f"/v1/catalogue/products/{loaded.product.id}", json=body, headers=staff.headers
+        )
+        assert (await response.json())["categories"][0]["path"] == list(wanted.category)
         assert await Catalogue(store).by_sku(wanted.sku) == loaded  # there was nothing to change
         path = f"/v1/products/{wanted.sku}/stock/adjustments"
         listed = (await (await shop.orders.get(path, headers=staff.headers)).json())["data"]
@@ -144,18 +146,18 @@ async def test_products_are_as_the_service_would_have_written_them(store: kvstor
         assert {one["user_id"] for one in listed} == {0}
 
 
-async def test_only_products_without_a_picture_get_one(store: kvstore.Client) -> None:
+async def test_only_products_without_an_image_get_one(store: kvstore.Client) -> None:
     await load_products(store, 1, 4, ignore)
     async with Shop(store, with_users=False) as shop:
         staff = await shop.staff()
         own = await give(shop, staff, RED, product(1, 2).sku)
-        loadings = await asyncio.gather(*(load_pictures(store, 1, 5, ignore) for _ in range(2)))
+        loadings = await asyncio.gather(*(load_images(store, 1, 5, ignore) for _ in range(2)))
         assert sum(loading.created for loading in loadings) == 3
         products = [decode_product(one.value) async for one in store.scan(prefix=b"orders/product/")]
         assert [one.hash for one in products[1].pictures] == [own]
         assert len({one.pictures[0].hash for one in products}) == 4
         await check_indexes(store)
-    assert (await load_pictures(store, 1, 5, ignore)).created == 0
+    assert (await load_images(store, 1, 5, ignore)).created == 0
 
 
 async def test_users_sign_in_and_have_their_addresses(shop: Shop) -> None:

@@ -39,7 +39,7 @@ def problem(code: str) -> web.Response:
 # --- answers ----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_request_is_sent_again_with_its_key_until_there_is_an_answer() -> None:
+async def test_a_request_is_sent_again_with_its_key_until_there_is_a_response() -> None:
     keys: list[str] = []
 
     async def respond(request: web.Request) -> web.Response:
@@ -52,8 +52,8 @@ async def test_a_request_is_sent_again_with_its_key_until_there_is_an_answer() -
         return web.json_response({"id": 1}, status=201)
 
     async with wire_to(respond, patience_s=20.0) as (wire, tally):
-        answer = await wire.send("POST", "/v1/orders", key="k", body={})
-    assert (answer.status, answer.body, answer.attempts) == (201, {"id": 1}, 3)
+        response = await wire.send("POST", "/v1/orders", key="k", body={})
+    assert (response.status, response.body, response.attempts) == (201, {"id": 1}, 3)
     assert keys == ["k"] * 3
     (figures,) = tally.endpoints()
     assert figures.answers == {"store_unavailable": 1, "connection_lost": 1, "201": 1}

@@ -110,7 +110,7 @@ def test_no_ticket_is_sold_twice(tmp_path: Path) -> None:
         assert listed == [number for number, code in enumerate(codes) if code == 201]
 
 
-def test_an_order_whose_answer_was_lost_is_sent_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_order_whose_response_was_lost_is_sent_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with kvstore.open_embedded_sync(tmp_path / "data") as kv:
         client, txn = tickets.create_app(kv).test_client(), kv.txn
 

@@ -29,15 +29,15 @@ class Unlucky(Client):
     meanwhile: Any = None
 
     def exchange(self, frame: list[Any]) -> Any:
-        answer = super().exchange(frame)
-        if self.meanwhile and answer[0] == ANSWER and answer[2][0] == TXN:  # a result has the tag of its request
+        response = super().exchange(frame)
+        if self.meanwhile and response[0] == ANSWER and response[2][0] == TXN:  # a result has the tag of its request
             meanwhile, self.meanwhile = self.meanwhile, None
             meanwhile()
             raise TimeoutError("the answer is lost")
-        return answer
+        return response
 
 
-def test_after_an_interrupt_no_request_takes_the_answer_to_an_earlier_one() -> None:
+def test_after_an_interrupt_no_request_takes_the_response_to_an_earlier_one() -> None:
     with closing(Client("127.0.0.1:1")) as kv:
         kv.socket = connection = Mock(**{"makefile.side_effect": KeyboardInterrupt})
         with pytest.raises(KeyboardInterrupt):
@@ -52,7 +52,7 @@ def test_it_is_short_and_stands_alone() -> None:
     assert tiny_client.TRY_AGAIN | tiny_client.NOT_FINAL <= CODES
 
 
-async def test_a_write_counts_once_although_its_answer_is_lost_and_the_leader_dies(tmp_path: Path) -> None:
+async def test_a_write_counts_once_although_its_response_is_lost_and_the_leader_dies(tmp_path: Path) -> None:
     def use(cluster: Cluster, follower: str) -> None:
         with closing(Unlucky(follower)) as kv:
             kv.timeout_s = PATIENCE_S

@@ -134,7 +134,7 @@ def test_to_remove_a_key_deletes_no_record_under_its_leases() -> None:
 
 
 def test_the_answers_of_all_sessions_of_a_key_have_a_share(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sessions, "ALL_ANSWERS_BYTES_MAX", 160_000)
+    monkeypatch.setattr(sessions, "ALL_RESPONSES_BYTES_MAX", 160_000)
     node = Setup()
     node.sent(Put(b"order/1", bytes(10_000)), node.shop)
     opened = [node.sent(OpenSession(), node.shop).session for _ in range(8)]
@@ -193,7 +193,7 @@ def ask(cluster: Any, name: str, frame: Any, times: int) -> Asker:
 
 
 def failures(asker: Asker) -> int:
-    return sum(isinstance(answer, codec.Failure) for answer in asker.sent)
+    return sum(isinstance(response, codec.Failure) for response in asker.sent)
 
 
 async def test_keys_take_turns_to_read_and_leave_an_export_to_admins(tmp_path: Path) -> None:

@@ -264,9 +264,9 @@ def test_requests_that_only_read_do_not_enter_the_log(cluster: Slow) -> None:
         before = leader.proposed()
         cluster.do(read(kv))
         assert leader.proposed() == before
-    answers = cluster.do(_awaited(reader, commands(b"SCARD a", b"SET k v"))).answers
-    assert answers[0] == b":%d\r\n" % MEMBERS
-    assert b"NOPERM" in answers[1]
+    responses = cluster.do(_awaited(reader, commands(b"SCARD a", b"SET k v"))).answers
+    assert responses[0] == b":%d\r\n" % MEMBERS
+    assert b"NOPERM" in responses[1]
     assert leader.proposed() == before
     assert cluster.do(writer.add(b"n", 1)).value == 1, "its session goes on"
 

@@ -42,13 +42,13 @@ async def test_a_node_answers_as_in_the_conversation(tmp_path: Path) -> None:
             for sent, expected in zip(lines[::2], lines[1::2], strict=True):
                 body = msgpack.packb(ast.literal_eval(sent.replace(shown, session)))
                 writer.write(len(body).to_bytes(4) + body)
-                answer = msgpack.unpackb(await reader.readexactly(int.from_bytes(await reader.readexactly(4))))
+                response = msgpack.unpackb(await reader.readexactly(int.from_bytes(await reader.readexactly(4))))
                 if shown in expected:
-                    session = str(answer[2][1])
+                    session = str(response[2][1])
                 expected = expected.replace(shown, session).replace(
                     "127.0.0.1:7421", cluster.node.status().leader_client_address
                 )
-                assert answer == ast.literal_eval(expected)
+                assert response == ast.literal_eval(expected)
         finally:
             writer.close()
             await writer.wait_closed()

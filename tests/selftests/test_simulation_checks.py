@@ -97,13 +97,13 @@ def test_a_snapshot_an_install_and_a_membership_change_are_counted() -> None:
     cluster.commit("after")
     assert cluster.counts.snapshot_installs == 1
     cluster.start("d", members=Configuration(cluster.nodes["a"].members))
-    leader, answer = cluster.nodes["a"], Answer()
-    leader.add_learner(Member("d", "d:1", "", cluster.nodes["d"].node_id, False), answer)
-    cluster.wait(answer)
+    leader, response = cluster.nodes["a"], Answer()
+    leader.add_learner(Member("d", "d:1", "", cluster.nodes["d"].node_id, False), response)
+    cluster.wait(response)
     cluster.until(lambda: leader.match_index("d") == leader.machine.applied_index)
     leader.promote("d", promoted := Answer())
     cluster.wait(promoted)
-    assert (answer.error, promoted.error) == (None, None)
+    assert (response.error, promoted.error) == (None, None)
     assert cluster.counts.membership_changes == 2
     assert cluster.counts.hand_overs == (cluster.counts.elections - 1)
     cluster.commit("the end")
@@ -734,7 +734,7 @@ def test_a_session_comes_back() -> None:
         requests.apply(session, 1, 1, model.Put(b"key", b"value"))
 
 
-def test_an_answer_is_missing() -> None:
+def test_a_response_is_missing() -> None:
     payload = codec.encode_batch(
         1, [codec.RawBatchItem(1, 1, 1, Raw(codec.encode_request(model.Put(b"k", b"v"))))], versions.VERSION
     )
@@ -745,7 +745,7 @@ def test_an_answer_is_missing() -> None:
 # --- answers to requests ----------------------------------------------------------------------------------------------
 
 
-def test_an_answer_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_response_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     def applied(self: Proposals, index: int, term: int, result: Any) -> None:
         waiting, self._by_index = self._by_index, {}
         for _, done in waiting.values():
@@ -849,8 +849,8 @@ def test_a_member_that_believes_it_was_removed() -> None:
 
 def test_a_node_that_was_removed_may_stop() -> None:
     cluster = running()
-    cluster.nodes["a"].remove("c", answer := Answer())
-    cluster.wait(answer)
+    cluster.nodes["a"].remove("c", response := Answer())
+    cluster.wait(response)
     cluster.until(lambda: cluster.nodes["c"].failure is not None)
     cluster.time.advance(0.5)
     cluster.checks.at_end()

@@ -149,7 +149,7 @@ def erasure(user_id: int) -> dict[str, int]:
 async def test_forged_and_malformed_events_change_nothing(store: kvstore.Client) -> None:
     async with Shop(store, with_users=False) as shop:
         before, erased = await revision_of(store), events.ACCOUNT_ERASED
-        for answer in (
+        for response in (
             await shop.orders.post(events.INBOX_PATH, json={"type": erased, "data": erasure(7)}),
             await post(shop, 1, erased, erasure(7), secret=new_secret()),
             await post(shop, 1, erased, erasure(7), age_s=3600),
@@ -159,7 +159,7 @@ async def test_forged_and_malformed_events_change_nothing(store: kvstore.Client)
             await post(shop, 1, erased, [7]),
             await post(shop, 1, events.SESSION_ENDED, {"user_id": 7, "session_id": "*9999999999"}),
         ):
-            await problem(answer, 400, "invalid_webhook")
+            await problem(response, 400, "invalid_webhook")
         await problem(await post(shop, 1, erased, {**erasure(7), "more": "x" * 70_000}), 413, "body_too_large")
         assert await revision_of(store) == before
 
@@ -196,13 +196,13 @@ async def test_the_end_of_all_sessions_stops_staff_in_processes_that_have_not_he
         await other.stock(sam, "cup", 5)
         assert (await post(told, 1, events.ALL_SESSIONS_ENDED, {"ended_ms": now_ms()})).status == 204
         received = {"delta": 1, "reason": "received"}
-        for answer in (
+        for response in (
             await other.orders.put("/v1/products/cup", json=CUP, headers=sam.headers),
             await other.orders.put("/v1/products/pot", json=CUP, headers=sam.headers),
             await other.orders.post("/v1/products/cup/stock", json=received, headers=sam.once()),
             await other.orders.get("/v1/audit", headers=sam.headers),
         ):
-            await problem(answer, 401, "invalid_token")
+            await problem(response, 401, "invalid_token")
         await other.stock(await other.staff(), "cup", 5)
 
 
@@ -301,13 +301,13 @@ async def test_answers_say_whether_orders_knows_and_it_is_told_later(
     port = await stop_orders(shop)
     with monkeypatch.context() as patch:
         patch.setattr(orders_service, "WAIT_S", 0.05)
-        for answer in (
+        for response in (
             await give(shop, admin, sam.id, "customer"),
             await give(shop, admin, sam.id, "customer"),  # it changes nothing, and must not say that all is well
             await block(shop, admin, sam.id),
             await erase(shop, ada),
         ):
-            assert (await answer.json())["orders_acknowledged"] is False
+            assert (await response.json())["orders_acknowledged"] is False
     assert [one["id"] for one in (await read("/v1/waiting-erasures"))["data"]] == [ada.id]
     assert (await read(f"/v1/erasures/{ada.id}"))["orders_acknowledged"] is False
 

@@ -81,7 +81,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
 
     users, orders, mine = other.users, other.orders, mallory.headers
     of_ada, of_order = f"/v1/users/{ada.id}", f"/v1/orders/{order['id']}"
-    for answer in (
+    for response in (
         await give(other, mallory, ada.id, "admin"),
         await give(other, mallory, mallory.id, "admin"),
         await block(other, mallory, ada.id),
@@ -121,7 +121,7 @@ async def test_a_former_admin_can_do_nothing_more(shop: Shop, other: Shop) -> No
         await orders.get(f"{of_order}/details", headers=mine),
         await orders.get(f"/v1/orders?user_id={ada.id}", headers=mine),
     ):
-        await problem(answer, 401, "invalid_token")
+        await problem(response, 401, "invalid_token")
     assert (await shop.store.range(b"users/user/", limit=1)).revision == before
 
 
@@ -139,8 +139,8 @@ async def test_a_repeated_command_of_former_staff_is_not_answered(shop: Shop, ot
     once, more = sam.once(), {"delta": 1, "reason": "found"}
     assert (await shop.orders.post("/v1/products/cup/stock", json=more, headers=once)).status == 201
     assert (await give(shop, admin, sam.id, "customer")).status == 200
-    answer = await other.orders.post("/v1/products/cup/stock", json=more, headers=once)
-    await problem(answer, 401, "invalid_token")
+    response = await other.orders.post("/v1/products/cup/stock", json=more, headers=once)
+    await problem(response, 401, "invalid_token")
     assert await shop.on_hand("cup") == 6
 
 

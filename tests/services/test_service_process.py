@@ -28,8 +28,8 @@ async def test_sigterm_lets_running_requests_finish(tmp_path: Path) -> None:
 
         async def register(number: int) -> int:
             body = {"email": f"a{number}@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
-            async with session.post(f"{users.url}/v1/users", json=body) as answer:
-                return answer.status
+            async with session.post(f"{users.url}/v1/users", json=body) as response:
+                return response.status
 
         # Hashing a password takes about 25 ms. So when the first request is answered, the others
         # are still being served.
@@ -53,10 +53,10 @@ async def test_without_a_store_a_service_is_alive_but_not_ready(tmp_path: Path) 
         ServiceProcess("orders", f"127.0.0.1:{nobody}", tmp_path, wait_for="/livez") as orders,
         aiohttp.ClientSession() as session,
     ):
-        async with session.get(f"{orders.url}/readyz") as answer:
-            assert answer.status == 503
-            assert (await answer.json(content_type=None))["code"] == "store_unavailable"
-            assert answer.headers["Retry-After"] == "1"
+        async with session.get(f"{orders.url}/readyz") as response:
+            assert response.status == 503
+            assert (await response.json(content_type=None))["code"] == "store_unavailable"
+            assert response.headers["Retry-After"] == "1"
         assert await orders.terminate() == 0
 
 
@@ -90,9 +90,9 @@ async def test_several_workers_on_one_port(tmp_path: Path) -> None:
         parent = orders.pid
 
         async def ask(url: str) -> str:
-            async with aiohttp.ClientSession() as session, session.get(url) as answer:
-                assert answer.status == 200
-                return await answer.text()
+            async with aiohttp.ClientSession() as session, session.get(url) as response:
+                assert response.status == 200
+                return await response.text()
 
         async def all_up() -> bool:
             return orders.log().count('"listening"') >= 6  # on two ports each
@@ -177,8 +177,8 @@ async def test_create_staff(tmp_path: Path) -> None:
 
         async def sign_in(password: str) -> int:
             body = {"email": "boss@example.com", "password": password}
-            async with session.post(f"{users.url}/v1/sessions", json=body) as answer:
-                return answer.status
+            async with session.post(f"{users.url}/v1/sessions", json=body) as response:
+                return response.status
 
         code, output = await command(*create, "--password-stdin", stdin="short\n")
         assert (code, "8 to 128" in output) == (1, True)

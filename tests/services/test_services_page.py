@@ -69,7 +69,7 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
         yield shop
 
 
-async def test_every_curl_line_gets_the_answer_that_the_page_shows(
+async def test_every_curl_line_gets_the_response_that_the_page_shows(
     store: kvstore.Client, paid: PaidShop, tmp_path: Path
 ) -> None:
     """Also uses the stand-in if there is no curl."""
@@ -153,7 +153,7 @@ def _reason_codes() -> Iterator[str]:
         job_handlers.PROVIDER_REFUSED,
         job_handlers.KEY_REUSED,
         mailers.MAILER_FAILED,
-        mailers.MAIL_REFUSED,
+        mailers.EMAIL_REFUSED,
         mailers.TEMPLATE_FAILED,
         Worker.INTERNAL,
         Worker.STORE_REFUSED,

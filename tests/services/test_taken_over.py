@@ -77,8 +77,8 @@ async def assert_no_account(shop: Shop, victim: Person, tokens: list[str]) -> No
     for number, token in enumerate(tokens):
         # All endpoints share the code that verifies a token. So one token is enough to find an endpoint without it.
         for method, path in guarded if number == 0 else [("get", "/v1/users/me")]:
-            answer = await shop.users.request(method, path, headers={"Authorization": f"Bearer {token}"})
-            assert answer.status == 401, (method, path, token)
+            response = await shop.users.request(method, path, headers={"Authorization": f"Bearer {token}"})
+            assert response.status == 401, (method, path, token)
         assert (await shop.users.post("/v1/sessions/refresh", json={"refresh_token": token})).status in (401, 422)
 
 
@@ -147,10 +147,10 @@ async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program:
     # Ask for the admin's code, and look for it. Even a job that names an address goes to the account's own.
     await shop.store.txn(success=[job])
     assert (await shop.users.post("/v1/password-resets", json={"email": admin.email})).status == 202
-    mails = [await shop.outbox.next(RESET) for _ in range(2)]
-    assert {mail.to for mail in mails} == {admin.email}
+    messages = [await shop.outbox.next(RESET) for _ in range(2)]
+    assert {message.to for message in messages} == {admin.email}
     stolen_backup = b"".join(record.key + record.value for record in await records_of(pages.store))
-    assert not any(mail.token.partition(".")[2].encode() in stolen_backup for mail in mails)
+    assert not any(message.token.partition(".")[2].encode() in stolen_backup for message in messages)
 
     # Read the accounts in a backup, with the master key of orders.
     [keys] = await records_of(pages.store, keys_key(Service.USERS))
@@ -168,8 +168,8 @@ async def test_orders_gets_no_account_by_what_it_is_sent_or_answers(pages: Pages
             return web.Response(text="<script>steal()</script>", content_type="text/html")
         if request.path.endswith("/large"):
             raise web.HTTPTemporaryRedirect(shop.users.make_url(JWKS_PATH))
-        answer = await shop.orders.request(request.method, request.path_qs, data=body, headers=request.headers)
-        return web.Response(status=answer.status, body=await answer.read(), content_type=answer.content_type)
+        response = await shop.orders.request(request.method, request.path_qs, data=body, headers=request.headers)
+        return web.Response(status=response.status, body=await response.read(), content_type=response.content_type)
 
     app = web.Application()
     app.router.add_route("*", "/{path:.*}", captured)
@@ -199,8 +199,8 @@ async def test_the_secret_of_the_events_is_of_no_use_at_users(pages: Pages) -> N
     headers = {"Content-Type": "application/json", **sign(shop.secrets, real["id"], body, int(time.time()))}
     paths = (await (await shop.users.get("/openapi.json")).json())["paths"]
     for path in (INBOX_PATH, *(path for path, methods in paths.items() if "post" in methods)):
-        answer = await shop.users.post(re.sub(r"\{\w+\}", "1", path), data=body, headers=headers)
-        assert 400 <= answer.status < 500, path
+        response = await shop.users.post(re.sub(r"\{\w+\}", "1", path), data=body, headers=headers)
+        assert 400 <= response.status < 500, path
     await assert_no_account(shop, admin, shop.secrets)
 
 

@@ -171,7 +171,7 @@ class Orders:
         )  # fmt: skip
         if found is None:
             return answer(201, body, {"Location": location})
-        return stored_answer(found, wanted.fingerprint, is_replay=True)
+        return stored_response(found, wanted.fingerprint, is_replay=True)
 
     async def _store(self, *order: object) -> Any:
         """Return the earlier answer to the request, or None if the order is placed. Raises as `place_order` does."""
@@ -198,7 +198,7 @@ def fingerprint_of(body: object) -> str:
     return hashlib.blake2b(_encode(body), digest_size=16).hexdigest()
 
 
-def stored_answer(found: Any, fingerprint: str, *, is_replay: bool) -> Response:
+def stored_response(found: Any, fingerprint: str, *, is_replay: bool) -> Response:
     """Return the answer in an idempotency record, unless the record belongs to a request with another body."""
     if found["found_fingerprint"] != fingerprint:
         return problem(422, "idempotency_key_reused")

@@ -26,7 +26,7 @@ from fastapi import FastAPI, Request, Response
 from msgspec import Meta, Struct
 
 from bench.peers.web.batches import Batches
-from bench.peers.web.orders import Orders, Wanted, answer, fingerprint_of, open_pool, problem, readyz, stored_answer
+from bench.peers.web.orders import Orders, Wanted, answer, fingerprint_of, open_pool, problem, readyz, stored_response
 from bench.peers.web.tokens import Refused
 from services.contracts.addresses import AddressInput, checked_address
 from services.contracts.orders import LINES_MAX
@@ -102,7 +102,7 @@ class Sales(Orders):
             return problem(422, "invalid_body")
         (user_id, scope), fingerprint = allowed, fingerprint_of(payment)
         found: Any = await self._paid.add((scope, fingerprint, order_id, user_id, payment.token, now_ms()))
-        return stored_answer(found, fingerprint, is_replay=found["is_replay"])
+        return stored_response(found, fingerprint, is_replay=found["is_replay"])
 
     async def read(self, request: Request) -> Response:
         try:

@@ -101,7 +101,7 @@ class Supervisor:
         """The id that the directories of the nodes name. Empty until the cluster is born."""
         for node in self._nodes:
             with contextlib.suppress(StartupError):  # the node itself reports a damaged directory
-                if (meta := meta_of(SystemFiles(), str(node.data_dir))) is not None and meta.is_born:
+                if (meta := meta_of(SystemFiles(), str(node.data_dir))) is not None and meta.is_bootstrapped:
                     return meta.cluster_id
         return ""
 

@@ -87,8 +87,8 @@ async def verify(client: Client, progress: Progress = lambda done, all: None) ->
         done += count
         progress(done, total)
 
-    answers = await asyncio.gather(*(_replica(client, member, revision, page_done) for member in asked))
-    found = {member.name: answer for member, answer in zip(asked, answers, strict=True)}
+    responses = await asyncio.gather(*(_replica(client, member, revision, page_done) for member in asked))
+    found = {member.name: response for member, response in zip(asked, responses, strict=True)}
     # Each content, and how many replicas hold it, the most frequent first.
     held = Counter(pages for pages in found.values() if not isinstance(pages, KvError)).most_common()
     undecided = len(held) > 1 and held[0][1] == held[1][1]

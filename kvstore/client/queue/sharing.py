@@ -175,16 +175,16 @@ class Member:
             if not self._is_stopping:
                 await self._check_ability()
             gate = dispatcher.gate
-            is_away = self._is_stopping or self.unable_since_ms is not None or gate.alone_for_s > self._lease_s
-            share = 0 if is_away else self._share
-            for number in dispatcher.shed(share, is_leaving=is_away):
+            is_unavailable = self._is_stopping or self.unable_since_ms is not None or gate.alone_for_s > self._lease_s
+            share = 0 if is_unavailable else self._share
+            for number in dispatcher.shed(share, is_leaving=is_unavailable):
                 self._unreleased.append(dispatcher.partitions[number].marks)
                 await dispatcher.close(number)
                 break  # `close` lets other tasks run, so choose again
             else:
                 if self._is_stopping and not dispatcher.partitions:
                     return
-                is_told = await self._publish(_AWAY if is_away else b"")
+                is_told = await self._publish(_AWAY if is_unavailable else b"")
                 is_stuck = not is_told or self._has_lasted(self._unbalanced_since_ms)
                 if is_stuck and self.unable_since_ms is not None and not dispatcher.partitions:
                     return

@@ -56,14 +56,14 @@ from kvstore.protocol.model import (
 # A turn may last this long, plus twice the time of the last attempt. Others wait so long for a client that hangs.
 HOLD_S_MIN = 0.5
 # The leader answers an `IntentBegin` when its time is over. The client waits this much longer for that answer.
-_ANSWER_S = 1.0
+_RESPONSE_S = 1.0
 # The bytes of the keys in each of the three lists of an `IntentBegin`. The last quarter is for their lengths.
 _LIST_BYTES_MAX = INTENT_BYTES_MAX // 4
-# The requests of one `Turn`. They have room for 10,000 short keys, and fill about half of an access key's share.
+# The requests of one `WriteIntent`. They have room for 10,000 short keys, and fill about half of an access key's share.
 _PARTS_MAX = 40
 
 
-class TurnCalls(Protocol):
+class IntentCalls(Protocol):
     """The calls of the client that the attempts use."""
 
     around_request: Callable[[object], AbstractContextManager[object]] | None
@@ -72,7 +72,7 @@ class TurnCalls(Protocol):
     async def wait_for_others(self, attempt: int) -> None: ...
     async def _transaction_read(self, request: Range, timeout: float | None) -> RangeResult: ...
     async def _transaction_commit(self, request: Txn, timeout: float | None) -> TxnResult: ...
-    async def _answer(self, call: Call, request: object = None) -> object: ...
+    async def _respond(self, call: Call, request: object = None) -> object: ...
     def _begin_read(self, request: Read, level: int, revision: int, timeout: float, route: Route) -> ReadCall: ...
     def _begin_write(self, request: Mutation, timeout: float | None) -> WriteCall: ...
     def _loop_state(self) -> LoopState: ...
@@ -85,7 +85,7 @@ class Attempts:
 
     __slots__ = ("_began", "_client", "_failed", "_left", "_made", "_timeout", "_took_s", "_turn", "_wait_s")
 
-    def __init__(self, client: TurnCalls, attempts: int, timeout: float | None) -> None:
+    def __init__(self, client: IntentCalls, attempts: int, timeout: float | None) -> None:
         check_int("attempts", attempts)
         if attempts < 1:
             raise ValueError("attempts must be at least 1")
@@ -153,7 +153,7 @@ class Attempts:
             with client.around_request(request) if client.around_request else nullcontext():
                 call = client._begin_write(request, timeout)
                 self.end_turn(call)
-                result = cast(TxnResult, await client._answer(call, request))
+                result = cast(TxnResult, await client._respond(call, request))
         if not result.succeeded:
             self._failed = request
         return result
@@ -175,11 +175,11 @@ class Attempts:
             _hold_ms(self._took_s),
         )
         try:
-            answer = await self._client._answer(_send(self._client, self._turn, wait_s + _ANSWER_S))
+            response = await self._client._respond(_send(self._client, self._turn, wait_s + _RESPONSE_S))
         except Refused:
             self._turn = None
             raise
-        if not cast(DoneResult, answer).count:
+        if not cast(DoneResult, response).count:
             self._turn = None
         return self.has_turn
 
@@ -192,14 +192,14 @@ class Attempts:
         )
 
 
-class Turn:
+class WriteIntent:
     """The turn of a gateway for some records, on which it runs scripts. Call `commit` or `end` in any case.
 
     A turn only makes a commit likely. So if the leader gives none, no method raises. The caller goes on without one,
     and its next request meets the same failure. `took_s` is how long the last attempt took.
     """
 
-    def __init__(self, client: TurnCalls, chance: Random, was_needed: Callable[[], object] = lambda: None) -> None:
+    def __init__(self, client: IntentCalls, chance: Random, was_needed: Callable[[], object] = lambda: None) -> None:
         """`was_needed` is called after each turn during which others wanted to write its keys."""
         self._was_needed = was_needed
         self._client = client
@@ -257,10 +257,10 @@ class Turn:
         part = IntentBegin(session, number, reads, (), writes, wait_ms, _hold_ms(took_s), early=bool(writes))
         self._parts.append(part)
         try:
-            answer = await self._client._answer(_send(self._client, part, wait_s + _ANSWER_S))
+            response = await self._client._respond(_send(self._client, part, wait_s + _RESPONSE_S))
         except KvError:
             return None
-        if not cast(DoneResult, answer).count:
+        if not cast(DoneResult, response).count:
             self._parts.remove(part)
             return False
         self.keys.update(reads)
@@ -271,7 +271,7 @@ def _hold_ms(took_s: float) -> int:
     return min(round((HOLD_S_MIN + 2 * took_s) * 1000), HOLD_MS_MAX)
 
 
-def _send(client: TurnCalls, request: IntentRequest, timeout_s: float) -> IntentCall:
+def _send(client: IntentCalls, request: IntentRequest, timeout_s: float) -> IntentCall:
     state = client._loop_state()
     deadline, level = state.loop.time() + timeout_s, codec.ReadLevel.LINEARIZABLE
     call = IntentCall(state.dispatcher, state.loop, deadline, encode_intent(request), level, 0, Route.LEADER)
@@ -280,7 +280,7 @@ def _send(client: TurnCalls, request: IntentRequest, timeout_s: float) -> Intent
 
 
 def _end(
-    client: TurnCalls, turn: IntentBegin, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
+    client: IntentCalls, turn: IntentBegin, commit: WriteCall | None, was_needed: Callable[[], object] = lambda: None
 ) -> None:
     def ended(done: asyncio.Future[object]) -> None:
         if not done.cancelled() and not done.exception() and cast(DoneResult, done.result()).count:
@@ -293,7 +293,7 @@ def _end(
         call.future.add_done_callback(ended)
 
 
-async def changed_key(client: TurnCalls, compares: Sequence[Compare], timeout: float | None) -> bytes | None:
+async def changed_key(client: IntentCalls, compares: Sequence[Compare], timeout: float | None) -> bytes | None:
     """Return the key of a condition that does not hold, or the start of its range. None if it cannot be found."""
     if len({compare.key for compare in compares}) == 1:
         return compares[0].key
@@ -301,8 +301,8 @@ async def changed_key(client: TurnCalls, compares: Sequence[Compare], timeout: f
     with suppress(KvError):  # the caller has to get the conflict, not this error
         for at in range(0, len(compares), size):
             asked = compares[at : at + size]
-            answer = await client.txn(success=[Txn((compare,)) for compare in asked], timeout=timeout)
-            for compare, result in zip(asked, answer.results, strict=True):
+            response = await client.txn(success=[Txn((compare,)) for compare in asked], timeout=timeout)
+            for compare, result in zip(asked, response.results, strict=True):
                 if not cast(TxnResult, result).succeeded:
                     return compare.key
     return None

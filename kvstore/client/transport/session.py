@@ -31,13 +31,13 @@ from kvstore.client.transport.pool import Reason, Route
 from kvstore.protocol import codec
 from kvstore.protocol.codec import ClientFrame, Write
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Unavailable, error_for
-from kvstore.protocol.model import ANSWERS_MAX, CloseSession, KeepSession, OpenSession, SessionResult
+from kvstore.protocol.model import RESPONSES_MAX, CloseSession, KeepSession, OpenSession, SessionResult
 from kvstore.system.countdown import Countdown
 
 # `KEEPS` and `WINDOW` share the answers that the store keeps for a session. `KEEPS` is enough for a few keep-alives of
 # each of some tens of leases, while the oldest request is being repeated.
 KEEPS = 64
-WINDOW = ANSWERS_MAX - KEEPS
+WINDOW = RESPONSES_MAX - KEEPS
 # Twenty of the largest requests, or a full window of 32 KiB each. That keeps any node busy, and fits into memory.
 UNANSWERED_BYTES_MAX = 32 * 1024 * 1024
 # Writes that may wait behind a full window. Sixteen windows are more than a second's work. A longer line helps nobody.

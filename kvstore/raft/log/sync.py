@@ -91,10 +91,10 @@ class LogSync:
             work()
             took_s = clock.monotonic() - started
             return took_s, min(took_s, VERY_SLOW_S)
-        waited, started = clock.processor_wait_s(), clock.monotonic()
+        waited, started = clock.cpu_wait_s(), clock.monotonic()
         work()
         took_s = clock.monotonic() - started
-        return took_s, took_s - (clock.processor_wait_s() - waited)
+        return took_s, took_s - (clock.cpu_wait_s() - waited)
 
     def _judge(self, took_s: float, disk_s: float) -> None:
         self._times.observe(took_s)

@@ -18,7 +18,7 @@ import hashlib
 from collections.abc import Iterable, Sequence
 
 from kvstore.protocol.model import Member
-from kvstore.raft.wire.connection import UNBORN, Hello
+from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED, Hello
 from kvstore.raft.wire.transport import Connection, Identity, Transport
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Log
@@ -44,7 +44,7 @@ def founding_id(names: Iterable[str], token: str) -> str:
     return _hash("kvstore cluster 1", token, *sorted(names))
 
 
-def born_id(founding: str, node_ids: Iterable[str]) -> str:
+def bootstrapped_id(founding: str, node_ids: Iterable[str]) -> str:
     """Return the id of the cluster that founders with this `founding_id` and these node ids give birth to."""
     return founding[:_HALF] + _hash(founding, *sorted(node_ids))[:_HALF]
 
@@ -59,7 +59,7 @@ def is_founded_with(cluster_id: str, founding: str) -> bool:
     return cluster_id[:_HALF] == founding[:_HALF]
 
 
-class Birth:
+class Bootstrap:
     """The part of one unborn founder. It uses the port for nodes until consensus starts."""
 
     def __init__(
@@ -74,10 +74,10 @@ class Birth:
         self._node_ids = {own.name: own.node_id}
         self._told: dict[str, bytes] = {}  # founder -> the id that it has named last
         self._objections: dict[str, str] = {}  # founder -> why it cannot take part
-        self._born: asyncio.Future[tuple[str, ...]] = asyncio.get_running_loop().create_future()
+        self._bootstrapped: asyncio.Future[tuple[str, ...]] = asyncio.get_running_loop().create_future()
         self._reminder = Countdown(env.scheduler.call_later)
-        identity = Identity(UNBORN + founding, own.name, own.node_id)
-        self._transport = _BirthTransport(env, identity, listen_address, self, log)
+        identity = Identity(NOT_BOOTSTRAPPED + founding, own.name, own.node_id)
+        self._transport = _BootstrapTransport(env, identity, listen_address, self, log)
 
     async def wait(self) -> tuple[str, ...]:
         """Return the node ids of all founders when the cluster is born. That may be never. Raises `StartupError` if
@@ -88,7 +88,7 @@ class Birth:
             self._transport.set_peers(self._others)
             self._reminder.start(_REMIND_S, self._remind)
             self._decide()
-            return await self._born
+            return await self._bootstrapped
         finally:
             self._reminder.stop()
             self._transport.stop()
@@ -108,13 +108,13 @@ class Birth:
     def met_other(self, identity: Identity) -> None:
         """Learn from a node that has a cluster, or that would found another one."""
         name, own = identity.name, self._own.name
-        if name not in self._others or self._born.done():
+        if name not in self._others or self._bootstrapped.done():
             return
         founders = identity.founders
-        if self._own.node_id in founders and identity.cluster_id == born_id(self._founding, founders):
-            self._born.set_result(founders)
+        if self._own.node_id in founders and identity.cluster_id == bootstrapped_id(self._founding, founders):
+            self._bootstrapped.set_result(founders)
             return
-        if identity.cluster_id.startswith(UNBORN):
+        if identity.cluster_id.startswith(NOT_BOOTSTRAPPED):
             objection = (
                 f"{own} and {name} cannot begin a cluster together: give both the same names in --peers and the same "
                 "cluster token. If one of them was restored, restore the same backup on both"
@@ -165,27 +165,33 @@ class Birth:
     def _proposed(self) -> bytes:
         """Return the id that follows from the node ids. Empty until all founders were heard."""
         is_complete = len(self._node_ids) > len(self._others)
-        return born_id(self._founding, self._node_ids.values()).encode() if is_complete else b""
+        return bootstrapped_id(self._founding, self._node_ids.values()).encode() if is_complete else b""
 
     def _decide(self) -> None:
         proposed = self._proposed()
-        if proposed and all(self._told.get(name) == proposed for name in self._others) and not self._born.done():
-            self._born.set_result(tuple(sorted(self._node_ids.values())))
+        if (
+            proposed
+            and all(self._told.get(name) == proposed for name in self._others)
+            and not self._bootstrapped.done()
+        ):
+            self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
 
     def _remind(self) -> None:
         self._reminder.start(6 * _REMIND_S, self._remind)
         self._log.warning("no cluster yet", message=self.why_waiting)
 
 
-class _BirthTransport(Transport):
-    """Shows `Birth` the nodes that it refuses because they have another cluster id."""
+class _BootstrapTransport(Transport):
+    """Shows `Bootstrap` the nodes that it refuses because they have another cluster id."""
 
-    def __init__(self, env: Environment, identity: Identity, listen_address: str, birth: Birth, log: Log) -> None:
-        super().__init__(env, identity, listen_address, birth, log, frame_bytes_max=1024)  # for an id, or a refusal
-        self._birth = birth
+    def __init__(
+        self, env: Environment, identity: Identity, listen_address: str, bootstrap: Bootstrap, log: Log
+    ) -> None:
+        super().__init__(env, identity, listen_address, bootstrap, log, frame_bytes_max=1024)  # for an id, or a refusal
+        self._bootstrap = bootstrap
 
     def judge(self, connection: Connection, hello: Hello) -> tuple[str, str] | None:
         refusal = super().judge(connection, hello)
         if refusal is not None and refusal[0] in ("wrong_cluster", "unavailable"):
-            self._birth.met_other(hello.identity)
+            self._bootstrap.met_other(hello.identity)
         return refusal

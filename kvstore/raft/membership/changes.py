@@ -50,7 +50,7 @@ class Leader(Protocol):
     def propose_entry(self, entry: bytes, done: Callable[[Any, KvError | None], None]) -> None: ...
 
 
-class _HandOver(Struct):
+class _LeadershipTransfer(Struct):
     target: str
     deadline: float
     done: Done
@@ -84,7 +84,7 @@ class Changes:
         self._hears_within_s = hears_within_s
         self._leads_since: float | None = None
         self._now = 0.0
-        self._hand_over: _HandOver | None = None
+        self._hand_over: _LeadershipTransfer | None = None
 
     # --- membership ---------------------------------------------------------------------------------------------------
 
@@ -245,7 +245,7 @@ class Changes:
                 why = f"the leader, {self._name}, has no contact with any other voter; it stays the leader"
             done(Unavailable(why, code="transfer_failed"))
             return
-        self._hand_over = _HandOver(target, deadline, done)
+        self._hand_over = _LeadershipTransfer(target, deadline, done)
 
     def step(self, now: float) -> None:
         """Carry on with the hand-over. A leader calls this once a turn."""

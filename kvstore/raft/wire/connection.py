@@ -39,7 +39,7 @@ from kvstore.raft.members import Admission
 PROTOCOL_VERSION = 2
 MAGIC = b"kvpeer"
 # The beginning of `Identity.cluster_id` of a node that has no cluster yet (`raft/membership/bootstrap.py`).
-UNBORN = "unborn-"
+NOT_BOOTSTRAPPED = "unborn-"
 
 # An append has 2 MiB, and one more entry of up to 1.6 MiB. This is well above that.
 FRAME_BYTES_MAX = 8 * 1024 * 1024

@@ -36,8 +36,8 @@ from kvstore.protocol.addresses import cannot_listen
 from kvstore.protocol.errors import KvError, StartupError, Unavailable, error_for
 from kvstore.raft.wire.connection import (
     FRAME_BYTES_MAX,
+    NOT_BOOTSTRAPPED,
     TICK_S,
-    UNBORN,
     Connection,
     Hello,
     Identity,
@@ -511,9 +511,9 @@ class Transport:
 def _other_cluster(one: Identity, other: Identity) -> tuple[str, str]:
     """Return (error code, message) for two nodes whose cluster ids differ."""
     for unborn, born in ((one, other), (other, one)):
-        if unborn.cluster_id.startswith(UNBORN) and unborn.node_id in born.founders:
+        if unborn.cluster_id.startswith(NOT_BOOTSTRAPPED) and unborn.node_id in born.founders:
             return "unavailable", f"{unborn.name} is about to learn that its cluster was born"
-        if unborn.cluster_id.startswith(UNBORN) and not born.cluster_id.startswith(UNBORN):
+        if unborn.cluster_id.startswith(NOT_BOOTSTRAPPED) and not born.cluster_id.startswith(NOT_BOOTSTRAPPED):
             return "wrong_cluster", (
                 f"{born.name} belongs to cluster {born.cluster_id}, and the data directory of {unborn.name} is new. If "
                 f"{unborn.name} has lost its disk, remove it with `kvstore leave {unborn.name}`, then join it again"

@@ -356,11 +356,11 @@ class Connection(asyncio.Protocol):
         self._advance()
         self._update_reading()
 
-    def answer_at(self, answer: bytes, revision: int) -> None:
+    def respond_at(self, response: bytes, revision: int) -> None:
         """Send what the store has answered."""
         if revision == NO_REVISION:
-            answer = self.told(answer)
-        self.answer(refusal(answer) if answer[:1].isalpha() else answer)
+            response = self.told(response)
+        self.answer(refusal(response) if response[:1].isalpha() else response)
 
     def push(self, message: bytes) -> None:
         """Send a message between the replies."""
@@ -646,7 +646,7 @@ class Connection(asyncio.Protocol):
             commands.append(queue.popleft())
         self.last_command = commands[-1][0]
         self._begin(commands, size_bytes + OVERHEAD_BYTES * (sum(map(len, commands)) + len(commands)), writes=writes)
-        self.submit(commands, self.answer_at, writes=writes, size_bytes=size_bytes)
+        self.submit(commands, self.respond_at, writes=writes, size_bytes=size_bytes)
 
     def submit(
         self, commands: list[Command], answered: Answered, *, writes: bool, size_bytes: int, on_late: Late | None = None
@@ -654,23 +654,23 @@ class Connection(asyncio.Protocol):
         """Run commands on the store. If they cannot run together, run them one by one."""
         block = Block(self.database, self.protocol, commands)  # type: ignore[arg-type]  # lists are encoded like tuples
 
-        def ran(answer: bytes, revision: int) -> None:
-            answered(self.told(answer), revision)
+        def ran(response: bytes, revision: int) -> None:
+            answered(self.told(response), revision)
 
-        def settled(answer: bytes, revision: int) -> None:
+        def settled(response: bytes, revision: int) -> None:
             if revision == NO_REVISION:
-                answered(self.told(answer) * len(commands), revision)  # the same error for each of them
-            elif not answer[:1].isalpha():
-                answered(answer, revision)
+                answered(self.told(response) * len(commands), revision)  # the same error for each of them
+            elif not response[:1].isalpha():
+                answered(response, revision)
             elif len(commands) > 1:
                 _OneByOne(self, commands, answered).next()
-            elif answer == answers.TOO_LARGE and has_pages(commands[0]):
+            elif response == answers.TOO_LARGE and has_pages(commands[0]):
                 self.work(self._read_in_pages(commands[0], answered))
-            elif answer == answers.TOO_LARGE:
+            elif response == answers.TOO_LARGE:
                 keys = COMMANDS[commands[0][0].upper()].keys.of(commands[0])
                 self.run_in_sandbox(ScriptRun(self.database, self.protocol, commands, keys, ran, self.until))
             else:
-                answered(refusal(answer), revision)
+                answered(refusal(response), revision)
 
         self.store.run(block, settled, writes=writes, size_bytes=size_bytes, until=self.until, on_late=on_late)
 
@@ -923,9 +923,9 @@ class _OneByOne:
     def next(self) -> None:
         args = self._left.popleft()
         writes = COMMANDS[args[0].upper()].writes
-        self._connection.submit([args], self._answer, writes=writes, size_bytes=sum(map(len, args)))
+        self._connection.submit([args], self._respond, writes=writes, size_bytes=sum(map(len, args)))
 
-    def _answer(self, reply: bytes, revision: int) -> None:
+    def _respond(self, reply: bytes, revision: int) -> None:
         self._connection.note(reply)
         self._replies.append(reply)
         if self._left:

@@ -50,24 +50,24 @@ class Snapshot:
         """
         request = RunCommands(self._store.root, (Block(0, 2, ((b"TIME",),)),))
         until = asyncio.get_running_loop().time() + TIMEOUT_S
-        answer = answers.AGAIN
-        while answer == answers.AGAIN:
+        response = answers.AGAIN
+        while response == answers.AGAIN:
             timeout_s = max(0.001, until - asyncio.get_running_loop().time())
             try:
                 result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
             except OutcomeUnknown as unknown:  # it changes nothing
                 raise Unavailable(unknown.message) from unknown
-            answer, self.revision = result.answers[0], result.revision
-        seconds, microseconds = map(int, _unless_error(answer).split()[2::2])
+            response, self.revision = result.answers[0], result.revision
+        seconds, microseconds = map(int, _unless_error(response).split()[2::2])
         self._at_ms = 1000 * seconds + microseconds // 1000
 
     async def ask(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
         """Run commands that read, and return what `Store.ask` answers."""
         block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
-        answer, until = answers.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
-        while answer == answers.CHANGED:
-            answer, _ = await self._store.ask(block, writes=False, until=until)
-        return answer
+        response, until = answers.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
+        while response == answers.CHANGED:
+            response, _ = await self._store.ask(block, writes=False, until=until)
+        return response
 
 
 class Pages:
@@ -125,12 +125,12 @@ class Pages:
 
     async def _ask(self, *args: bytes) -> bytes | None:
         """Return the reply to a command. Returns None if it is too large: the next page is smaller then."""
-        answer = await self._snapshot.ask(self._database, self._protocol, [args])
-        if answer == answers.TOO_LARGE and self._count > 1:
+        response = await self._snapshot.ask(self._database, self._protocol, [args])
+        if response == answers.TOO_LARGE and self._count > 1:
             self._count //= 2
             return None
         self._count = min(COUNT_MAX, self._count + 1 + self._count // 16)
-        return _unless_error(answer)
+        return _unless_error(response)
 
 
 def _page(array: bytes) -> Page:
@@ -138,9 +138,9 @@ def _page(array: bytes) -> Page:
     return int(head[1:]), elements
 
 
-def _unless_error(answer: bytes) -> bytes:
+def _unless_error(response: bytes) -> bytes:
     """Return the answer of the store. Raises `CommandError` if it is an error."""
-    reply = refusal(answer) if answer[:1].isalpha() else answer
+    reply = refusal(response) if response[:1].isalpha() else response
     if reply[:1] == b"-":
         raise CommandError(reply[1 : reply.index(b"\r\n")].decode(errors="surrogateescape"))
     return reply

@@ -50,9 +50,9 @@ async def check(right: Right, store: Store, until: float) -> None:
     if is_granted(right, store):
         return
     if right is Right.REDIS:
-        answer, _ = await store.ask(Block(0, 3, ((b"PING",),)), writes=False, until=until)
-        if answer[:1] != b"+":
-            raise CommandError(decoded((refusal(answer) if answer[:1].isalpha() else answer)[1:].rstrip()))
+        response, _ = await store.ask(Block(0, 3, ((b"PING",),)), writes=False, until=until)
+        if response[:1] != b"+":
+            raise CommandError(decoded((refusal(response) if response[:1].isalpha() else response)[1:].rstrip()))
         store.uses_redis_until = now + _CONFIRMED_S
     elif right is Right.MESSAGES:
         try:

@@ -31,7 +31,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.client.client import Client
-from kvstore.client.transactions.intents import Turn
+from kvstore.client.transactions.intents import WriteIntent
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
 from kvstore.redis import answers
@@ -161,32 +161,32 @@ class Store:
         self._add(waiting)
         return await answered
 
-    async def read_in(self, turn: Turn, block: Block, until: float) -> bytes:
+    async def read_in(self, turn: WriteIntent, block: Block, until: float) -> bytes:
         """Return the answer to a block that reads, like `ask`. During a turn, it comes sooner, but may be old."""
         waiting, answered = _awaited(block, False, until)
         (_Lane(self, writes=False, turn=turn) if turn.keys else self._reads).add(waiting)
         return (await answered)[0]
 
-    async def commit(self, block: Block, turn: Turn, until: float) -> tuple[bytes, int]:
+    async def commit(self, block: Block, turn: WriteIntent, until: float) -> tuple[bytes, int]:
         """Run the writes of scripts like `ask`, and end their turn. Without one, they may get `answers.DEFERRED`."""
         waiting, answered = _awaited(block, True, until)
         waiting.may_wait = False
         (_Lane(self, writes=True, turn=turn) if turn.keys else self._writes).add(waiting)
         return await answered
 
-    def settle(self, waiting: Waiting, answer: bytes, revision: int) -> None:
+    def settle(self, waiting: Waiting, response: bytes, revision: int) -> None:
         """Take the answer of the store to a block."""
-        if not answer[:1].isalpha():
-            waiting.answered(answer, revision)
-        elif answer == answers.AGAIN:
+        if not response[:1].isalpha():
+            waiting.answered(response, revision)
+        elif response == answers.AGAIN:
             self._add(waiting)
-        elif answer == answers.NEEDS_LOG:
+        elif response == answers.NEEDS_LOG:
             waiting.needs_log = True
             self._add(waiting)
-        elif waiting.may_wait and answer.startswith(answers.DEFERRED):
-            self._lane_of(answer.removeprefix(answers.DEFERRED)).add(waiting)
+        elif waiting.may_wait and response.startswith(answers.DEFERRED):
+            self._lane_of(response.removeprefix(answers.DEFERRED)).add(waiting)
         else:
-            waiting.answered(answer, revision)
+            waiting.answered(response, revision)
 
     def fail(self, waiting: Waiting, failure: KvError, *, is_alone: bool) -> None:
         """Take the error of the request that the block was in."""
@@ -241,9 +241,9 @@ def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio
     """Return a block that waits, and the future that gets its answer."""
     answered: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
 
-    def note(answer: bytes, revision: int) -> None:
+    def note(response: bytes, revision: int) -> None:
         if not answered.done():
-            answered.set_result((answer, revision))
+            answered.set_result((response, revision))
 
     size_bytes = sum(map(len, chain.from_iterable(block.commands)))
     return Waiting(block, note, writes=writes, size_bytes=size_bytes, until=until), answered
@@ -273,11 +273,11 @@ class _Upload:
             block = Block(0, 2, (command,))
             store.run(block, self._stored, writes=True, size_bytes=len(command[-1]), until=waiting.until)
 
-    def _stored(self, answer: bytes, revision: int) -> None:
-        if answer == b":1\r\n":
+    def _stored(self, response: bytes, revision: int) -> None:
+        if response == b":1\r\n":
             self.go_on()
-        elif answer[:1].isalpha() or answer.startswith((LOADING, NOAUTH, NOT_RUN)):
-            self._waiting.answered(answer, revision)
+        elif response[:1].isalpha() or response.startswith((LOADING, NOAUTH, NOT_RUN)):
+            self._waiting.answered(response, revision)
         else:  # whatever became of the piece, the block has not run
             self._waiting.answered(not_run("the store has got only a part of this large command in time"), NO_REVISION)
 
@@ -285,7 +285,7 @@ class _Upload:
 class _Lane:
     """Blocks that write, or blocks that read. With `defers`, no request waits for a turn. A write ends `turn`."""
 
-    def __init__(self, store: Store, *, writes: bool, defers: bool = False, turn: Turn | None = None) -> None:
+    def __init__(self, store: Store, *, writes: bool, defers: bool = False, turn: WriteIntent | None = None) -> None:
         self._defers = defers
         self._turn = turn
         self._store = store
@@ -362,9 +362,9 @@ class _Lane:
             store.note_trouble(trouble)
         if failure is None and not future.cancelled():
             result = future.result()
-            for place, (one, answer) in enumerate(zip(sent, result.answers[: len(sent)], strict=True), 1):
+            for place, (one, response) in enumerate(zip(sent, result.answers[: len(sent)], strict=True), 1):
                 later = len(sent) - place if self._writes else 0  # blocks that may have taken a revision after this one
-                store.settle(one, answer, max(0, result.revision - later))
+                store.settle(one, response, max(0, result.revision - later))
         else:
             assert isinstance(failure, KvError), f"a call ends with an answer or a KvError, not with {failure!r}"
             for one in sent:
@@ -381,11 +381,11 @@ def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:
             one.on_late(result.answers[place] if has_run else None)
 
 
-def refusal(answer: bytes) -> bytes:
+def refusal(response: bytes) -> bytes:
     """Return the reply to a client whose block got `answers.REFUSED` or `TOO_LARGE`."""
-    if answer == answers.TOO_LARGE:
+    if response == answers.TOO_LARGE:
         return error(f"ERR the reply is over the limit of {RESULT_BYTES_MAX} bytes; ask for less at a time")
-    return error(answer.removeprefix(answers.REFUSED).decode())
+    return error(response.removeprefix(answers.REFUSED).decode())
 
 
 def loading(why: str) -> bytes:

@@ -30,7 +30,7 @@ T = TypeVar("T")
 UNFINISHED = b"\0import"
 # The longest strings have 1 MiB, so a page of them takes some hundred MB here.
 _KEYS_MAX = 250
-_ANSWER_S = 30.0
+_RESPONSE_S = 30.0
 # A gateway is away for some seconds if the leader of the cluster dies, or if somebody starts it again.
 _AWAY_MAX_S = 60.0
 _PAUSE_S = 0.5
@@ -48,7 +48,7 @@ class Server:
             db=database,
             protocol=2,  # Redis 5 does not know version 3
             retry=Retry(NoBackoff(), 0),  # `Transfer` knows better what can be repeated
-            socket_timeout=_ANSWER_S,
+            socket_timeout=_RESPONSE_S,
         )
         # They would drop digits of scores, and fields that an entry of a stream has twice.
         self._client.response_callbacks.clear()

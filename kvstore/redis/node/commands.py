@@ -47,7 +47,7 @@ from kvstore.work import WORK_US_MAX, TooMuchWork, Work, pace, paced
 # Fewer records need not be counted, unless they are large: no transaction may write more than this.
 _FEW_RECORDS = model.TXN_OPERATIONS_MAX
 # A script gets the largest record with its key and revision. These also have to fit, and take less than 8 KiB.
-_ANSWER_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
+_RESPONSE_BYTES_MAX = model.RESULT_BYTES_MAX + 8 * 1024
 # The leader cannot pause while it checks a request. It looks at this many arguments, which takes about 20 ms.
 _LOOKED_AT_MAX = 20_000
 _REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 1024
@@ -141,37 +141,37 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
         try:
             view.budget.work.spend(_BLOCK_US)
             if block.commands and block.commands[0][0] in _OF_BLOCKS:
-                answer = _run_large(view, records, request.root, block, rights, moment)
+                response = _run_large(view, records, request.root, block, rights, moment)
             else:
-                answer = _run_block(view, records, request.root, block, rights, moment)
+                response = _run_block(view, records, request.root, block, rights, moment)
         except TimeNotCommitted:
-            answer = answers.NEEDS_LOG
+            response = answers.NEEDS_LOG
         except ReplyTooLarge:
-            answer = answers.TOO_LARGE
-            size_bytes += _ANSWER_BYTES_MAX  # the work was done
+            response = answers.TOO_LARGE
+            size_bytes += _RESPONSE_BYTES_MAX  # the work was done
         except TooMuchWork:
-            answer = _OVER_WORK_LIMIT
+            response = _OVER_WORK_LIMIT
             if not isinstance(view.budget.too_much_work(), Refused):
-                answer = answers.AGAIN
+                response = answers.AGAIN
             elif not moment.writes:  # the gateway can read it in parts
-                answer = answers.TOO_LARGE
+                response = answers.TOO_LARGE
         except RequestRefused as error:
-            answer = answers.REFUSED + error.text.encode()
+            response = answers.REFUSED + error.text.encode()
         except Refused as refusal:
             if refusal.code == "range_too_large" and not moment.writes:
-                answer = answers.TOO_LARGE
+                response = answers.TOO_LARGE
             else:
-                answer = answers.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
+                response = answers.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
         except Unavailable:  # the entry has no budget left
-            answer = answers.AGAIN
+            response = answers.AGAIN
         except (OSError, MemoryError, KvError):
             raise  # the machine or its disk fails, and another replica may do better
         except Exception:
             # Any client with the right to write may put anything into these records. It must not stop the nodes.
-            answer = _DAMAGED
+            response = _DAMAGED
         records.close()
-        results.append(answer)
-        size_bytes += len(answer)
+        results.append(response)
+        size_bytes += len(response)
     return codec.encode_result(CommandsResult(view.revision, tuple(results)))
 
 
@@ -290,12 +290,12 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     replies = run_all(shared, commands)
     if block.at_ms and records.has_wide_limits:
         deque(replies, 0)  # the script has them already, and they may be larger than an answer
-        answer = b""
+        response = b""
     else:
-        answer = encode_all(replies, block.protocol, _ANSWER_BYTES_MAX)
-    records.work.spend(len(answer) // _REPLY_BYTES_PER_US)
+        response = encode_all(replies, block.protocol, _RESPONSE_BYTES_MAX)
+    records.work.spend(len(response) // _REPLY_BYTES_PER_US)
     records.finish()
-    return answer
+    return response
 
 
 def _check_rights(rights: Rights, root: bytes, block: Block, work: Work, *, writes: bool) -> None:

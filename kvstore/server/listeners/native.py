@@ -522,18 +522,18 @@ class _Connection(asyncio.Protocol):
             self._in_flight_bytes += size
         kind = type(frame)
         if kind is codec.Write:
-            listener.handle(frame, self._answer_write, self)
+            listener.handle(frame, self._respond_to_write, self)
         elif kind is codec.Read:
-            listener.handle(frame, self._answer_read, self)
+            listener.handle(frame, self._respond_to_read, self)
         elif kind is codec.Relayed:
-            listener.handle(frame, self._answer_relayed, self)
+            listener.handle(frame, self._respond_to_relayed, self)
         else:
-            listener.handle(frame, self._answer_other, self)
+            listener.handle(frame, self._respond_to_other, self)
         return True
 
-    def _welcome(self, answer: codec.ServerFrame) -> None:
-        if isinstance(answer, codec.Failure):
-            error = error_for(answer.code, answer.message)
+    def _welcome(self, response: codec.ServerFrame) -> None:
+        if isinstance(response, codec.Failure):
+            error = error_for(response.code, response.message)
             if isinstance(error, Refused):
                 self._refuse(error)
             else:  # this node is starting or stopping, and the client has sent nothing wrong
@@ -545,7 +545,7 @@ class _Connection(asyncio.Protocol):
         self._greeted = True
         self._account = self._listener.account(self)
         self._reader.frame_bytes_max = codec.FRAME_BYTES_MAX
-        self._send(answer)
+        self._send(response)
         self.update_reading()
 
     def dismiss(self, is_known: Callable[[int], bool], error: Refused) -> None:
@@ -553,34 +553,34 @@ class _Connection(asyncio.Protocol):
         if self._greeted and not self._closing and not is_known(self.actor):
             self._refuse(error)
 
-    def _answer_write(self, answer: codec.ServerFrame) -> None:
-        self._answer("write", answer)
+    def _respond_to_write(self, response: codec.ServerFrame) -> None:
+        self._respond("write", response)
 
-    def _answer_read(self, answer: codec.ServerFrame) -> None:
-        self._answer("read", answer)
+    def _respond_to_read(self, response: codec.ServerFrame) -> None:
+        self._respond("read", response)
 
-    def _answer_relayed(self, answer: codec.ServerFrame) -> None:
-        self._answer("relayed", answer)
+    def _respond_to_relayed(self, response: codec.ServerFrame) -> None:
+        self._respond("relayed", response)
 
-    def _answer_other(self, answer: codec.ServerFrame) -> None:
-        self._answer("other", answer)
+    def _respond_to_other(self, response: codec.ServerFrame) -> None:
+        self._respond("other", response)
 
-    def _answer(self, kind: str, answer: codec.ServerFrame) -> None:
+    def _respond(self, kind: str, response: codec.ServerFrame) -> None:
         """Count the answer to a request, and send it."""
-        if type(answer) is codec.Answer:
-            outcome = "refused" if codec.is_refusal(answer.result) else "ok"
+        if type(response) is codec.Answer:
+            outcome = "refused" if codec.is_refusal(response.result) else "ok"
         else:
-            outcome = answer.code if type(answer) is codec.Failure else "ok"
+            outcome = response.code if type(response) is codec.Failure else "ok"
         self._listener.answered[kind, outcome] += 1
         self._in_flight -= 1
         if self._sizes:
-            self._in_flight_bytes -= self._sizes.pop(answer.id, 0)
-        self._send(answer)
+            self._in_flight_bytes -= self._sizes.pop(response.id, 0)
+        self._send(response)
 
-    def _send(self, answer: codec.SentFrame) -> None:
+    def _send(self, response: codec.SentFrame) -> None:
         if self._transport is None:
             return
-        data = codec.encode_frame(answer)
+        data = codec.encode_frame(response)
         self._out.append(data)
         self._out_bytes += len(data)
         if not self._flush_due:

@@ -227,7 +227,7 @@ class Reads:
                 continue
             self._usage.add(read.caller, -1)
             if read.connection is not None and read.connection.congested:
-                read.connection.postpone(partial(self._answer_late, read))
+                read.connection.postpone(partial(self._respond_late, read))
                 continue
             if read.account != account:
                 account, began = read.account, time.charge_step(account, began)
@@ -254,7 +254,7 @@ class Reads:
         with suppress(OSError):
             self._machine().prefetch([read.request for read in islice(self._ready, count)])
 
-    def _answer_late(self, read: Waiting) -> None:
+    def _respond_late(self, read: Waiting) -> None:
         """Answer a read whose connection was congested. After `stop`, the state could be too old for it."""
         if self._is_stopped:
             self._refuse([read], shutting_down())
@@ -265,7 +265,7 @@ class Reads:
         """Answer a read, now or in slices. Returns the size of the result, if the read is one that is always short."""
         request = read.request
         if (type(request) is model.Range and request.end is None) or type(request) in _SHORT or is_few_keys(request):
-            return self._answer(read)
+            return self._respond(read)
         self._usage.add(read.caller)
         began = self._env.clock.monotonic()
         job = Job(partial(self._run_long, read, began), partial(self._fail_long, read, began), caller=read.account)
@@ -274,9 +274,9 @@ class Reads:
 
     def _run_long(self, read: Waiting, began: float) -> None:
         if read.connection is not None and read.connection.congested:
-            read.connection.postpone(partial(self._answer_late, read))
+            read.connection.postpone(partial(self._respond_late, read))
         else:
-            self._answer(read)
+            self._respond(read)
             self._note_if_slow(read, began)
         self._usage.add(read.caller, -1)
 
@@ -291,7 +291,7 @@ class Reads:
             actor = NOBODY if read.connection is None else read.connection.actor
             self._slow.read(seconds, read.request, actor, together)
 
-    def _answer(self, read: Waiting) -> int:
+    def _respond(self, read: Waiting) -> int:
         """Answer one read. Returns the size of its result."""
         request = read.request
         actor = NOBODY if read.connection is None else read.connection.actor

@@ -27,7 +27,7 @@ Turns decide only *when* a write is proposed. Whether a transaction commits is s
 log. So turns live in the leader's memory alone, and nothing is lost if they are. For the same reason some writes may
 pass during a turn: deletes of ranges, ends of leases, commands without keys, and writes beyond the limits below.
 
-While no turn has begun, a write costs one check of `Turns.begun`.
+While no turn has begun, a write costs one check of `WriteIntents.begun`.
 """
 
 from __future__ import annotations
@@ -74,10 +74,10 @@ class _Waiter:
     def __init__(self, go: Callable[[], None], *, is_turn: bool) -> None:
         self.go = go
         self.is_turn = is_turn
-        self.waits_for: set[_Turn] = set()
-        self.strangers: set[_Turn] = set()  # those of `waits_for` that are of another access key; only for a turn
+        self.waits_for: set[_Intent] = set()
+        self.strangers: set[_Intent] = set()  # those of `waits_for` that are of another access key; only for a turn
 
-    def wait_for(self, turn: _Turn) -> None:
+    def wait_for(self, turn: _Intent) -> None:
         self.waits_for.add(turn)
         turn.behind[self] = None
 
@@ -88,9 +88,9 @@ class _Waiter:
         self.strangers.clear()
 
 
-class _Turn:
+class _Intent:
     def __init__(
-        self, request: IntentBegin, rights: Rights, actor: int, begin: Callable[[_Turn], None], timer: Countdown
+        self, request: IntentBegin, rights: Rights, actor: int, begin: Callable[[_Intent], None], timer: Countdown
     ) -> None:
         def is_own(start: bytes, end: bytes | None = None) -> bool:
             may_write = rights.writes.hold(start, end) and not rights.appends.overlap(start, end)
@@ -114,14 +114,14 @@ class _Turn:
         self.is_out_of_order = False  # it has passed a turn with which it clashes, or such a turn has passed it
         self.is_next = False  # it has begun, or waits only for turns that have begun, and none may pass it any more
 
-    def includes(self, other: _Turn) -> bool:
+    def includes(self, other: _Intent) -> bool:
         """Return True if the other turn is this one, or a guard of the same client."""
         return other is self or (other.is_guard and other.name[:2] == self.name[:2])
 
-    def clashes(self, other: _Turn) -> bool:
+    def clashes(self, other: _Intent) -> bool:
         return self.disturbs(other) or other.disturbs(self)
 
-    def disturbs(self, other: _Turn) -> bool:
+    def disturbs(self, other: _Intent) -> bool:
         """Return True if this turn writes what the other one reads."""
         if not self.writes.isdisjoint(other.reads):
             return True
@@ -133,7 +133,7 @@ class _Turn:
         return False
 
 
-class Turns:
+class WriteIntents:
     """Each node has one. Only that of the leader is used."""
 
     def __init__(
@@ -147,14 +147,14 @@ class Turns:
         self._machine = machine
         self._batcher = batcher
         self._failure = failure
-        self._turns: dict[_Name, _Turn] = {}
+        self._turns: dict[_Name, _Intent] = {}
         self._held: dict[_Name, _Waiter] = {}
         self._turns_usage, self._held_usage = Usage(), Usage()
-        self._readers: dict[bytes, dict[_Turn, None]] = {}  # the turns that have begun, by the keys that they read
-        self._range_readers: dict[_Turn, None] = {}
+        self._readers: dict[bytes, dict[_Intent, None]] = {}  # the turns that have begun, by the keys that they read
+        self._range_readers: dict[_Intent, None] = {}
         # For each connection, the turn whose client was told early, and the reads that wait for the earlier writes.
-        self._early: dict[ClientConnection | None, tuple[_Turn, list[Callable[[], None]]]] = {}
-        self.begun: set[_Turn] = set()
+        self._early: dict[ClientConnection | None, tuple[_Intent, list[Callable[[], None]]]] = {}
+        self.begun: set[_Intent] = set()
         """If this is empty, no write has to wait."""
 
     def handle(self, frame: codec.Intent, reply: Reply, connection: ClientConnection | None) -> None:
@@ -195,7 +195,7 @@ class Turns:
             answer(share_used("transactions that wait for their turn"))
             return
         self._turns_usage.add(caller, size_bytes)
-        turn = _Turn(request, rights, actor, self._begin, Countdown(self._call_later))
+        turn = _Intent(request, rights, actor, self._begin, Countdown(self._call_later))
         turn.answer, turn.connection, turn.share = answer, connection, (caller, size_bytes)
         clashing = set() if turn.is_guard else set(filter(turn.clashes, self._turns.values()))
         for earlier in clashing:
@@ -212,7 +212,7 @@ class Turns:
 
     def holds_back(self, write: codec.Write, mutation: model.Mutation, actor: int, go: Callable[[], None]) -> bool:
         """Return True if the write has to wait for a turn. Then `go` is called later, once."""
-        before: dict[_Turn, None] = {}
+        before: dict[_Intent, None] = {}
         if type(mutation) is model.RunCommands:
             for _, key in self._guarded(mutation, actor):
                 before.update(self._readers[key])
@@ -283,7 +283,7 @@ class Turns:
         """End all turns, because this node no longer leads. The waiting writes go on, and are refused."""
         self._end(list(self._turns.values()), error)
 
-    def _begin(self, turn: _Turn) -> None:
+    def _begin(self, turn: _Intent) -> None:
         """Begin a turn that waits for no other. If it is out of order, it may have to wait again."""
         if not self._is_open(turn):
             return
@@ -309,29 +309,29 @@ class Turns:
         if is_early and self._is_open(turn):
             _tell(turn, True)
 
-    def _hand_over(self, turn: _Turn) -> None:
+    def _hand_over(self, turn: _Intent) -> None:
         """Tell the client that its turn has begun. Its time counts from now: the earlier writes may have been slow."""
         if self._is_open(turn):
             turn.timer.start(turn.hold_s, self._overdue, turn)
             self._let_read(turn)
             _tell(turn, True)
 
-    def _let_read(self, turn: _Turn) -> None:
+    def _let_read(self, turn: _Intent) -> None:
         """Let the reads go on that wait for the writes before this turn."""
         if turn.connection in self._early and self._early[turn.connection][0] is turn:
             for go in self._early.pop(turn.connection)[1]:
                 go()
 
-    def _is_open(self, turn: _Turn) -> bool:
+    def _is_open(self, turn: _Intent) -> bool:
         """Return False if the turn has ended. Any answer to a client may close its connection, and end its turns."""
         return self._turns.get(turn.name) is turn
 
-    def _overdue(self, turn: _Turn) -> None:
+    def _overdue(self, turn: _Intent) -> None:
         client = turn.name[:2]
         waiting = [other for other in self._turns.values() if other.name[:2] == client and other not in self.begun]
         self._end([turn, *waiting])
 
-    def _end(self, turns: list[_Turn], outcome: KvError | bool = False) -> None:
+    def _end(self, turns: list[_Intent], outcome: KvError | bool = False) -> None:
         turns = list(filter(self._is_open, turns))
         for turn in turns:  # first, so that none of them begins
             turn.place.stop_waiting()
@@ -363,8 +363,8 @@ class Turns:
             _tell(turn, outcome)
 
 
-def _tell(turn: _Turn, outcome: KvError | bool) -> None:
+def _tell(turn: _Intent, outcome: KvError | bool) -> None:
     """Answer the `IntentBegin`, unless it has its answer."""
-    answer, turn.answer = turn.answer, None
-    if answer is not None:
-        answer(outcome)
+    response, turn.answer = turn.answer, None
+    if response is not None:
+        response(outcome)

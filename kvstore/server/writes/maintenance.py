@@ -116,19 +116,19 @@ class Maintenance:
             return
         self._under_way.add(task)
 
-        def done(answer: codec.ServerFrame) -> None:
+        def done(response: codec.ServerFrame) -> None:
             self._under_way.discard(task)
-            self._note(task, answer)
-            if again is not None and isinstance(answer, codec.Answer) and self._countdown.runs:
+            self._note(task, response)
+            if again is not None and isinstance(response, codec.Answer) and self._countdown.runs:
                 self._env.scheduler.call_soon(again)
 
         self._batcher.submit(codec.Write(0, 0, 0, 0, request), done, NODE)
 
-    def _note(self, task: str, answer: codec.ServerFrame) -> None:
+    def _note(self, task: str, response: codec.ServerFrame) -> None:
         """Log a failure, unless this node is stopping. The task is tried again a second later if it is still due."""
-        if isinstance(answer, codec.Failure) and self._countdown.runs:
-            self._log.warning("maintenance_failed", task=task, code=answer.code, message=answer.message)
-        elif isinstance(answer, codec.Answer):
-            result = codec.decode_result(answer.result)
+        if isinstance(response, codec.Failure) and self._countdown.runs:
+            self._log.warning("maintenance_failed", task=task, code=response.code, message=response.message)
+        elif isinstance(response, codec.Answer):
+            result = codec.decode_result(response.result)
             if isinstance(result, model.ErrorResult):
                 self._log.error("maintenance_refused", task=task, code=result.code, message=result.message)

@@ -46,16 +46,16 @@ class ReadOnlyWrites:
     def serve(self, write: codec.Write, actor: int, read: Waiting) -> None:
         """Answer a write for which `only_reads` is true. `read` is the same request."""
 
-        def answered(answer: codec.ServerFrame) -> None:
-            if (kept := self._machine().kept_answer(write, actor)) is not None:
+        def answered(response: codec.ServerFrame) -> None:
+            if (kept := self._machine().kept_response(write, actor)) is not None:
                 read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt came while the key could write
             elif not self.only_reads(read.request, actor):
                 read.reply(_again(read))  # the key has got the right to write meanwhile
-            elif type(answer) is codec.Answer and _has(answer, self._machine().extension.needs_log):
+            elif type(response) is codec.Answer and _has(response, self._machine().extension.needs_log):
                 self._need_time.append(read)
                 self._write_time()
             else:
-                read.reply(answer)
+                read.reply(response)
 
         self._reads.linearizable(read._replace(reply=answered) if type(read.request) is model.RunCommands else read)
 
@@ -65,9 +65,9 @@ class ReadOnlyWrites:
             nothing = Raw(codec.encode_request(model.RunCommands(self._machine().extension.prefix, ())))
             self._batcher.submit(codec.Write(0, 0, 0, 0, nothing), partial(self._time_written, reads), NODE)
 
-    def _time_written(self, reads: list[Waiting], answer: codec.ServerFrame) -> None:
+    def _time_written(self, reads: list[Waiting], response: codec.ServerFrame) -> None:
         for read in reads:
-            if type(answer) is codec.Answer and not codec.is_refusal(answer.result):
+            if type(response) is codec.Answer and not codec.is_refusal(response.result):
                 self._reads.local(read._replace(at_state_time=True), 0)
             else:
                 read.reply(_again(read))

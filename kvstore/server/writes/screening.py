@@ -120,4 +120,4 @@ class Screening:
         if refused is None:
             self._pass_on(write, mutation, reply, actor)
         else:
-            reply(codec.Answer(write.id, Raw(machine.kept_answer(write, actor) or refused)))
+            reply(codec.Answer(write.id, Raw(machine.kept_response(write, actor) or refused)))

@@ -19,7 +19,7 @@ def accept_tls(
     *,
     certificate: str,
     key: str = "",
-    plain_answer: bytes | None = b"",
+    plain_response: bytes | None = b"",
     handshakes_max: int = 1000,
 ) -> Callable[[], asyncio.Protocol]:
     """Return a protocol factory for `loop.create_server`, whose connections use TLS.
@@ -30,7 +30,7 @@ def accept_tls(
     Renewed files are taken up without a restart. `make_protocol()` is called when a handshake is complete.
 
     - `certificate`, `key`: PEM files. Without `key`, the key of `shop.pem` is in `shop.key`.
-    - `plain_answer`: sent to those who do not use TLS. If it is None, their connections are accepted as well.
+    - `plain_response`: sent to those who do not use TLS. If it is None, their connections are accepted as well.
     - `handshakes_max`: how many connections may be in their handshake. One more replaces the oldest.
 
     Raises `StartupError` with the code `certificate_unusable`, `key_mismatch` or `file_not_private` if something is
@@ -46,7 +46,7 @@ def accept_tls(
             files.certificate,
         )
     return Acceptor(
-        contexts.get, files, make_protocol, _call_later, _refused, plain_answer, lambda: handshakes_max
+        contexts.get, files, make_protocol, _call_later, _refused, plain_response, lambda: handshakes_max
     ).accept
 
 

@@ -109,13 +109,13 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         *,
         host: str | None = None,
         is_acceptor: bool = False,
-        plain_answer: bytes | None = b"",
+        plain_response: bytes | None = b"",
         check: Check | None = None,
     ) -> None:
         """`factory` makes the protocol above. `host` is the name that the other side's certificate must have; None if
         the protocol checks the names itself.
 
-        An acceptor gets `plain_answer` for those who do not use TLS. If it is None, they are welcome: the protocol
+        An acceptor gets `plain_response` for those who do not use TLS. If it is None, they are welcome: the protocol
         above then gets the TCP transport itself.
         """
         super().__init__()
@@ -124,7 +124,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         self._ended = ended
         self._host = host
         self._is_acceptor = is_acceptor
-        self._plain_answer = plain_answer
+        self._plain_response = plain_response
         self._check = check
         self._certificate: Certificate | None = None  # of the other side, once it is believed
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -250,8 +250,8 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
                     code="tls_not_offered",
                 )
             )
-        elif self._plain_answer is not None:
-            self._below.write(self._plain_answer)
+        elif self._plain_response is not None:
+            self._below.write(self._plain_response)
             self._fail(Refused("a connection without TLS came to a port that needs it", code="tls_required"))
         else:
             self._deadline.stop()
@@ -423,17 +423,17 @@ class Acceptor:
         factory: Factory,
         call_later: Callable[..., Cancellable],
         refused: Refusal,
-        plain_answer: bytes | None,
+        plain_response: bytes | None,
         room: Room,
         check: Check | None = None,
     ) -> None:
-        """`context()` returns the newest context. `listen` explains `refused`, `plain_answer` and `room`."""
+        """`context()` returns the newest context. `listen` explains `refused`, `plain_response` and `room`."""
         self._context = context
         self._files = files
         self._factory = factory
         self._call_later = call_later
         self._refused = refused
-        self._plain_answer = plain_answer
+        self._plain_response = plain_response
         self._room = room
         self._check = check
         self._under_way: dict[TlsStream, None] = {}  # oldest first
@@ -454,7 +454,7 @@ class Acceptor:
             ended,
             self._call_later,
             is_acceptor=True,
-            plain_answer=self._plain_answer,
+            plain_response=self._plain_response,
             check=self._check,
         )
         if len(self._under_way) >= self._room():

@@ -24,9 +24,9 @@ from services.orders.records.products import (
     decode_item,
     decode_product,
     handle_key,
+    image_file_key,
+    image_user_key,
     item_key,
-    picture_file_key,
-    picture_user_key,
     product_key,
 )
 
@@ -42,7 +42,7 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
     """Check all products and categories. Returns how many products there are, and the SKUs of all items."""
     terms: dict[str, tuple[object, ...]] = {}
     handles: dict[bytes, bytes] = {}
-    pictures: set[bytes] = set()
+    images: set[bytes] = set()
     count = 0
     async for record in view.scan(PRODUCTS):
         if (product := view.decode(decode_product, record)) is None:
@@ -52,9 +52,9 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
             view.findings.add(RECORD_KEY, record.key, f"product {product.id}", "another key")
         if handles.setdefault(handle_key(product.handle), b"%d" % product.id) != b"%d" % product.id:
             view.findings.add(HANDLE, record.key, "a handle of its own", product.handle)
-        for picture in product.pictures:
-            pictures |= {picture_file_key(picture.hash, size) for size in ("small", "large")}
-            pictures.add(picture_user_key(picture.hash, product.id))
+        for image in product.pictures:
+            images |= {image_file_key(image.hash, size) for size in ("small", "large")}
+            images.add(image_user_key(image.hash, product.id))
         for variant in product.variants:
             if variant.sku in terms:
                 view.findings.add(ITEM, record.key, "SKUs of its own", variant.sku)
@@ -66,7 +66,7 @@ async def check_catalogue(view: View) -> tuple[int, set[str]]:
     for key, product_id in handles.items():
         view.findings.add(HANDLE, key, product_id, "none")
     held = {record.key async for record in view.scan(PICTURES, keys_only=True)}
-    for key in sorted(held ^ pictures):
+    for key in sorted(held ^ images):
         view.findings.add(PICTURE, key, *(("none", "a record") if key in held else ("a record", "none")))
     await _check_categories(view)
     return count, skus

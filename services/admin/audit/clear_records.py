@@ -21,7 +21,16 @@ from services.shared.store.owners import Service
 from services.shared.store.sealing import is_clear
 from services.users.authentication.signing_keys import SIGNING_KEYS, KeyRing
 from services.users.email_index import EMAILS
-from services.users.records import USERS, Address, EmailChange, KnownAddresses, MailedToken, SecondFactor, Session, User
+from services.users.records import (
+    USERS,
+    Address,
+    EmailChange,
+    EmailedToken,
+    KnownAddresses,
+    SecondFactor,
+    Session,
+    User,
+)
 
 IN_CLEAR: Final = declare("personal_data_in_clear", "No record or key has personal data that is not encrypted.")
 
@@ -31,7 +40,7 @@ RECORDS: Final[dict[bytes, type[Struct]]] = {
     b"users/address/": Address,
     b"users/session/": Session,
     b"users/known-address/": KnownAddresses,
-    b"users/mailed/": MailedToken,
+    b"users/mailed/": EmailedToken,
     b"users/email-change/": EmailChange,
     b"users/former-email/": EmailChange,
     b"users/second-factor/": SecondFactor,

@@ -136,7 +136,7 @@ async def _run(
     checked["invoices and credit notes"] = await over_orders.documents.end()
     checked["index entries"] = await order_indexes.check_indexes(view)
     checked["index entries"] += await check_staff_index(view)
-    checked["stored answers"] = await responses.check_answers(view)
+    checked["stored answers"] = await responses.check_responses(view)
     checked["carts"] = await responses.check_carts(view)
     checked["changes of prices and roles"] = await check_recorded_changes(view, users)
     checked["entries of audit logs"] = sum([await check_log(one, service) for service, one in views.items()])

@@ -17,8 +17,8 @@ from services.orders.records.settings import (
     TEXTS,
     UNSENT_KEY,
     StoredShop,
-    alarm_key,
-    decode_alarm,
+    alert_key,
+    decode_alert,
     decode_shop,
     decode_text,
 )
@@ -35,8 +35,8 @@ async def check_shop(view: View) -> None:
         view.findings.add(LOGO, LOGO_KEY, shop.logo or "no logo", found or "no logo")
     async for record in view.scan(TEXTS):
         view.decode(decode_text, record)
-    for record in filter(None, await view.get([alarm_key(alarm) for alarm in Alarm])):
-        view.decode(decode_alarm, record)
+    for record in filter(None, await view.get([alert_key(alarm) for alarm in Alarm])):
+        view.decode(decode_alert, record)
     for record in filter(None, await view.get([UNSENT_KEY])):
         view.decode(decode_unsent, record)
     for record in filter(None, await view.get([RESTORE_KEY])):

@@ -23,13 +23,13 @@ TEXT_CHARS_MAX: Final = 255  # of a name, a tag, an option and the like; as in S
 ITEM_NAME_CHARS_MAX: Final = 300  # of a product's name together with the options of a variant
 DESCRIPTION_CHARS_MAX: Final = 100_000  # Shopify allows 64 KB
 VARIANTS_MAX: Final = 250  # of a product. With their first stock, they fill one transaction
-PICTURES_MAX: Final = 250  # of a product; as in Shopify
+IMAGES_MAX: Final = 250  # of a product; as in Shopify
 TAGS_MAX: Final = 250  # of a product; as in Shopify
 OPTIONS_MAX: Final = 10  # of a product. Shopify allows 3
 PRODUCT_CATEGORIES_MAX: Final = 100  # of a product: more than any menu shows
 PRICE_MAX: Final = 10**12  # minor units: ten billion euros
 QUANTITY_MAX: Final = 1_000_000  # of one variant, in a cart or an order
-PICTURE_BYTES_MAX: Final = 8 * 1024 * 1024  # of an upload: enough for a photo from a phone
+IMAGE_BYTES_MAX: Final = 8 * 1024 * 1024  # of an upload: enough for a photo from a phone
 
 
 def escaped(name: str) -> str:

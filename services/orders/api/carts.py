@@ -17,7 +17,7 @@ from services.orders.catalogue.catalogue import Catalogue
 from services.orders.checkout.bodies import Quotes, cart_body, cart_item
 from services.orders.checkout.carts import CartLine, Carts, StoredCart, read_cart
 from services.orders.checkout.placement import LineItemInput
-from services.orders.prices.pricing import NOBODY, Asker, Code
+from services.orders.prices.pricing import NOBODY, Code, Shopper
 from services.orders.records.products import Sku
 from services.shared.api.endpoints import Access, Call, Condition, Query, delete, get, patch, post, put
 from services.shared.api.etags import check_match, etag
@@ -25,7 +25,7 @@ from services.shared.api.paging import Page, PageQuery
 from services.shared.http.bodies import RequestBody
 from services.shared.http.client_addresses import client_address
 from services.shared.http.responses import json_response
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
 
@@ -81,13 +81,13 @@ class CartApi:
         """
         wanted = added(tuple(LineItem(line.sku, line.quantity) for line in body.lines))
         lines = [CartLine(one.sku, one.quantity) for one in wanted]
-        guest = Asker(0, client_address(call.request))
+        guest = Shopper(0, client_address(call.request))
         return json_response(encode(await self._quotes.of_goods(lines, body.country or "", body.coupon or "", guest)))
 
     @post(
         "/v1/carts", {201: CartBody}, access=Access.SIGNED_IN, idempotent=True, problems=("too_many_carts",)
     )  # fmt: skip
-    async def create_cart(self, call: Call) -> Answer:
+    async def create_cart(self, call: Call) -> Response:
         """Create a cart
 
         A customer may have at most 20 active carts. A cart is deleted 30 days after its last change.
@@ -115,9 +115,9 @@ class CartApi:
         The total is that for `country`, or for the shop's own, and with `coupon`. The cart stores neither of them.
         """
         owner = None if call.caller.is_staff else call.caller.user_id
-        asker = Asker(call.caller.user_id, client_address(call.request))
+        shopper = Shopper(call.caller.user_id, client_address(call.request))
         return await self._response(
-            await read_cart(self._store, owner, id), query.country or "", query.coupon or "", asker
+            await read_cart(self._store, owner, id), query.country or "", query.coupon or "", shopper
         )
 
     @patch(
@@ -184,7 +184,7 @@ class CartApi:
         return web.Response(status=204)
 
     async def _response(
-        self, stored: StoredCart, country: str = "", code: str = "", asker: Asker = NOBODY
+        self, stored: StoredCart, country: str = "", code: str = "", shopper: Shopper = NOBODY
     ) -> web.Response:
-        body = encode(await self._quotes.of_cart(stored.cart, country, code, asker))
+        body = encode(await self._quotes.of_cart(stored.cart, country, code, shopper))
         return json_response(body, headers={"ETag": etag(stored.revision)})

@@ -29,7 +29,7 @@ from services.shared.http.bodies import Name, RequestBody, Text
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
 from services.shared.store.audit_log import Change
-from services.shared.store.idempotency import Answer, Attempt
+from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode, revision_of
 
@@ -112,7 +112,7 @@ class FulfilmentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order", "not_paid", "order_held", "no_delivery_address", "insufficient_stock"),
     )
-    async def ship_order(self, call: Call, id: Id, body: ShipmentInput) -> Answer:
+    async def ship_order(self, call: Call, id: Id, body: ShipmentInput) -> Response:
         """Ship lines of an order, or parts of them
 
         The order needs a delivery address. Use this also to replace the goods of a lost parcel: the new pieces are
@@ -139,7 +139,7 @@ class FulfilmentEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state",),
     )
-    async def hold_order(self, call: Call, id: Id) -> Answer:
+    async def hold_order(self, call: Call, id: Id) -> Response:
         """Put an order on hold
 
         It leaves the packing list, and cannot be shipped until it is released. The customer is not told.
@@ -154,7 +154,7 @@ class FulfilmentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state",),
     )
-    async def release_order(self, call: Call, id: Id) -> Answer:
+    async def release_order(self, call: Call, id: Id) -> Response:
         """Release an order that is on hold
 
         This ends the hold for all its reasons. Only admins may release their own order.
@@ -164,7 +164,7 @@ class FulfilmentEndpoints:
     @post(
         "/v1/orders/{id}/block-email", {200: OrderBody}, access=Access.ADMIN, idempotent=True, problems=("order_state",)
     )
-    async def block_email(self, call: Call, id: Id) -> Answer:
+    async def block_email(self, call: Call, id: Id) -> Response:
         """Block the email of an order
 
         This is how a guest is blocked. All open and future orders with this mailbox are put on hold.
@@ -178,14 +178,14 @@ class FulfilmentEndpoints:
         idempotent=True,
         problems=("order_state",),
     )
-    async def unblock_email(self, call: Call, id: Id) -> Answer:
+    async def unblock_email(self, call: Call, id: Id) -> Response:
         """Unblock the email of an order
 
         New orders with this mailbox are no longer put on hold, also if a blocked account has it. Holds stay.
         """
         return await self._change_block(call, id, is_blocked=False)
 
-    async def _change_block(self, call: Call, order_id: int, *, is_blocked: bool) -> Answer:
+    async def _change_block(self, call: Call, order_id: int, *, is_blocked: bool) -> Response:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             order = (await self._orders.read_for(call.caller, order_id)).order
             keys = await block_keys(self._store, await read_ship_to(self._store, order_id))
@@ -194,7 +194,7 @@ class FulfilmentEndpoints:
             stored = await self._store.get(keys[0])
             writes: Sequence[kvstore.Operation] = block(keys[0], stored) if is_blocked else [kvstore.Delete(keys[0])]
             unchanged = kvstore.unchanged(keys[0], revision_of(stored))
-            return Attempt(Answer(200, order_body(order)), [unchanged], writes, change=Change((order.user_id,)))
+            return Attempt(Response(200, order_body(order)), [unchanged], writes, change=Change((order.user_id,)))
 
         return await call.command.run(self._store, prepare)
 
@@ -206,7 +206,7 @@ class FulfilmentEndpoints:
         condition=Condition.OFFERED,
         problems=("customer_erased",),
     )
-    async def change_tracking(self, call: Call, id: Id, number: Number, body: TrackingInput) -> Answer:
+    async def change_tracking(self, call: Call, id: Id, number: Number, body: TrackingInput) -> Response:
         """Set or correct the carrier and the tracking number of a shipment
 
         Both are replaced. If that changes a parcel that is on its way and has a number, the customer gets its mail
@@ -236,7 +236,7 @@ class FulfilmentEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state",),
     )
-    async def deliver_shipment(self, call: Call, id: Id, number: Number) -> Answer:
+    async def deliver_shipment(self, call: Call, id: Id, number: Number) -> Response:
         """Mark a shipment as delivered"""
         return await self._orders.change(call.command, call.caller, id, fulfilment_rules.deliver, number)
 
@@ -248,7 +248,7 @@ class FulfilmentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order"),
     )
-    async def lose_shipment(self, call: Call, id: Id, number: Number, body: LossInput) -> Answer:
+    async def lose_shipment(self, call: Call, id: Id, number: Number, body: LossInput) -> Response:
         """Mark a shipment as lost, or a part of it
 
         The lost goods are written off. Then ship the order's lines again, or cancel them to refund their price.
@@ -268,7 +268,7 @@ class FulfilmentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order"),
     )
-    async def take_back_shipment(self, call: Call, id: Id, number: Number, body: TakeBackInput) -> Answer:
+    async def take_back_shipment(self, call: Call, id: Id, number: Number, body: TakeBackInput) -> Response:
         """Receive a shipment that came back undelivered
 
         Then ship the order's lines again, perhaps to another address, or cancel them to refund their price.
@@ -287,7 +287,7 @@ class FulfilmentEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state", "not_in_order"),
     )
-    async def request_return(self, call: Call, id: Id, body: ReturnInput) -> Answer:
+    async def request_return(self, call: Call, id: Id, body: ReturnInput) -> Response:
         """Request a return of shipped goods
 
         Their parcel need not be marked as delivered. That happens when the goods are received.
@@ -317,7 +317,7 @@ class FulfilmentEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state",),
     )
-    async def approve_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:
+    async def approve_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:
         """Approve a return
 
         The customer may send the goods then.
@@ -334,7 +334,7 @@ class FulfilmentEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state",),
     )
-    async def reject_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:
+    async def reject_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:
         """Reject a return"""
         return await self._orders.change(
             call.command, call.caller, id, fulfilment_rules.reject_return, number, body.note
@@ -348,7 +348,7 @@ class FulfilmentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order", "amount_too_large", "too_many_refunds"),
     )
-    async def receive_return(self, call: Call, id: Id, number: Number, body: ReceiptInput) -> Answer:
+    async def receive_return(self, call: Call, id: Id, number: Number, body: ReceiptInput) -> Response:
         """Receive returned goods, and refund them
 
         If only some of the goods have arrived, the return stays open for the others.
@@ -371,7 +371,7 @@ class FulfilmentEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state",),
     )
-    async def close_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Answer:
+    async def close_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:
         """Close a return of which goods never arrived
 
         The missing pieces are not refunded. The customer may request another return of them.

@@ -93,11 +93,11 @@ class TransferApi:
     async def export_catalogue(self, call: Call, query: CatalogueExportQuery) -> web.Response:
         """Export all products as a CSV file, which an import can read."""
 
-        def name_picture(picture_hash: str) -> str:
-            address = f"{query.shop_url.rstrip('/')}/pictures/{picture_hash}/large"
-            return address if query.shop_url else file_name(picture_hash, "large")
+        def name_image(image_hash: str) -> str:
+            address = f"{query.shop_url.rstrip('/')}/pictures/{image_hash}/large"
+            return address if query.shop_url else file_name(image_hash, "large")
 
-        return await self._file(export(self._store, name_picture))
+        return await self._file(export(self._store, name_image))
 
     async def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
         """Answer with a whole file. A stream that breaks off would look like a smaller catalogue."""

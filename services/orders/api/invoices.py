@@ -43,7 +43,7 @@ from services.shared.http.bodies import LongText, Name, RequestBody, Text
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem, unusable_value
 from services.shared.store.audit_log import AuditLog, Change, difference
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.ids import ID_MAX, Id, Moment
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -159,7 +159,7 @@ class InvoiceApi:
         condition=Condition.REQUIRED,
         problems=("order_state", "customer_erased", "too_many_reissues", "unusable_value"),
     )
-    async def reissue_invoice(self, call: Call, id: Id, body: AddressInput) -> Answer:
+    async def reissue_invoice(self, call: Call, id: Id, body: AddressInput) -> Response:
         """Cancel an order's invoice, and issue it again with this name and address
 
         Its credit notes are issued again too. The new documents have the same figures, and the seller's present

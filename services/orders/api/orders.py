@@ -39,7 +39,7 @@ from services.orders.invoices.buyers import keep_buyer
 from services.orders.order.contacts import guest_number, network_number, read_ship_to, signed_token
 from services.orders.order.order_store import OrderStore, may_see, no_order
 from services.orders.payments.results import PaymentResults
-from services.orders.prices.pricing import Asker
+from services.orders.prices.pricing import Shopper
 from services.orders.privacy.erasure import forget_guest
 from services.orders.privacy.erasure_reports import ErasureReports
 from services.orders.providers.methods import PaymentMethods
@@ -78,7 +78,7 @@ from services.shared.http.client_addresses import client_address
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, personal_data
@@ -157,7 +157,7 @@ class OrderEndpoints:
         idempotent=True,
         problems=(*_OF_PLACING, "not_found", "cart_ordered", "cart_changed", "cart_empty"),
     )
-    async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Answer:
+    async def place_order(self, call: Call, body: OrderInput, query: WaitQuery) -> Response:
         """Place an order
 
         If there is too little stock of one product, nothing is ordered. Pay the order before `expires_at`; after that
@@ -173,7 +173,7 @@ class OrderEndpoints:
         return await self._place(call, call.caller.user_id, body, query.wait)
 
     @post("/v1/guest-orders", {201: GuestOrderBody}, reads_token=False, idempotent=True, problems=_OF_PLACING)
-    async def place_guest_order(self, call: Call, body: GuestOrderInput, query: WaitQuery) -> Answer:
+    async def place_guest_order(self, call: Call, body: GuestOrderInput, query: WaitQuery) -> Response:
         """Place an order without an account
 
         This works like `POST /v1/orders`. The `token` of the answer is a bearer token for this one order. With it the
@@ -188,42 +188,42 @@ class OrderEndpoints:
         # An address of this machine may be that of a proxy. Then all guests of the shop would count as one.
         user_id = user_id or await guest_number(self._personal, mailbox_of(email))
         call.count_change(user_id, Role.CUSTOMER)
-        answer = await self._place(call, user_id, body, query.wait)
-        if answer.status != 201:
-            return answer
-        order = _decode_body(answer.body)  # a repeated request may come from another address than the first
+        response = await self._place(call, user_id, body, query.wait)
+        if response.status != 201:
+            return response
+        order = _decode_body(response.body)  # a repeated request may come from another address than the first
         token = await signed_token(self._personal, order.id, order.user_id)
-        return replace(answer, body=encode(GuestOrderBody(order, token)))
+        return replace(response, body=encode(GuestOrderBody(order, token)))
 
-    async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Answer:
+    async def _place(self, call: Call, user_id: int, body: OrderInput, wait_s: int) -> Response:
         how = body.payment
         flow = None if how is UNSET else self._methods.flow_of(how.provider)
         has_card = flow is not None and flow.takes_cards
         # The network address costs time, so it is read only if a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
-        buyer = Asker(user_id, address, await network_number(self._personal, address) if has_card else 0)
+        buyer = Shopper(user_id, address, await network_number(self._personal, address) if has_card else 0)
         place = partial(self._placement.place, call.command, buyer, body, call.caller_if_any)
         if how is UNSET:
             return await place()
         how.check_allowed(call.caller_if_any)
         if wait_s:
             await self._results.begin()
-        answer = await (self._results.with_card(user_id, buyer.network, place) if has_card else place())
-        if not wait_s or answer.status != 201:
-            return answer
-        placed = _decode_body(answer.body)
+        response = await (self._results.with_card(user_id, buyer.network, place) if has_card else place())
+        if not wait_s or response.status != 201:
+            return response
+        placed = _decode_body(response.body)
         if not placed.total:
-            return answer
+            return response
         key = part_key("payment", placed.id, 1)
-        is_new = not answer.is_repeated
+        is_new = not response.is_repeated
         try:
             found = await self._results.wait(call.request, user_id, key, wait_s, _has_result, is_new=is_new)
             shown = paid_body(placed, found[0]) if found is not None and is_new else None
             if shown is None and (record := await self._store.get(order_key(placed.id))) is not None:
                 shown = order_body(decode_order(record.value))
         except kvstore.KvError:  # an error would tell the client that nothing has changed, and it might pay again
-            return answer
-        return replace(answer, body=shown or answer.body)
+            return response
+        return replace(response, body=shown or response.body)
 
     @get("/v1/orders", {200: Page[OrderBody]}, access=Access.SIGNED_IN, problems=("forbidden",))
     async def list_orders(self, call: Call, query: OrderQuery) -> web.Response:
@@ -304,7 +304,7 @@ class OrderEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state", "not_in_order", "forbidden", "precondition_required", "order_in_doubt"),
     )
-    async def cancel_order(self, call: Call, id: Id, body: CancelInput) -> Answer:
+    async def cancel_order(self, call: Call, id: Id, body: CancelInput) -> Response:
         """Cancel an order
 
         This is possible until something is shipped. The payment is voided or refunded. Until that is done, the order is
@@ -334,7 +334,7 @@ class OrderEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state", "not_in_order", "too_many_refunds"),
     )
-    async def cancel_lines(self, call: Call, id: Id, body: CancelLinesInput) -> Answer:
+    async def cancel_lines(self, call: Call, id: Id, body: CancelLinesInput) -> Response:
         """Cancel lines of an order, or parts of them
 
         For pieces of a confirmed order that cannot be shipped. Their price is refunded.
@@ -354,7 +354,7 @@ class OrderEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state",),
     )
-    async def write_off_order(self, call: Call, id: Id, body: WriteOffInput) -> Answer:
+    async def write_off_order(self, call: Call, id: Id, body: WriteOffInput) -> Response:
         """Write off cash on delivery that will never come
 
         The order is cancelled, and the customer keeps the delivered goods. This cannot be undone.
@@ -369,7 +369,7 @@ class OrderEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state",),
     )
-    async def withdraw_link(self, call: Call, id: Id) -> Answer:
+    async def withdraw_link(self, call: Call, id: Id) -> Response:
         """Withdraw the link to a guest's order
 
         All tokens of the order stop working. The guest gets a new link by email.
@@ -402,7 +402,7 @@ class OrderEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state", "country_fixed", "unusable_value"),
     )
-    async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Answer:
+    async def change_ship_to(self, call: Call, id: Id, body: AddressInput) -> Response:
         """Set the delivery address of an order
 
         This is possible until something is shipped, and again if a parcel was lost or came back. If the order's quote
@@ -414,16 +414,16 @@ class OrderEndpoints:
         ship_to = ShipTo(**address) if before is None else replace(before, **address)
         stored, buyer = [await self._personal.encode(one, SHOP) for one in (ship_to, Buyer.of(ship_to))]
 
-        def change(draft: Draft) -> Answer:
+        def change(draft: Draft) -> Response:
             fulfilment_rules.change_address(draft, stored)
             draft.change_buyer(buyer)
             if (country := draft.order.quote.country) not in ("", ship_to.country):
                 detail = f"Tax and shipping are those for {country}. For another country, cancel and order again"
                 raise field_problem("/country", "country_fixed", detail, problem="country_fixed")
-            return Answer(200, b"{}")  # a stored address would outlive an erasure. Each copy of the request has it
+            return Response(200, b"{}")  # a stored address would outlive an erasure. Each copy of the request has it
 
-        answer = await self._orders.change(call.command, call.caller, id, change)
-        return replace(answer, body=encode(_shown(ship_to))) if answer.status == 200 else answer
+        response = await self._orders.change(call.command, call.caller, id, change)
+        return replace(response, body=encode(_shown(ship_to))) if response.status == 200 else response
 
     @get("/v1/orders/{id}/contact", {200: ContactBody}, access=Access.SIGNED_IN)
     async def read_contact(self, call: Call, id: Id) -> web.Response:
@@ -448,7 +448,7 @@ class OrderEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state",),
     )
-    async def erase_contact(self, call: Call, id: Id) -> Answer:
+    async def erase_contact(self, call: Call, id: Id) -> Response:
         """Erase the email and the addresses of a guest's order
 
         This is possible when the order is completed, cancelled or expired, and owes no refund. The notes of staff and
@@ -458,11 +458,11 @@ class OrderEndpoints:
         `GET /v1/invoicing` says. A restore does not undo the erasure.
         """
         await self._keep_buyer(call, id)
-        answer = await self._orders.change(call.command, call.caller, id, forget_guest)
-        if answer.status == 200:  # also for a repeated request, whose first copy may have ended here
+        response = await self._orders.change(call.command, call.caller, id, forget_guest)
+        if response.status == 200:  # also for a repeated request, whose first copy may have ended here
             await forget_notes(self._store, [id])
             await self._reports.send([id])
-        return answer
+        return response
 
     async def _keep_buyer(self, call: Call, order_id: int) -> None:
         if (await self._orders.read_for(call.caller, order_id)).order.is_invoiced:
@@ -488,7 +488,7 @@ class OrderEndpoints:
     @post(
         "/v1/orders/{id}/attended", {200: OrderBody}, access=Access.STAFF, idempotent=True, condition=Condition.OFFERED
     )
-    async def attend_order(self, call: Call, id: Id) -> Answer:
+    async def attend_order(self, call: Call, id: Id) -> Response:
         """Mark an order as attended
 
         This removes all codes for which staff have to look at the order, also a code that came a moment ago.
@@ -504,7 +504,7 @@ class OrderEndpoints:
         condition=Condition.OFFERED,
         problems=("order_state",),
     )
-    async def attend_order_code(self, call: Call, id: Id, code: AttentionCode) -> Answer:
+    async def attend_order_code(self, call: Call, id: Id, code: AttentionCode) -> Response:
         """Remove one code for which an order needs attention
 
         The other codes stay. If the order does not have this code, nothing changes.

@@ -55,7 +55,7 @@ from services.shared.http.client_addresses import client_address
 from services.shared.http.in_flight import read_body
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem, unusable_value
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -63,7 +63,7 @@ from services.shared.store.records import encode
 
 # If a webhook that repeats an answer is older than this, the provider or the shop was away. Then the request's job may
 # be in a long pause, or parked.
-_ANSWER_FRESH_MS: Final = 30_000
+_RESPONSE_FRESH_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
 Amount = Annotated[int, Meta(ge=1, le=AMOUNT_MAX)]
@@ -219,7 +219,7 @@ class PaymentEndpoints:
             "unusable_value",
         ),
     )
-    async def pay_order(self, call: Call, id: Id, body: PaymentInput) -> Answer:
+    async def pay_order(self, call: Call, id: Id, body: PaymentInput) -> Response:
         """Pay an order
 
         This begins an attempt to pay the whole order. To learn the result, read the payment with `wait`, or follow the
@@ -254,7 +254,7 @@ class PaymentEndpoints:
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
             return draft.put(payment, network=network)
 
-        async def change() -> Answer:
+        async def change() -> Response:
             return await self._budget.with_alarm(self._orders.change(call.command, call.caller, id, pay))
 
         return await (self._results.with_card(call.caller.user_id, network, change) if has_card else change())
@@ -266,7 +266,7 @@ class PaymentEndpoints:
         idempotent=True,
         problems=("order_state", "unusable_value"),
     )
-    async def confirm_email(self, call: Call, id: Id, body: EmailConfirmationInput) -> Answer:
+    async def confirm_email(self, call: Call, id: Id, body: EmailConfirmationInput) -> Response:
         """Confirm the email of an unpaid order
 
         Until then, a bank transfer does not extend the time to pay, and the order gets only one email. This is not
@@ -306,7 +306,7 @@ class PaymentEndpoints:
         return tagged_response(request, encode(part_body(found[0])), found[1])
 
     @post("/v1/orders/{id}/payments/{attempt}/complete", {200: PaymentBody}, access=Access.SIGNED_IN, idempotent=True)
-    async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Answer:
+    async def complete_payment(self, call: Call, id: Id, attempt: Number) -> Response:
         """Check a payment after the customer has confirmed it
 
         Call this when the customer comes back from the provider's page. Then a worker asks the provider for the result
@@ -327,7 +327,7 @@ class PaymentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state",),
     )
-    async def capture_payment(self, call: Call, id: Id, attempt: Number, body: CaptureInput) -> Answer:
+    async def capture_payment(self, call: Call, id: Id, attempt: Number, body: CaptureInput) -> Response:
         """Capture an authorised payment
 
         This takes all that is owed. To take less, cancel lines first. The provider releases the rest.
@@ -342,7 +342,7 @@ class PaymentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state", "amount_not_due"),
     )
-    async def mark_paid(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
+    async def mark_paid(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Response:
         """Mark a bank transfer or cash on delivery as paid
 
         The amount must be the one that is due. If more has come, send the difference back. If less has come, wait for
@@ -362,7 +362,7 @@ class PaymentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state", "amount_not_due", "insufficient_stock", "coupon_used_up", "customer_erased"),
     )
-    async def accept_late_transfer(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Answer:
+    async def accept_late_transfer(self, call: Call, id: Id, attempt: Number, body: PaidInput) -> Response:
         """Accept a bank transfer that came after its order had ended
 
         The order must have expired, or the shop must have cancelled it. It is confirmed and paid, at its old prices,
@@ -397,7 +397,7 @@ class PaymentEndpoints:
             "payment_method_unavailable",
         ),
     )
-    async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Answer:
+    async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Response:
         """Refund an order, or part of its price
 
         If the whole price of a line is refunded, the line cannot be shipped any more. To refund pieces that are not
@@ -421,7 +421,7 @@ class PaymentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state",),
     )
-    async def settle_refund_outside(self, call: Call, id: Id, number: Number, body: SettlementInput) -> Answer:
+    async def settle_refund_outside(self, call: Call, id: Id, number: Number, body: SettlementInput) -> Response:
         """Settle a refund outside the provider
 
         This is for a refund that has failed, and for each refund of a bank transfer or of cash. Call it after you have
@@ -439,7 +439,7 @@ class PaymentEndpoints:
         condition=Condition.REQUIRED,
         problems=("order_state",),
     )
-    async def mark_refund_failed(self, call: Call, id: Id, number: Number, body: FailureInput) -> Answer:
+    async def mark_refund_failed(self, call: Call, id: Id, number: Number, body: FailureInput) -> Response:
         """Mark a refund that staff have sent as failed
 
         Call this if the money of a refund that was settled outside the provider comes back, for example because the
@@ -489,7 +489,7 @@ class WebhookEndpoints:
         except ProviderUnknown:
             raise Problem("provider_unavailable", "The event could not be checked now: send it again") from None
         for event in webhook.events:
-            if not (event.news is News.ANSWER and now_ms() - event.created_ms < _ANSWER_FRESH_MS):
+            if not (event.news is News.ANSWER and now_ms() - event.created_ms < _RESPONSE_FRESH_MS):
                 try:
                     await self._inbox.take(provider, event)
                 except kvstore.Again:

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.catalogue.product_lists import ProductList
 from services.contracts.catalogue.products import (
-    PICTURE_BYTES_MAX,
+    IMAGE_BYTES_MAX,
     CategoryBody,
     PictureBody,
     ProductBody,
@@ -23,17 +23,17 @@ from services.contracts.catalogue.products import (
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.catalogue import Catalogue, no_product, refusal_of
 from services.orders.catalogue.categories import Categories
-from services.orders.catalogue.images import Pictures
+from services.orders.catalogue.images import Images
 from services.orders.catalogue.inputs import (
     CustomerLimit,
     Description,
     Handle,
+    ImageHash,
     IsCounted,
     KnownCurrency,
     Label,
     Line,
     NeedsShipping,
-    PictureHash,
     ProductInput,
     VariantInput,
     Weight,
@@ -50,7 +50,7 @@ from services.shared.api.uploads import Media, Upload
 from services.shared.http.bodies import RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer, Attempt
+from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import ID_MAX, Id
 from services.shared.store.records import body_of, encode, read_keys
 
@@ -87,13 +87,13 @@ class CategoryInput(RequestBody, frozen=True):
 
 
 class ProductApi:
-    def __init__(self, store: kvstore.Client, catalogue: Catalogue, pictures: Pictures) -> None:
+    def __init__(self, store: kvstore.Client, catalogue: Catalogue, images: Images) -> None:
         self._store = store
         self._catalogue = catalogue
-        self._pictures = pictures
+        self._images = images
 
     @post("/v1/catalogue/products", {201: ProductBody}, access=Access.STAFF, idempotent=True, problems=_OF_WRITES)
-    async def create_product(self, call: Call, body: ProductInput) -> Answer:
+    async def create_product(self, call: Call, body: ProductInput) -> Response:
         """Create a product with its variants"""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
@@ -106,8 +106,8 @@ class ProductApi:
                 return problem
 
             shown = encode(await self._body(write.product, is_staff=True))
-            answer = Answer(201, shown, f"/v1/catalogue/products/{write.product.id}")
-            return Attempt(answer, write.compare, write.operations, refused=refused, change=write.change)
+            response = Response(201, shown, f"/v1/catalogue/products/{write.product.id}")
+            return Attempt(response, write.compare, write.operations, refused=refused, change=write.change)
 
         return await call.command.run(self._store, prepare)
 
@@ -152,7 +152,7 @@ class ProductApi:
         "/v1/catalogue/products/{id}/pictures",
         {200: ProductBody},
         access=Access.STAFF,
-        upload=Upload(("image/jpeg", "image/png", _WEBP), PICTURE_BYTES_MAX),
+        upload=Upload(("image/jpeg", "image/png", _WEBP), IMAGE_BYTES_MAX),
         problems=("invalid_picture", "product_too_large"),
     )
     async def add_picture(self, call: Call, id: Id, body: bytes) -> web.Response:
@@ -162,16 +162,16 @@ class ProductApi:
         sizes. Transparent parts become white. Of an animation, the first frame is kept. The picture comes last, unless
         the product has it already. To sort or remove pictures, replace the product.
         """
-        return await self._response(call, await self._pictures.add(id, body, call.staff), str(id))
+        return await self._response(call, await self._images.add(id, body, call.staff), str(id))
 
     @get("/v1/pictures/{hash}/{size}", {200: Media(_WEBP)})
-    async def read_picture(self, call: Call, hash: PictureHash, size: Size) -> web.Response:
+    async def read_picture(self, call: Call, hash: ImageHash, size: Size) -> web.Response:
         """Read a picture
 
         `small` fits into 400 × 400 pixels, and `large` into 1000 × 1000. A picture never changes, so caches may keep
         it. Everybody who knows its hash can read it.
         """
-        file = await self._pictures.file(hash, size)
+        file = await self._images.file(hash, size)
         if file is None:
             raise Problem("not_found", "There is no such picture")
         return web.Response(body=file, content_type=_WEBP, headers={"Cache-Control": _FOR_EVER})
@@ -192,9 +192,9 @@ class ProductApi:
             body_of(VariantBody, one, available=(int(level.value) if level else 0) if one.is_counted else None)
             for one, level in zip(shown, levels, strict=True)
         )
-        pictures = tuple(body_of(PictureBody, one) for one in product.pictures)
+        images = tuple(body_of(PictureBody, one) for one in product.pictures)
         categories = await _categories_of(self._catalogue, product)
-        return body_of(ProductBody, product, categories=categories, pictures=pictures, variants=variants)
+        return body_of(ProductBody, product, categories=categories, pictures=images, variants=variants)
 
 
 class SearchApi:
@@ -310,7 +310,7 @@ class CategoryApi:
         return json_response(encode(Page(list(tree.bodies(list(tree.in_order()))), False, None)))
 
     @post("/v1/categories", {201: CategoryBody}, access=Access.STAFF, idempotent=True, problems=_OF_TREE)
-    async def create_category(self, call: Call, body: CategoryInput) -> Answer:
+    async def create_category(self, call: Call, body: CategoryInput) -> Response:
         """Create a category"""
         return await self._categories.create(call.command, body.name, body.parent_id)
 

@@ -16,7 +16,7 @@ from services.shared.api.paging import Page, PageQuery
 from services.shared.http.bodies import RequestBody
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer, Attempt
+from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Moment, now_ms, parse_moment, timestamp
 from services.shared.store.records import encode
 
@@ -42,7 +42,7 @@ class RestoreEndpoints:
     @post(
         "/v1/restore/confirm", {200: RestoreBody}, access=Access.ADMIN, idempotent=True, problems=("restore_changed",)
     )
-    async def confirm_restore(self, call: Call, body: ConfirmationInput) -> Answer:
+    async def confirm_restore(self, call: Call, body: ConfirmationInput) -> Response:
         """Confirm that the shop was checked after a restore
 
         Orders can be shipped again, and unpaid ones expire again. Orders that are on hold stay so.
@@ -53,7 +53,7 @@ class RestoreEndpoints:
             if not restore.is_open or parse_moment(body.noticed_at) != restore.noticed_ms:
                 raise Problem("restore_changed", "This restore is confirmed, or another has followed: read it again")
             restore = replace(restore, orders=None, accounts=None, confirmed_ms=now_ms())
-            return Attempt(Answer(200, _body(restore)), [unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
+            return Attempt(Response(200, _body(restore)), [unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
 
         return await call.command.run(self._store, prepare)
 

@@ -19,7 +19,7 @@ from PIL import Image
 import kvstore
 from services.contracts import credit
 from services.contracts.catalogue.obstacles import OF_SHIPPING, OF_TAX
-from services.contracts.catalogue.products import PICTURE_BYTES_MAX
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.contracts.email_addresses import EMAIL_SCHEMA, checked_email
 from services.contracts.shop import (
     NAME_CHARS_MAX,
@@ -40,24 +40,24 @@ from services.contracts.shop import (
 from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.resizing import image_of_upload
 from services.orders.checkout.budget import BUDGET_KEY, StoredBudget, budget_in
-from services.orders.emails.template_values import TEST_MAIL
+from services.orders.emails.template_values import TEST_EMAIL
 from services.orders.prices.pricing import Pricing
 from services.orders.prices.survey import ShopSurvey
 from services.orders.providers.methods import PaymentMethods
-from services.orders.records.alerts import recent_alarms
+from services.orders.records.alerts import recent_alerts
 from services.orders.records.invoices import SETTINGS_KEY, decode_settings
 from services.orders.records.prices import TABLES_KEY, StoredTables, decode_tables
 from services.orders.records.settings import (
     IDENTITY_KEY,
     LOGO_KEY,
     OWNER_KEY,
-    TEST_MAIL_KEY,
+    TEST_EMAIL_KEY,
     TEXTS,
     StoredOwner,
     StoredShop,
-    StoredTestMail,
+    StoredTestEmail,
     StoredText,
-    decode_test_mail,
+    decode_test_email,
     decode_text,
     owner_write,
     read_owner,
@@ -81,7 +81,7 @@ from services.shared.store.records import body_of, encode, read_keys, read_range
 
 _PNG: Final = "image/png"  # some mail programs show no WebP
 _LOGO_PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file has at most 175 KB
-_TEST_MAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for an answer
+_TEST_EMAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for an answer
 _FAILURE_CHARS_MAX: Final = 300
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
@@ -170,7 +170,7 @@ class ShopApi:
         "/v1/shop/logo",
         {200: ShopBody},
         access=Access.ADMIN,
-        upload=Upload(("image/jpeg", _PNG, "image/webp"), PICTURE_BYTES_MAX),
+        upload=Upload(("image/jpeg", _PNG, "image/webp"), IMAGE_BYTES_MAX),
         problems=("invalid_picture",),
     )
     async def put_logo(self, call: Call, body: bytes) -> web.Response:
@@ -223,11 +223,11 @@ class ShopApi:
         """
         to = checked_email(body.email)
         # The entry in the audit log comes first. So a former admin sends nothing.
-        await self._write(call, TEST_MAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
-        failure = (await self._try_mail(to, body.language))[:_FAILURE_CHARS_MAX]
-        result = StoredTestMail(self._route, now_ms(), failure)
-        await self._store.put(TEST_MAIL_KEY, encode(result))
-        return json_response(encode(_test_mail_body(result)))
+        await self._write(call, TEST_EMAIL_KEY, lambda _: (Change(target="shop/test-mail"), []))
+        failure = (await self._try_email(to, body.language))[:_FAILURE_CHARS_MAX]
+        result = StoredTestEmail(self._route, now_ms(), failure)
+        await self._store.put(TEST_EMAIL_KEY, encode(result))
+        return json_response(encode(_test_email_body(result)))
 
     @get("/v1/shop/owner-mails", {200: OwnerMailsBody}, access=Access.ADMIN)
     async def read_owner_mails(self, call: Call) -> web.Response:
@@ -275,13 +275,13 @@ class ShopApi:
         Payments and mails are as the process that answers has them.
         """
         (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
-            read_keys(self._store, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_MAIL_KEY)),
+            read_keys(self._store, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
             read_ranges(self._store, [kvstore.Range(TEXTS, kvstore.prefix_end(TEXTS), keys_only=True)]),
             self._survey.read(),
         )
         tables = decode_tables(priced.value) if priced else StoredTables()
         invoices = decode_settings(invoicing.value) if invoicing else None
-        test = decode_test_mail(tested.value) if tested else None
+        test = decode_test_email(tested.value) if tested else None
         providers = self._methods.providers
         is_taxed = _taxes_all(tables) and not survey.has(OF_TAX)
         body = SetupBody(
@@ -292,7 +292,7 @@ class ShopApi:
             providers=tuple(providers),
             test_providers=tuple(name for name, one in providers.items() if one.method.is_test),
             mail=MailDelivery.SMTP if self._route else MailDelivery.FILES if self._mailer else MailDelivery.OFF,
-            test_mail=_test_mail_body(test) if test and test.route == self._route else None,
+            test_mail=_test_email_body(test) if test and test.route == self._route else None,
             has_owner_email=await self._store.get(OWNER_KEY) is not None,
             shop_url=self._templates.shop_url,
             texts=tuple(name for name in TextName if any(one.key.startswith(texts_of(name)) for one in texts)),
@@ -307,20 +307,20 @@ class ShopApi:
     @get("/v1/shop/alarms", {200: list[AlarmBody]}, access=Access.STAFF)
     async def list_alarms(self, call: Call) -> web.Response:
         """List the alarms of the last three days"""
-        raised = await recent_alarms(self._store)
+        raised = await recent_alerts(self._store)
         return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in raised.items()]))
 
-    async def _try_mail(self, to: str, language: str) -> str:
+    async def _try_email(self, to: str, language: str) -> str:
         """Send the test mail. Return why that has failed, or an empty text."""
         if self._mailer is None:
             return "the order service has no MAIL_URL"
-        values = (await self._known.recent()).in_mails(self._templates.shop_url)
+        values = (await self._known.recent()).in_emails(self._templates.shop_url)
         try:
-            mail = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_MAIL, to, language, values)
-            async with asyncio.timeout(_TEST_MAIL_WITHIN_S):
-                await self._mailer.send(mail)
+            message = self._templates.write(f"test/{secrets.token_hex(8)}", TEST_EMAIL, to, language, values)
+            async with asyncio.timeout(_TEST_EMAIL_WITHIN_S):
+                await self._mailer.send(message)
         except TimeoutError:
-            return f"the mail server has not answered in {_TEST_MAIL_WITHIN_S:g} seconds"
+            return f"the mail server has not answered in {_TEST_EMAIL_WITHIN_S:g} seconds"
         except (NotSent, OSError) as error:
             return str(error) or type(error).__name__
         return ""
@@ -377,5 +377,5 @@ def _logo_of(upload: bytes) -> bytes:
     return file.getvalue()
 
 
-def _test_mail_body(stored: StoredTestMail) -> TestMailBody:
+def _test_email_body(stored: StoredTestEmail) -> TestMailBody:
     return TestMailBody(timestamp(stored.sent_ms), stored.failure)

@@ -23,7 +23,7 @@ from services.shared.api.endpoints import Access, Call, Query, get, post
 from services.shared.http.bodies import LongText, RequestBody
 from services.shared.http.responses import json_response
 from services.shared.store.audit_log import AuditLog
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id, now_ms
 from services.shared.store.records import encode
 
@@ -97,7 +97,7 @@ class NoteEndpoints:
         idempotent=True,
         problems=("too_many_notes", "customer_erased"),
     )
-    async def add_note(self, call: Call, id: Id, body: NoteInput) -> Answer:
+    async def add_note(self, call: Call, id: Id, body: NoteInput) -> Response:
         """Add a note to an order
 
         The customer sees it only in the export of their data. It cannot be changed, and erasure deletes it.

@@ -18,7 +18,7 @@ from services.shared.api.paging import Page, PageQuery
 from services.shared.http.bodies import RequestBody, Text
 from services.shared.http.responses import json_response
 from services.shared.problems import field_problem
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.records import encode
 
 DELTA_MAX: Final = 1_000_000_000
@@ -67,7 +67,7 @@ class StockApi:
         idempotent=True,
         problems=("insufficient_stock", "stock_too_large"),
     )
-    async def adjust_stock(self, call: Call, sku: Sku, body: AdjustmentInput) -> Answer:
+    async def adjust_stock(self, call: Call, sku: Sku, body: AdjustmentInput) -> Response:
         """Adjust the stock of a variant"""
         if body.delta == 0:
             raise field_problem("/delta", "invalid_value", "An adjustment by 0 changes nothing")

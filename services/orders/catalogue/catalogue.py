@@ -26,7 +26,7 @@ from services.contracts import events
 from services.contracts.catalogue.products import AdjustmentBody
 from services.orders.catalogue.categories import PUT_ATTEMPTS, Categories
 from services.orders.catalogue.inputs import ProductInput, product_of
-from services.orders.catalogue.resizing import Picture
+from services.orders.catalogue.resizing import ResizedImage
 from services.orders.catalogue.writes import NOTHING, ProductWrite, StoredProduct, adjustment_operations, product_write
 from services.orders.records.products import (
     STOCK_MAX,
@@ -40,9 +40,9 @@ from services.orders.records.products import (
     decode_item,
     decode_product,
     handle_key,
+    image_file_key,
     item_key,
     on_hand_key,
-    picture_file_key,
     product_key,
     reserved_key,
     sku_in,
@@ -51,7 +51,7 @@ from services.orders.records.products import (
 from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
-from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids, now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode, read_keys, read_ranges
@@ -157,7 +157,7 @@ class Catalogue:
         *,
         stock: Mapping[str, int] = NOTHING,
         reason: str = "",
-        files: Sequence[Picture] = (),
+        files: Sequence[ResizedImage] = (),
     ) -> ProductWrite:
         """Check a product, and return the transaction that writes it. This changes nothing. `stock` is added to the
         stock on hand, by SKU, with this `reason`. `files` are pictures that the store may lack. Raises `Problem`:
@@ -167,7 +167,7 @@ class Catalogue:
         assert stock.keys() <= {one.sku for one in product.variants}
         if old is None or old.handle != product.handle:
             product = replace(product, handle=await self._free_handle(product, is_chosen=bool(given.handle)))
-        await self._check_pictures(product, old, files)
+        await self._check_images(product, old, files)
         added = [
             Adjustment(self._ids.next(), sku, delta, reason, user_id, now) for sku, delta in stock.items() if delta
         ]
@@ -229,10 +229,10 @@ class Catalogue:
             revisions[item.sku] = record.mod_revision
         return revisions
 
-    async def _check_pictures(self, product: Product, old: Product | None, files: Sequence[Picture]) -> None:
+    async def _check_images(self, product: Product, old: Product | None, files: Sequence[ResizedImage]) -> None:
         known = {one.hash for one in files} | {one.hash for one in (old.pictures if old else ())}
         new = {one.hash: at for at, one in enumerate(product.pictures) if one.hash not in known}
-        reads = [kvstore.Range(picture_file_key(name, "small"), keys_only=True) for name in new]
+        reads = [kvstore.Range(image_file_key(name, "small"), keys_only=True) for name in new]
         for at, found in zip(new.values(), await read_ranges(self._store, reads), strict=True):
             if not found:
                 raise field_problem(f"/pictures/{at}/hash", "not_found", "The shop has no such picture: upload it")
@@ -278,7 +278,7 @@ class Catalogue:
                 levels[sku] = StockLevel(decode_item(item.value), on_hand, reserved, allocated, revisions)
         return levels
 
-    async def adjust(self, command: IdempotentRequest, sku: str, delta: int, reason: str, user_id: int) -> Answer:
+    async def adjust(self, command: IdempotentRequest, sku: str, delta: int, reason: str, user_id: int) -> Response:
         """Add `delta` to the stock on hand, and write down why. Raises `Problem`: `not_found`, `insufficient_stock`,
         `stock_too_large`."""
 
@@ -294,7 +294,7 @@ class Catalogue:
             adjustment = Adjustment(self._ids.next(), sku, delta, reason, user_id, now_ms())
             target = events.product(decode_item(record.value).product_id)
             return Attempt(
-                Answer(201, encode(body_of(AdjustmentBody, adjustment))),
+                Response(201, encode(body_of(AdjustmentBody, adjustment))),
                 compare=[kvstore.absent(adjustment_key(sku, adjustment.id))],
                 success=adjustment_operations(adjustment),
                 refused=refused,

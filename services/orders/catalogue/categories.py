@@ -16,7 +16,7 @@ from services.contracts.catalogue.products import CategoryBody
 from services.orders.records.products import CATEGORIES, Category, category_key, decode_category
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest, difference
-from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids
 from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
@@ -147,13 +147,13 @@ class Categories:
                     return parent_id
         raise _contended()
 
-    async def create(self, command: IdempotentRequest, name: str, parent_id: int) -> Answer:
+    async def create(self, command: IdempotentRequest, name: str, parent_id: int) -> Response:
         """Create a category. Raises `Problem`: those of `Tree.check`."""
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             tree, new = await self.tree(), Category(self._ids.next(), name, parent_id)
             compare, operations, change = _transaction(tree, new.id, new)
-            return Attempt(Answer(201, encode(tree.body(new))), compare, operations, change=change)
+            return Attempt(Response(201, encode(tree.body(new))), compare, operations, change=change)
 
         return await command.run(self._store, prepare)
 

@@ -8,17 +8,17 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 import kvstore
-from services.contracts.catalogue.products import PICTURES_MAX
+from services.contracts.catalogue.products import IMAGES_MAX
 from services.orders.catalogue.catalogue import Catalogue, no_product
 from services.orders.catalogue.inputs import PictureInput, input_of
-from services.orders.catalogue.resizing import Picture, Size, picture_of_upload
+from services.orders.catalogue.resizing import ResizedImage, Size, resize_upload
 from services.orders.catalogue.writes import ProductWrite, StoredProduct
-from services.orders.records.products import picture_file_key
+from services.orders.records.products import image_file_key
 from services.shared.problems import Problem
 from services.shared.store.audit_log import StaffRequest
 
 
-class Pictures:
+class Images:
     """One per process."""
 
     def __init__(self, store: kvstore.Client, catalogue: Catalogue) -> None:
@@ -26,15 +26,15 @@ class Pictures:
         self._catalogue = catalogue
         self._resizing = asyncio.Lock()  # one image at a time: it may need a core, and some hundred MB
 
-    async def resized(self, upload: bytes) -> Picture:
+    async def resized(self, upload: bytes) -> ResizedImage:
         """Return the picture in an uploaded file. Raises `Problem` `invalid_picture`."""
         async with self._resizing:
-            return await asyncio.to_thread(picture_of_upload, upload)
+            return await asyncio.to_thread(resize_upload, upload)
 
     async def add(
         self,
         product_id: int,
-        upload: bytes | Picture,
+        upload: bytes | ResizedImage,
         by: StaffRequest | None,
         *,
         alt: str = "",
@@ -44,25 +44,25 @@ class Pictures:
         """Add a picture behind the others of a product, and give it to the variants `skus`. If the product has it
         already, it keeps its place. Return the product. Raises `Problem`: `not_found`, `invalid_picture`,
         `product_too_large`, `contended`, `invalid_token`."""
-        picture = upload if isinstance(upload, Picture) else await self.resized(upload)
+        image = upload if isinstance(upload, ResizedImage) else await self.resized(upload)
 
         async def prepare() -> ProductWrite:
             before = await self._catalogue.product(product_id)
             if before is None:
                 raise no_product(str(product_id))
             given = input_of(before.product)
-            pictures = {one.hash: one for one in given.pictures or ()}
-            held = pictures.get(picture.hash, PictureInput(picture.hash))
-            pictures[picture.hash] = PictureInput(picture.hash, alt or held.alt, held.source or source)
-            if len(pictures) > PICTURES_MAX:
-                raise Problem("product_too_large", f"A product may have at most {PICTURES_MAX} pictures: remove one")
-            variants = tuple(replace(one, picture=picture.hash) if one.sku in skus else one for one in given.variants)
-            given = replace(given, pictures=tuple(pictures.values()), variants=variants)
-            return await self._catalogue.prepare(given, before, by, files=[picture])
+            images = {one.hash: one for one in given.pictures or ()}
+            held = images.get(image.hash, PictureInput(image.hash))
+            images[image.hash] = PictureInput(image.hash, alt or held.alt, held.source or source)
+            if len(images) > IMAGES_MAX:
+                raise Problem("product_too_large", f"A product may have at most {IMAGES_MAX} pictures: remove one")
+            variants = tuple(replace(one, picture=image.hash) if one.sku in skus else one for one in given.variants)
+            given = replace(given, pictures=tuple(images.values()), variants=variants)
+            return await self._catalogue.prepare(given, before, by, files=[image])
 
         return await self._catalogue.change(prepare, by)
 
-    async def file(self, picture_hash: str, size: Size) -> bytes | None:
+    async def file(self, image_hash: str, size: Size) -> bytes | None:
         """Return the WebP file of a picture, or None if no product has this picture."""
-        record = await self._store.get(picture_file_key(picture_hash, size))
+        record = await self._store.get(image_file_key(image_hash, size))
         return None if record is None else record.value

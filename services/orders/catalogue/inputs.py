@@ -12,9 +12,9 @@ from msgspec.structs import asdict
 
 from services.contracts.catalogue.products import (
     DESCRIPTION_CHARS_MAX,
+    IMAGES_MAX,
     LINE_PATTERN,
     OPTIONS_MAX,
-    PICTURES_MAX,
     PRODUCT_CATEGORIES_MAX,
     QUANTITY_MAX,
     SKU_BYTES_MAX,
@@ -25,7 +25,7 @@ from services.contracts.catalogue.products import (
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.descriptions import clean_html
-from services.orders.records.products import Currency, Price, Product, ProductPicture, Sku, TaxClass, Variant
+from services.orders.records.products import Currency, Price, Product, ProductImage, Sku, TaxClass, Variant
 from services.shared.http.bodies import PRINTABLE, RequestBody
 from services.shared.problems import field_problem
 from services.shared.store.ids import Id
@@ -44,7 +44,7 @@ Handle = Annotated[
         examples=["blue-mug"],
     ),
 ]
-PictureHash = Annotated[str, Meta(pattern=rf"\A{_HASH}\Z", description="16 hexadecimal digits.")]
+ImageHash = Annotated[str, Meta(pattern=rf"\A{_HASH}\Z", description="16 hexadecimal digits.")]
 Description = Annotated[
     str,
     Meta(
@@ -90,7 +90,7 @@ class PictureInput(RequestBody, frozen=True):
     """A picture that the shop has already. `alt` says in words what it shows. `source` is where an import got it; if it
     is left out, it stays."""
 
-    hash: PictureHash
+    hash: ImageHash
     alt: Annotated[str, Meta(max_length=512, pattern=LINE_PATTERN)] = ""  # as in Shopify
     source: Annotated[str, Meta(max_length=2048, pattern=LINE_PATTERN)] = ""
 
@@ -111,7 +111,7 @@ class ProductInput(RequestBody, frozen=True):
     tags: Annotated[tuple[Label, ...], Meta(max_length=TAGS_MAX)] = ()
     category_ids: Annotated[tuple[Id, ...], Meta(max_length=PRODUCT_CATEGORIES_MAX)] = ()
     options: Annotated[tuple[Label, ...], Meta(max_length=OPTIONS_MAX)] = ()
-    pictures: Annotated[tuple[PictureInput, ...], Meta(max_length=PICTURES_MAX)] | None = None
+    pictures: Annotated[tuple[PictureInput, ...], Meta(max_length=IMAGES_MAX)] | None = None
     is_active: bool = True
 
 
@@ -119,7 +119,7 @@ def input_of(product: Product) -> ProductInput:
     """Return the input that leaves a product as it is."""
     fields = {name: getattr(product, name) for name in ProductInput.__struct_fields__}
     fields["variants"] = tuple(VariantInput(**asdict(variant)) for variant in product.variants)
-    fields["pictures"] = tuple(PictureInput(**asdict(picture)) for picture in product.pictures)
+    fields["pictures"] = tuple(PictureInput(**asdict(image)) for image in product.pictures)
     return ProductInput(**fields)
 
 
@@ -136,14 +136,14 @@ def product_of(given: ProductInput, before: Product | None, new_id: int, at_ms: 
     if given.currency not in MINOR_DIGITS and (before is None or before.currency != given.currency):
         raise field_problem("/currency", "invalid_value", f"ISO 4217 has no currency {given.currency} today")
     _check_options(given)
-    pictures = _pictures(given, before)
+    images = _images(given, before)
     is_clean = before is not None and given.description == before.description
     product = Product(
         id=before.id if before else new_id,
         handle=given.handle or (before.handle if before else handle_from(given.name)),
         name=given.name,
         currency=given.currency,
-        variants=_variants(given, before, {picture.hash for picture in pictures}),
+        variants=_variants(given, before, {image.hash for image in images}),
         created_ms=before.created_ms if before else at_ms,
         updated_ms=before.updated_ms if before else at_ms,
         description=given.description if is_clean else clean_html(given.description),
@@ -151,7 +151,7 @@ def product_of(given: ProductInput, before: Product | None, new_id: int, at_ms: 
         tags=tuple(dict.fromkeys(given.tags)),
         category_ids=tuple(dict.fromkeys(given.category_ids)),
         options=given.options,
-        pictures=pictures,
+        pictures=images,
         is_active=given.is_active,
         changed_by=before.changed_by if before else user_id,
     )
@@ -181,13 +181,13 @@ def _refuse_repeated(values: Iterable[Hashable], pointer: str, detail: str) -> N
         seen.add(value)
 
 
-def _pictures(given: ProductInput, before: Product | None) -> tuple[ProductPicture, ...]:
+def _images(given: ProductInput, before: Product | None) -> tuple[ProductImage, ...]:
     held = before.pictures if before else ()
     if given.pictures is None:
         return held
     _refuse_repeated((one.hash for one in given.pictures), "/pictures/{}/hash", "The picture is named twice")
     sources = {one.hash: one.source for one in held}
-    return tuple(ProductPicture(one.hash, one.alt, one.source or sources.get(one.hash, "")) for one in given.pictures)
+    return tuple(ProductImage(one.hash, one.alt, one.source or sources.get(one.hash, "")) for one in given.pictures)
 
 
 def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> tuple[Variant, ...]:
@@ -199,8 +199,8 @@ def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> 
         if len(one.sku.encode()) > SKU_BYTES_MAX:
             detail = f"A SKU may have at most {SKU_BYTES_MAX} bytes of UTF-8: shorten it"
             raise field_problem(f"/variants/{at}/sku", "too_many_bytes", detail)
-        picture = held.get(one.sku, "") if one.picture is None else one.picture
-        if picture not in known:
+        image = held.get(one.sku, "") if one.picture is None else one.picture
+        if image not in known:
             raise field_problem(f"/variants/{at}/picture", "not_combinable", "Choose one of the product's pictures")
-        variants.append(Variant(**asdict(one) | {"picture": picture if picture in hashes else ""}))
+        variants.append(Variant(**asdict(one) | {"picture": image if image in hashes else ""}))
     return tuple(variants)

@@ -47,24 +47,24 @@ _UPRIGHT: Final = {
 }
 
 
-class Picture(Struct, frozen=True):
+class ResizedImage(Struct, frozen=True):
     """A picture as the shop keeps it: a WebP file for each size, and a hash of these files in 16 hexadecimal digits."""
 
     hash: str
     files: dict[Size, bytes]
 
 
-def picture_of_upload(upload: bytes) -> Picture:
+def resize_upload(upload: bytes) -> ResizedImage:
     """Return the picture of a JPEG, PNG or WebP file. This may take seconds, so call it in a thread. Raises `Problem`
     `invalid_picture`.
 
     The picture is upright, and has the colours of sRGB. Transparent parts become white. Of an animation, it is the
     first frame."""
-    return picture_of(image_of_upload(upload))
+    return image_of(image_of_upload(upload))
 
 
 def image_of_upload(upload: bytes) -> Image.Image:
-    """Return the pixels from which `picture_of_upload` makes its files. Raises `Problem` `invalid_picture`."""
+    """Return the pixels from which `resize_upload` makes its files. Raises `Problem` `invalid_picture`."""
     decoder = _decoder_for(upload)
     try:
         with decoder(io.BytesIO(upload)) as image:  # this reads only the header
@@ -80,16 +80,16 @@ def image_of_upload(upload: bytes) -> Image.Image:
         raise Problem("invalid_picture", detail) from error
 
 
-def picture_of(image: Image.Image) -> Picture:
+def image_of(image: Image.Image) -> ResizedImage:
     """Return the picture of an image in the mode RGB. A small image is not enlarged. Raises `Problem`
     `invalid_picture`."""
     files = {size: _encoded(_fitted(image, side), FILE_BYTES_MAX[size]) for size, side in SIDES.items()}
-    return picture_of_files(files)
+    return image_of_files(files)
 
 
-def picture_of_files(files: dict[Size, bytes]) -> Picture:
+def image_of_files(files: dict[Size, bytes]) -> ResizedImage:
     """Return the picture with these files, the small one first."""
-    return Picture(hashlib.blake2b(b"".join(files.values()), digest_size=8).hexdigest(), files)
+    return ResizedImage(hashlib.blake2b(b"".join(files.values()), digest_size=8).hexdigest(), files)
 
 
 def _decoder_for(upload: bytes) -> type[JpegImageFile | PngImageFile | WebPImageFile]:

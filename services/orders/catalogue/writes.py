@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts import events
-from services.orders.catalogue.resizing import Picture
+from services.orders.catalogue.resizing import ResizedImage
 from services.orders.records.products import (
     PRODUCTS_CHANGED,
     STOCK_MAX,
@@ -27,13 +27,13 @@ from services.orders.records.products import (
     Product,
     adjustment_key,
     handle_key,
+    image_file_key,
+    image_records_of,
+    image_user_key,
+    image_users_of,
     item_key,
     item_of,
     on_hand_key,
-    picture_file_key,
-    picture_records_of,
-    picture_user_key,
-    picture_users_of,
     product_key,
 )
 from services.orders.records.public_events import EVENT_LOG, of_product, stock_changed
@@ -73,7 +73,7 @@ def product_write(
     before: StoredProduct | None,
     *,
     adjustments: Sequence[Adjustment] = (),
-    files: Sequence[Picture] = (),
+    files: Sequence[ResizedImage] = (),
     removed: Mapping[str, int] = NOTHING,
 ) -> ProductWrite:
     """Return the transaction that creates a product, or replaces `before` by it. `product_of` makes the product.
@@ -91,7 +91,7 @@ def product_write(
         write.operations.extend((kvstore.Put(product_key(product.id), value), kvstore.Put(PRODUCTS_CHANGED, b"")))
         _write_handle(write, old)
         skus = _write_items(write, old, removed)
-        _write_pictures(write, old, files)
+        _write_images(write, old, files)
         write.operations.append(EVENT_LOG.append(of_product(product.id, skus, is_new=old is None)))
     if adjustments:
         write.operations.extend(adjustment_operations(*adjustments))
@@ -123,28 +123,28 @@ def _items(product: Product | None) -> dict[str, Item]:
     return {one.sku: item_of(product, one) for one in product.variants} if product is not None else {}
 
 
-def _write_pictures(write: ProductWrite, old: Product | None, files: Sequence[Picture]) -> None:
-    product, sent = write.product, {picture.hash: picture for picture in files}
+def _write_images(write: ProductWrite, old: Product | None, files: Sequence[ResizedImage]) -> None:
+    product, sent = write.product, {image.hash: image for image in files}
     held, shown = {one.hash for one in old.pictures} if old else set(), {one.hash for one in product.pictures}
     for name in sorted(shown - held):
-        write.operations.append(kvstore.Put(picture_user_key(name, product.id), b""))
+        write.operations.append(kvstore.Put(image_user_key(name, product.id), b""))
         if name in sent:
             write.operations.extend(file_operations(sent[name]))
         else:
-            key = picture_file_key(name, "small")
+            key = image_file_key(name, "small")
             write.compare.append(kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.GREATER, 0))
     for name in sorted(held - shown):
-        users, records = picture_users_of(name), picture_records_of(name)
+        users, records = image_users_of(name), image_records_of(name)
         is_last = kvstore.Compare(users, kvstore.Target.COUNT, kvstore.Relation.EQUAL, 1, kvstore.prefix_end(users))
         delete_all = kvstore.Delete(records, kvstore.prefix_end(records))
         write.operations.append(
-            kvstore.Txn((is_last,), (delete_all,), (kvstore.Delete(picture_user_key(name, product.id)),))
+            kvstore.Txn((is_last,), (delete_all,), (kvstore.Delete(image_user_key(name, product.id)),))
         )
 
 
-def file_operations(picture: Picture) -> list[kvstore.Operation]:
+def file_operations(image: ResizedImage) -> list[kvstore.Operation]:
     """Return the writes of a picture's files. The same transaction has to give the picture to a product."""
-    return [kvstore.Put(picture_file_key(picture.hash, size), file) for size, file in picture.files.items()]
+    return [kvstore.Put(image_file_key(image.hash, size), file) for size, file in image.files.items()]
 
 
 def adjustment_operations(*adjustments: Adjustment) -> list[kvstore.Operation]:

@@ -23,7 +23,7 @@ from services.contracts.carts import (
 from services.orders.catalogue.limits import Limits
 from services.orders.checkout.carts import Cart, CartLine
 from services.orders.prices.calculation import Priced
-from services.orders.prices.pricing import Asker, Pricing
+from services.orders.prices.pricing import Pricing, Shopper
 from services.orders.records.orders import TOTAL_MAX
 from services.orders.records.products import Item, decode_item, item_key, on_hand_key
 from services.shared.problems import Problem
@@ -54,17 +54,17 @@ class Quotes:
         self._pricing = pricing
         self._limits = limits
 
-    async def of_cart(self, cart: Cart, country: str, code: str, asker: Asker) -> CartBody:
+    async def of_cart(self, cart: Cart, country: str, code: str, shopper: Shopper) -> CartBody:
         """Return the cart with the prices and the stock of this moment."""
         offers = await _offers(self._store, cart.lines)
-        return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, country, code, asker))
+        return cart_body(cart, await self._quote(cart.lines, offers, cart.currency, country, code, shopper))
 
-    async def of_goods(self, wanted: Sequence[CartLine], country: str, code: str, asker: Asker) -> QuoteBody:
+    async def of_goods(self, wanted: Sequence[CartLine], country: str, code: str, shopper: Shopper) -> QuoteBody:
         """Return the prices and the stock of goods that are in no cart. Anybody may ask, so an archived product looks
         like an unknown one."""
         offers = {sku: offer for sku, offer in (await _offers(self._store, wanted)).items() if offer.product.is_active}
         currency = next((offer.product.currency for offer in offers.values()), "")
-        return await self._quote(wanted, offers, currency, country, code, asker)
+        return await self._quote(wanted, offers, currency, country, code, shopper)
 
     async def _quote(
         self,
@@ -73,7 +73,7 @@ class Quotes:
         currency: str,
         country: str,
         code: str,
-        asker: Asker,
+        shopper: Shopper,
     ) -> QuoteBody:
         lines = {line.sku: _line(line, offers.get(line.sku), currency, self._limits) for line in wanted}
         # An order has its lines in the order of their SKUs, and that decides ties of rounding.
@@ -81,7 +81,7 @@ class Quotes:
         is_too_large = any(line.problem is LineProblem.TOTAL_TOO_LARGE for line in lines.values())
         if is_too_large or not goods:
             return QuoteBody(currency or None, tuple(lines.values()), None if is_too_large else 0, False, None, None)
-        priced, problem = await self._price(goods, country, code, asker)
+        priced, problem = await self._price(goods, country, code, shopper)
         if priced is None or max(priced.total, priced.quote.subtotal) > TOTAL_MAX:
             return QuoteBody(currency, tuple(lines.values()), None, False, None, problem)
         for (product, quantity), figures in zip(goods, priced.lines, strict=True):  # an export has other unit prices
@@ -91,17 +91,17 @@ class Quotes:
         return QuoteBody(currency, tuple(lines.values()), priced.total, can_be_ordered, priced.quote, problem)
 
     async def _price(
-        self, goods: Sequence[tuple[Item, int]], country: str, code: str, asker: Asker
+        self, goods: Sequence[tuple[Item, int]], country: str, code: str, shopper: Shopper
     ) -> tuple[Priced | None, QuoteProblem | None]:
         """Return the figures, and the problem if there is one. If the coupon fails, the figures are without it."""
         try:
-            terms = await self._pricing.terms(code, asker)
-            return terms.price(goods, country, now_ms(), has_account=bool(asker.user_id)), None
+            terms = await self._pricing.terms(code, shopper)
+            return terms.price(goods, country, now_ms(), has_account=bool(shopper.user_id)), None
         except Problem as refusal:
             problem = QuoteProblem(refusal.code)
         if not problem.startswith("coupon_"):
             return None, problem
-        priced, worse = await self._price(goods, country, "", asker)
+        priced, worse = await self._price(goods, country, "", shopper)
         return priced, worse or problem
 
 

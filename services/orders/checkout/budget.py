@@ -31,7 +31,7 @@ import kvstore
 from kvstore import JobRun
 from services.contracts.shop import Budget
 from services.orders.order.order_store import OrderStore
-from services.orders.records.alerts import Alarm, raise_alarm
+from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.damage import readable
 from services.orders.records.orders import SMALL_UNITS, Order, Reservation
 from services.orders.records.products import ITEMS, decode_item, on_hand_key, reserved_key
@@ -109,7 +109,7 @@ class UnpaidBudget:
             return await command
         except Problem as problem:
             if problem.code == over_budget().code:
-                await raise_alarm(self._store, Alarm.UNPAID_ORDERS)
+                await raise_alert(self._store, Alarm.UNPAID_ORDERS)
             raise
 
     async def do_expiry(self, run: JobRun) -> None:
@@ -139,7 +139,7 @@ class UnpaidBudget:
         except kvstore.Refused as refused:
             if refused.code != "out_of_range":
                 raise
-            await raise_alarm(self._store, Alarm.UNPAID_ORDERS)
+            await raise_alert(self._store, Alarm.UNPAID_ORDERS)
             await self._orders.finish(run, order_id, end, found)
 
     async def _stock_of_shop(self) -> int:

@@ -36,7 +36,7 @@ from services.orders.records.orders import decode_order, order_key
 from services.orders.records.products import Item, decode_item, item_key
 from services.shared.api.paging import Page, PageQuery, page_of
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import ID_MAX, Ids, now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.records import encode, read_keys, read_values, write
@@ -164,7 +164,7 @@ class Carts:
         """Return a lease for one cart and its list entries."""
         return await self._lease.take(_RECORDS_EACH)
 
-    async def create(self, command: IdempotentRequest, user_id: int, body: Callable[[Cart], bytes]) -> Answer:
+    async def create(self, command: IdempotentRequest, user_id: int, body: Callable[[Cart], bytes]) -> Response:
         """Create an empty cart. `body` makes the body of the answer. Raises `Problem` `too_many_carts`."""
         active = active_carts_of(user_id)
         end = kvstore.prefix_end(active)
@@ -176,7 +176,7 @@ class Carts:
             now = now_ms()
             cart = Cart(self._ids.next(), user_id, CartState.ACTIVE, 1, (), now, now)
             return Attempt(
-                Answer(201, body(cart), f"/v1/carts/{cart.id}"),
+                Response(201, body(cart), f"/v1/carts/{cart.id}"),
                 compare=[
                     kvstore.absent(cart_key(cart.id)),
                     kvstore.Compare(active, kvstore.Target.COUNT, kvstore.Relation.LESS, CARTS_MAX, end),

@@ -57,7 +57,7 @@ from services.orders.checkout.carts import (
 from services.orders.checkout.customer_limit import CustomerLimits
 from services.orders.fulfilment.blocks import block_keys
 from services.orders.order.contacts import is_own_mailbox
-from services.orders.prices.pricing import Asker, Code, Pricing
+from services.orders.prices.pricing import Code, Pricing, Shopper
 from services.orders.prices.terms import Terms, used_up
 from services.orders.providers.methods import PaymentMethods
 from services.orders.records.orders import (
@@ -82,7 +82,7 @@ from services.orders.rules.staff_rights import OWN_ORDER
 from services.shared.auth.tokens import Caller
 from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import FieldError, Problem, field_problem
-from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import ID_MAX, Id, Ids, now_ms, order_number
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
@@ -195,7 +195,7 @@ class OrderPlacement:
         methods: PaymentMethods,
         budget: UnpaidBudget,
         *,
-        has_mails: bool = False,
+        has_emails: bool = False,
     ) -> None:
         self._store = store
         self._personal = personal_data(store, Service.ORDERS)
@@ -205,12 +205,14 @@ class OrderPlacement:
         self._pay_within_ms = pay_within_ms
         self._limits = limits
         self._methods = methods
-        self._has_mails = has_mails
+        self._has_emails = has_emails
         self._budget = budget
         self._customer_limits = CustomerLimits(store, methods)
         self._ids = Ids()
 
-    async def place(self, command: IdempotentRequest, buyer: Asker, given: OrderInput, caller: Caller | None) -> Answer:
+    async def place(
+        self, command: IdempotentRequest, buyer: Shopper, given: OrderInput, caller: Caller | None
+    ) -> Response:
         """Place an order. `caller` is None for a guest.
 
         Raises `Problem`: `invalid_body`, `not_found`, `cart_ordered`, `cart_changed`, `cart_empty`,
@@ -222,7 +224,7 @@ class OrderPlacement:
         if given.cart_id is UNSET and given.cart_version is not UNSET:
             raise field_problem("/cart_version", "invalid_value", "A cart_version needs a cart_id")
         personal = _personal_part(given)
-        is_proved = not self._has_mails or is_own_mailbox(caller, personal)
+        is_proved = not self._has_emails or is_own_mailbox(caller, personal)
         is_first, user_id = True, buyer.user_id
         terms = await self._pricing.terms(given.coupon or "", buyer, may_be_stale=True)
         products: list[StoredItem] = []
@@ -267,9 +269,9 @@ class OrderPlacement:
             created = creation(order, ship_to, payment)
             return self._attempt(created, requested, products, order, unchanged, terms, limits)
 
-        return await self._budget.with_alarm(command.run(self._store, prepare, self._first_answer))
+        return await self._budget.with_alarm(command.run(self._store, prepare, self._first_response))
 
-    async def _first_answer(self, order_id: int, expires_ms: int) -> bytes:
+    async def _first_response(self, order_id: int, expires_ms: int) -> bytes:
         """Return the body with which an order was answered when it was placed."""
         record = await self._store.get(order_key(order_id))
         assert record is not None, "one transaction writes an order and its answer, and orders are never deleted"
@@ -324,7 +326,7 @@ class OrderPlacement:
             raise _total_changed(order, "expected_total")
         if given.expected_currency not in (UNSET, order.currency):
             raise _total_changed(order, "expected_currency")
-        how, is_mailed = given.payment, self._has_mails and given.contact is not UNSET
+        how, is_mailed = given.payment, self._has_emails and given.contact is not UNSET
         if how is UNSET or not order.total:
             reservation = Reservation.MINUTES if order.total else None
             return products, replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation), None
@@ -449,8 +451,8 @@ class OrderPlacement:
             return _insufficient(counted[position], requested)
 
         body = placed_body(order, order.expires_ms)
-        answer = Answer(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
-        return Attempt(answer, compare, success, [kvstore.Range(erased)], refused)
+        response = Response(201, body, f"/v1/orders/{order.id}", body_arguments=(order.id, order.expires_ms))
+        return Attempt(response, compare, success, [kvstore.Range(erased)], refused)
 
 
 def _personal_part(given: OrderInput) -> ShipTo | None:

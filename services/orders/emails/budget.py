@@ -16,9 +16,9 @@ from typing import Final
 import kvstore
 from services.contracts.email_addresses import inbox_of
 from services.orders.checkout.budget import BUDGET_KEY, budget_in
-from services.orders.records.alerts import Alarm, raise_alarm
+from services.orders.records.alerts import Alarm, raise_alert
 from services.orders.records.orders import Order
-from services.orders.rules.notifications import OrderMail
+from services.orders.rules.notifications import OrderEmail
 from services.shared.store.ids import now_ms
 from services.shared.store.leases import SharedLease
 from services.shared.store.owners import Service
@@ -27,15 +27,15 @@ from services.shared.store.personal_data import personal_data
 HOUR_MS: Final = 3600_000
 UNPROVED_MAX: Final = 10  # one for each order of a guest who tries hard
 _DAY_MS: Final = 24 * HOUR_MS
-_BY_STRANGERS: Final = (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE, OrderMail.CANCELLED, OrderMail.EXPIRED)
+_BY_STRANGERS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 
 
-def is_counted(order: Order, kind: OrderMail) -> bool:
+def is_counted(order: Order, kind: OrderEmail) -> bool:
     """Return whether a stranger could have caused this email at no cost."""
     return kind in _BY_STRANGERS and not order.captured
 
 
-class MailBudget:
+class EmailBudget:
     """Counts emails. One per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
@@ -53,5 +53,5 @@ class MailBudget:
         few = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
         result = await self._store.txn(few, [kvstore.Put(key, b"", lease=lease) for key in limits])
         if not result.succeeded:
-            await raise_alarm(self._store, Alarm.UNPAID_MAILS)
+            await raise_alert(self._store, Alarm.UNPAID_MAILS)
         return result.succeeded

@@ -20,7 +20,7 @@ from services.contracts.orders import HoldReason, Step
 from services.contracts.shop import OwnerMailKind
 from services.orders.emails.template_values import OWNER_SUMMARY, money_text
 from services.orders.order.order_store import OrderStore
-from services.orders.records.alerts import recent_alarms
+from services.orders.records.alerts import recent_alerts
 from services.orders.records.damage import DAMAGED, report_damage
 from services.orders.records.orders import order_key
 from services.orders.records.public_events import EVENT_LOG, shop_news_in
@@ -118,7 +118,7 @@ async def sum_up(store: kvstore.Client) -> bool:
         alarms = [name for name, at_ms in raised.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
         if alarms or unsent.news:
             subject = f"{OWNER_SUMMARY}-{now}"
-            job = jobs.put(Service.ORDERS, jobs.MAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=alarms)
+            job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=alarms)
             writes.append(job)
             told_ms = unsent.told_ms | dict.fromkeys(alarms, now)
             unsent = Unsent(unsent.after, {}, max(unsent.rested_ms, now) + PAUSE_MS, told_ms)
@@ -136,7 +136,7 @@ def _heading(notice: str) -> str:
 
 
 async def _alarms(store: kvstore.Client) -> dict[str, int]:
-    raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alarms(store)).items()}
+    raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
     parked = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
     return raised | {_PARKED: now_ms()} if parked.records else raised
 

@@ -19,7 +19,7 @@ import kvstore
 from kvstore import JobRun
 from services.contracts.orders import is_guest
 from services.contracts.shop import KnownShop
-from services.orders.emails.budget import HOUR_MS, MailBudget, is_counted
+from services.orders.emails.budget import HOUR_MS, EmailBudget, is_counted
 from services.orders.emails.owner import summary_values
 from services.orders.emails.seller import KnownPapers
 from services.orders.emails.template_values import CONFIRMATIONS, OWNER_SUMMARY, values_of
@@ -30,7 +30,7 @@ from services.orders.records.restores import PAUSE_MS, Restore, read_restore
 from services.orders.records.settings import read_owner
 from services.orders.records.texts import open_text
 from services.orders.rules.draft import full_order
-from services.orders.rules.notifications import Notice, OrderMail, is_outdated
+from services.orders.rules.notifications import Notice, OrderEmail, is_outdated
 from services.orders.rules.payment_rules import REASON_CANCELLED
 from services.orders.rules.reconciliation_rules import MONEY_CAME_BACK
 from services.shared.emails.mailers import Attachment, Mailer, NotSent, job_failure
@@ -42,7 +42,7 @@ from services.shared.store.records import read_keys
 from services.shared.work import jobs
 from services.shared.work.worker import Worker
 
-_WITHOUT_PARTS: Final = (OrderMail.RECEIVED, OrderMail.PAID)
+_WITHOUT_PARTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID)
 _OUR_REASONS: Final = (REASON_CANCELLED, MONEY_CAME_BACK)  # of refunds. No person has written them
 # Requests that reach the store together share a round of Raft, and cost a fraction of single ones. So many jobs run at
 # once, and they call the store only at multiples of `_TICK_S`. The mailer limits its connections by itself.
@@ -52,7 +52,7 @@ _TICK_S: Final = 0.1
 log = structlog.get_logger("services.orders")
 
 
-class OrderMails:
+class OrderEmails:
     """Does the jobs of `rules/notifications.py`. One per process."""
 
     def __init__(self, store: kvstore.Client, mailer: Mailer, templates: Templates, known: KnownShop) -> None:
@@ -63,9 +63,9 @@ class OrderMails:
         self._templates = templates
         self._known = known
         self._papers = KnownPapers(store)
-        self._budget = MailBudget(store)
-        queue = jobs.queue_of(Service.ORDERS, jobs.MAIL_JOB)
-        self.worker = Worker(store, queue, {jobs.MAIL_JOB: self._handle}, at_once=_AT_ONCE)
+        self._budget = EmailBudget(store)
+        queue = jobs.queue_of(Service.ORDERS, jobs.EMAIL_JOB)
+        self.worker = Worker(store, queue, {jobs.EMAIL_JOB: self._handle}, at_once=_AT_ONCE)
 
     async def _handle(self, run: JobRun) -> None:
         job = run.job
@@ -85,7 +85,7 @@ class OrderMails:
         if "mailbox" in job.arguments:  # 1.0.0 collected the links for a mailbox that had got too many
             collected = f"orders/mailbox/{job.arguments['mailbox']}/collected/".encode()
             return [kvstore.Delete(collected, kvstore.prefix_end(collected))]
-        order_id, kind = job.arguments["order"], OrderMail(job.arguments["mail"])
+        order_id, kind = job.arguments["order"], OrderEmail(job.arguments["mail"])
         record, address = await read_keys(self._store, (order_key(order_id), address_key(order_id)))
         contact = await self._contact(address)
         if record is None or address is None or contact is None:
@@ -94,7 +94,7 @@ class OrderMails:
         is_usual_sale = order.is_first_paying or (order.paid_ms and order.events == len(first_events(order)))
         restore = Restore() if is_usual_sale else await read_restore(self._store)
         # The email may ask for money that has come, or go to a person whose erasure is not repeated yet.
-        if restore.doubts(order_id) and kind is not OrderMail.NEW_LINK:
+        if restore.doubts(order_id) and kind is not OrderEmail.NEW_LINK:
             return [jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=now_ms() + PAUSE_MS, **job.arguments)]
         order = replace(order, withdrawn_links=link_number(order, restore))
         found = None if kind in _WITHOUT_PARTS else await self._orders.read(order_id)
@@ -111,7 +111,7 @@ class OrderMails:
             later = jobs.put(Service.ORDERS, job.kind, job.subject, due_ms=due_ms, **{**job.arguments, "waited": True})
             return [later] if order.is_unpaid else []
         language, link = contact.language.replace("_", "-"), await self._link(order)
-        if kind is OrderMail.SHIPPED:
+        if kind is OrderEmail.SHIPPED:
             parcel = found.shipments[notice.number]
             carrier, tracking = [await open_text(self._store, text) for text in (parcel.carrier, parcel.tracking)]
             found = replace(found, shipments={parcel.number: replace(parcel, carrier=carrier, tracking=tracking)})
@@ -136,9 +136,9 @@ class OrderMails:
     async def _deliver(
         self, id_: str, kind: str, to: str, language: str, values: dict[str, Any], files: tuple[Attachment, ...] = ()
     ) -> None:
-        of_shop = (await self._known.recent()).in_mails(self._templates.shop_url)
-        mail = self._templates.write(id_, kind, to, language, values | of_shop)
-        await self._mailer.send(replace(mail, attachments=files))
+        of_shop = (await self._known.recent()).in_emails(self._templates.shop_url)
+        message = self._templates.write(id_, kind, to, language, values | of_shop)
+        await self._mailer.send(replace(message, attachments=files))
 
     async def _contact(self, address: kvstore.Record | None) -> ShipTo | None:
         """Return the contact in the address record of an order, or None if it was erased."""

@@ -20,12 +20,12 @@ from services.contracts.prices import PriceMode, rate_text
 from services.contracts.states import ReturnState, ShipmentState
 from services.orders.emails.seller import Papers
 from services.orders.rules.draft import FullOrder
-from services.orders.rules.notifications import Notice, OrderMail
+from services.orders.rules.notifications import Notice, OrderEmail
 
 OWNER_SUMMARY: Final = "owner-summary"
-TEST_MAIL: Final = "test"
+TEST_EMAIL: Final = "test"
 # Each of these may be the customer's first email of an order. They have the address, the seller and the terms.
-CONFIRMATIONS: Final = (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE, OrderMail.PAID)
+CONFIRMATIONS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAID)
 
 # By the first word of the carrier's name, in small letters.
 _TRACKING: Final = {
@@ -61,27 +61,27 @@ _MESSAGE: Final = "We are sorry."
 _DOCUMENT: Final = "https://shop.example/orders/1/documents"
 # The values of each template, to try it.
 EXAMPLES: Final[dict[str, dict[str, Any]]] = {
-    OrderMail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY},
-    OrderMail.PAYMENT_DUE: {**_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY},
-    OrderMail.PAY_AGAIN: {**_OF_ORDER, "pay_by": _PAY_BY},
-    OrderMail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
-    OrderMail.SHIPPED: {
+    OrderEmail.RECEIVED: {**_CONFIRMATION, "is_due_on_delivery": False, "needs_confirmation": False, "pay_by": _PAY_BY},
+    OrderEmail.PAYMENT_DUE: {**_CONFIRMATION, "instructions": "IBAN DE00 1234", "pay_by": _PAY_BY},
+    OrderEmail.PAY_AGAIN: {**_OF_ORDER, "pay_by": _PAY_BY},
+    OrderEmail.PAID: {**_CONFIRMATION, "document_link": _DOCUMENT},
+    OrderEmail.SHIPPED: {
         **_OF_ORDER, "parcel": _GOODS, "carrier": "DHL", "tracking": "1", "tracking_link": "https://carrier.example/1",
     },
-    OrderMail.PARCEL_FAILED: {**_OF_ORDER, "goods": _GOODS, "came_back": False},
-    OrderMail.LINES_CANCELLED: {
+    OrderEmail.PARCEL_FAILED: {**_OF_ORDER, "goods": _GOODS, "came_back": False},
+    OrderEmail.LINES_CANCELLED: {
         **_OF_ORDER, "goods": _GOODS, "has_paid": True, "is_disputed": False, "message": _MESSAGE,
     },
-    OrderMail.CANCELLED: {**_OF_ORDER, "has_paid": False, "is_disputed": False, "message": _MESSAGE},
-    OrderMail.EXPIRED: {**_OF_ORDER, "has_paid": False},
-    OrderMail.NEW_LINK: _OF_ORDER,
-    OrderMail.RETURN: {**_OF_ORDER, **_SELLER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
-    OrderMail.INVOICE_REISSUED: {**_OF_ORDER, "document_link": _DOCUMENT},
-    OrderMail.REFUNDED: {
+    OrderEmail.CANCELLED: {**_OF_ORDER, "has_paid": False, "is_disputed": False, "message": _MESSAGE},
+    OrderEmail.EXPIRED: {**_OF_ORDER, "has_paid": False},
+    OrderEmail.NEW_LINK: _OF_ORDER,
+    OrderEmail.RETURN: {**_OF_ORDER, **_SELLER, "goods": _GOODS, "state": "approved", "message": _MESSAGE},
+    OrderEmail.INVOICE_REISSUED: {**_OF_ORDER, "document_link": _DOCUMENT},
+    OrderEmail.REFUNDED: {
         **_OF_ORDER, "amount": "€5.00", "is_credit": False, "message": _MESSAGE, "document_link": _DOCUMENT,
     },
-    OrderMail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
-    TEST_MAIL: {},
+    OrderEmail.REFUND_FAILED: {**_OF_ORDER, "amount": "€5.00", "is_credit": False},
+    TEST_EMAIL: {},
     OWNER_SUMMARY: {
         "alarms": ["restored"],
         "topics": [
@@ -120,50 +120,50 @@ def values_of(
     }
     if kind in CONFIRMATIONS:
         # Otherwise a stranger could send any text to any mailbox, at no cost.
-        values["address"] = _lines(ship_to, language) if kind is OrderMail.PAID or order.is_proved else []
+        values["address"] = _lines(ship_to, language) if kind is OrderEmail.PAID or order.is_proved else []
         values["has_terms"] = bool(papers.attachments)
-    if kind in (*CONFIRMATIONS, OrderMail.RETURN):
+    if kind in (*CONFIRMATIONS, OrderEmail.RETURN):
         seller = papers.invoicing.seller if papers.invoicing else None
         values["seller"], values["vat_id"] = (_lines(seller.address, language), seller.vat_id) if seller else ([], "")
-    if kind in (OrderMail.RECEIVED, OrderMail.PAYMENT_DUE, OrderMail.PAY_AGAIN):
+    if kind in (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAY_AGAIN):
         zone = ZoneInfo(papers.invoicing.time_zone if papers.invoicing else "UTC")
         values["pay_by"] = f"{datetime.fromtimestamp(order.expires_ms // 1000, zone):%Y-%m-%d %H:%M %Z}"
-    if kind in (OrderMail.PAID, OrderMail.INVOICE_REISSUED, OrderMail.REFUNDED):
+    if kind in (OrderEmail.PAID, OrderEmail.INVOICE_REISSUED, OrderEmail.REFUNDED):
         # A job numbers the document a moment later. So the page looks for it when the customer opens the link.
         page, _, token = link.partition("?")
         query = "&".join(filter(None, [f"refund={number}" if number else "", token]))
         values["document_link"] = f"{page}/documents?{query}".removesuffix("?") if order.is_invoiced else ""
     match kind:
-        case OrderMail.RECEIVED:
+        case OrderEmail.RECEIVED:
             values["is_due_on_delivery"] = order.is_due_on_delivery
             values["needs_confirmation"] = order.waits_for_confirmation
-        case OrderMail.PAYMENT_DUE:
+        case OrderEmail.PAYMENT_DUE:
             values["instructions"] = found.payments[number].instructions
-        case OrderMail.SHIPPED:
+        case OrderEmail.SHIPPED:
             parcel = found.shipments[number]
             values |= {"parcel": goods(parcel.lines), "carrier": parcel.carrier, "tracking": parcel.tracking}
             values["tracking_link"] = tracking_link(parcel.carrier, parcel.tracking)
-        case OrderMail.PARCEL_FAILED:
+        case OrderEmail.PARCEL_FAILED:
             parcel = found.shipments[number]
             values["goods"] = goods(parcel.missing if notice.detail else parcel.goods)
             values["came_back"] = parcel.state is ShipmentState.RETURNED_TO_SENDER
-        case OrderMail.LINES_CANCELLED:
+        case OrderEmail.LINES_CANCELLED:
             values["goods"] = goods(LineItem(line.sku, line.cancelled) for line in order.lines if line.cancelled)
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
-        case OrderMail.CANCELLED:
+        case OrderEmail.CANCELLED:
             values |= {"has_paid": order.captured > 0, "is_disputed": order.disputes.taken > 0, "message": message}
-        case OrderMail.EXPIRED:
+        case OrderEmail.EXPIRED:
             values["has_paid"] = order.captured > 0
-        case OrderMail.RETURN:
+        case OrderEmail.RETURN:
             one = found.returns[number]
             is_received = one.state in (ReturnState.PARTIALLY_RECEIVED, ReturnState.RECEIVED)
             values["goods"] = goods(one.received if is_received else one.to_come)
             values |= {"state": one.state.value, "message": one.note}
-        case OrderMail.REFUNDED | OrderMail.REFUND_FAILED:
+        case OrderEmail.REFUNDED | OrderEmail.REFUND_FAILED:
             refund = found.refunds[number]
             values["amount"] = money(refund.amount)
             values["is_credit"] = refund.to_credit or found.payments[refund.attempt].flow is PaymentFlow.ACCOUNT
-            if kind is OrderMail.REFUNDED:
+            if kind is OrderEmail.REFUNDED:
                 is_of_staff = refund.origin is RefundOrigin.SHOP and not refund.return_number
                 values["message"] = refund.reason if is_of_staff else ""
     return values

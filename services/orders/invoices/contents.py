@@ -9,7 +9,7 @@ from functools import partial
 from zoneinfo import ZoneInfo
 
 from services.contracts.invoices import DocumentKind, DocumentLine, Invoicing, LineKind, Reference, Summary
-from services.contracts.prices import Taxed, by_rate, first_pieces, part_of, whole_line
+from services.contracts.prices import Taxed, by_rate, first_units, part_of, whole_line
 from services.orders.records.invoices import Cause, Counter, StoredDocument
 from services.orders.records.orders import Order, Refund
 from services.orders.rules.refund_parts import less, taken_from
@@ -97,7 +97,7 @@ def _goods(cause: Cause, order: Order) -> list[DocumentLine]:
     gets a credit note."""
     lines, none = [], [0] * len(order.lines)
     for line, cancelled, uncharged in zip(order.lines, cause.cancelled or none, cause.uncharged or none, strict=True):
-        gone = bisect_right(range(1, cancelled + 1), uncharged, key=partial(first_pieces, line))
+        gone = bisect_right(range(1, cancelled + 1), uncharged, key=partial(first_units, line))
         if gone < line.quantity:
             amount = part_of(whole_line(line), uncharged, line.total - uncharged)
             price = (0, 0) if gone or uncharged else (line.unit_price, line.discount)

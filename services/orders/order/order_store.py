@@ -34,7 +34,7 @@ from services.orders.rules.draft import Draft, FullOrder, full_order, other_part
 from services.shared.auth.tokens import Caller
 from services.shared.problems import Problem
 from services.shared.store.audit_log import NO_CHANGE, Change, difference
-from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode, read_keys
 from services.shared.telemetry import tracing
@@ -110,10 +110,10 @@ class OrderStore:
         command: IdempotentRequest,
         caller: Caller,
         order_id: int,
-        decide: Callable[Concatenate[Draft, Arguments], Part | Answer | None],
+        decide: Callable[Concatenate[Draft, Arguments], Part | Response | None],
         *arguments: Arguments.args,
         **options: Arguments.kwargs,
-    ) -> Answer:
+    ) -> Response:
         """Change an order as a command of `caller`. `decide` is called with a draft and the arguments. It changes the
         draft, or refuses with `Problem`. If it returns a part of the order, that is the answer, otherwise the order.
         Raises `Problem`, also `not_found` as `read_for` does, `forbidden` by `staff_rights.py`, and
@@ -129,14 +129,14 @@ class OrderStore:
             is_flagged = False
             if caller.is_staff:
                 is_flagged = staff_rights.check(found, draft, caller.role, is_own=await self.is_own(caller, found))
-            answer = changed if isinstance(changed, Answer) else _answer(found, draft.order, changed)
+            response = changed if isinstance(changed, Response) else _answer(found, draft.order, changed)
             operations = draft.operations()
 
             def refused(refusal: kvstore.Refused) -> Problem:
                 return _short_of(refusal, operations, draft)
 
             change = NO_CHANGE if command.staff is None else _change_of(found, draft, is_flagged=is_flagged)
-            return Attempt(answer, [draft.unchanged], operations, refused=refused, change=change)
+            return Attempt(response, [draft.unchanged], operations, refused=refused, change=change)
 
         return await command.run(self._store, prepare)
 
@@ -173,13 +173,13 @@ class OrderStore:
         return (await self._store.txn(compare, success)).succeeded
 
 
-def _answer(before: FullOrder, order: Order, part: Part | None) -> Answer:
+def _answer(before: FullOrder, order: Order, part: Part | None) -> Response:
     """Return the answer to a change of `part`, or of the order itself. A new part is answered with its path."""
     if part is None:
-        return Answer(200, order_body(order))
+        return Response(200, order_body(order))
     if part.number in parts_of(before, type(part)):
-        return Answer(200, encode(part_body(part)))
-    return Answer(201, encode(part_body(part)), f"/v1/orders/{order.id}/{part.machine.noun}s/{part.number}")
+        return Response(200, encode(part_body(part)))
+    return Response(201, encode(part_body(part)), f"/v1/orders/{order.id}/{part.machine.noun}s/{part.number}")
 
 
 def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:

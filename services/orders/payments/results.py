@@ -22,7 +22,7 @@ from services.orders.records.declined_cards import DECLINED, WATCHED, declined_s
 from services.orders.records.orders import Payment, decode_payment
 from services.shared.http.connections import connections_max
 from services.shared.http.in_flight import STATE
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.ids import now_ms
 from services.shared.store.records import revision_of
 
@@ -79,7 +79,7 @@ class PaymentResults:
             self._watching.add_done_callback(self._ended)
         await self._has_begun.wait()
 
-    async def with_card(self, user_id: int, network: int, command: Callable[[], Awaitable[Answer]]) -> Answer:
+    async def with_card(self, user_id: int, network: int, command: Callable[[], Awaitable[Response]]) -> Response:
         """Carry out a command that sends a card, or opens a page for one. Raises `Problem` `too_many_declines`."""
         if self._declines is None:
             return await command()

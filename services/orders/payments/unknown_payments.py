@@ -29,7 +29,7 @@ from services.orders.providers.provider import (
     is_request_key,
     parts_of_key,
 )
-from services.orders.records.alerts import raise_alarm
+from services.orders.records.alerts import raise_alert
 from services.orders.records.damage import readable
 from services.orders.records.orders import decode_payment, part_key
 from services.orders.records.restores import LIST_PAYMENTS_JOB, RESTORE_KEY, read_stored_restore
@@ -130,7 +130,7 @@ class UnknownPayments:
                 number = order_number(order_id)
                 body = UnknownPaymentBody(order_id, number, attempt, provider, charge.id, amount, charge.currency)
                 write = kvstore.Put(key, encode(body), lease=await self._lease.take())
-                await raise_alarm(self._store, Alarm.UNKNOWN_PAYMENT)
+                await raise_alert(self._store, Alarm.UNKNOWN_PAYMENT)
             for payment in await readable(self._store, [record], decode_payment):
                 if payment.refunded != charge.refunded + charge.charged_back:
                     write = jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order_id, attempt), once=True)

@@ -49,7 +49,7 @@ GUESSES_OF_ADDRESS: Final = 100
 _HOUR_S: Final = 3600.0
 
 
-class Asker(NamedTuple):
+class Shopper(NamedTuple):
     """The person who wants a price. `user_id` is 0 for a guest who does not order yet. `address` is the network
     address, or empty. `network` is its number, if the person pays by card."""
 
@@ -58,7 +58,7 @@ class Asker(NamedTuple):
     network: int = 0
 
 
-NOBODY: Final = Asker(0, "")
+NOBODY: Final = Shopper(0, "")
 
 
 class Pricing:
@@ -71,7 +71,7 @@ class Pricing:
         self._of_customer = Limit("coupons", GUESSES_OF_CUSTOMER, _HOUR_S, clock_s)
         self._of_address = Limit("coupons", GUESSES_OF_ADDRESS, _HOUR_S, clock_s)
 
-    async def terms(self, code: str, asker: Asker, *, may_be_stale: bool = False) -> Terms:
+    async def terms(self, code: str, shopper: Shopper, *, may_be_stale: bool = False) -> Terms:
         """Return the terms with a code that a customer has typed. It may be empty. Raises `Problem` `coupon_throttled`
         after too many wrong codes, also for a right one: otherwise the answer would still tell them apart."""
         if not code:
@@ -79,10 +79,10 @@ class Pricing:
         code = code.upper()
         terms = self._offers.get(code) if may_be_stale else None
         if terms is None:
-            self._count(asker, is_wrong=False)
-            terms = await self.read(code, asker.user_id)
+            self._count(shopper, is_wrong=False)
+            terms = await self.read(code, shopper.user_id)
         # This counts after the read. Otherwise guesses at the same moment would get around the limit.
-        self._count(asker, is_wrong=terms.offer is None or not terms.offer.is_published(now_ms()))
+        self._count(shopper, is_wrong=terms.offer is None or not terms.offer.is_published(now_ms()))
         return terms
 
     async def read(self, code: str = "", user_id: int = 0) -> Terms:
@@ -106,9 +106,12 @@ class Pricing:
         self._offers[code] = Terms(tables, code, offer)
         return Terms(tables, code, offer, *(int(number.value) if number else 0 for number in found[1:]))
 
-    def _count(self, asker: Asker, *, is_wrong: bool) -> None:
+    def _count(self, shopper: Shopper, *, is_wrong: bool) -> None:
         """Count a wrong code. Raises `Problem` `coupon_throttled` if there were too many."""
-        for limit, client in ((self._of_customer, asker.user_id), (self._of_address, counted_address(asker.address))):
+        for limit, client in (
+            (self._of_customer, shopper.user_id),
+            (self._of_address, counted_address(shopper.address)),
+        ):
             if not client:
                 continue
             if wait_s := limit.wait_s(client):

@@ -196,9 +196,9 @@ def _is(kind: type[T], found: object, expected: str) -> T:
     return found
 
 
-async def _has_no_effect(answer: Awaitable[Result], expected: str) -> None:
+async def _has_no_effect(response: Awaitable[Result], expected: str) -> None:
     with suppress(ProviderRefused):
-        _is(Declined, await answer, expected)
+        _is(Declined, await response, expected)
 
 
 def _lacks(rig: Rig, *abilities: Ability) -> str | None:
@@ -221,7 +221,7 @@ def _check(check: Check) -> Check:
 
 
 @_check
-async def the_first_answer_fits_the_flow(rig: Rig) -> str | None:
+async def the_first_response_fits_the_flow(rig: Rig) -> str | None:
     result, flow = await _Payment(rig).send(), rig.provider.method.flow
     field = {PaymentFlow.REDIRECT: "url", PaymentFlow.QR: "qr", PaymentFlow.TRANSFER: "instructions"}.get(flow)
     if field is not None:
@@ -277,7 +277,7 @@ async def a_copy_of_a_request_has_no_effect(rig: Rig) -> str | None:
 
 
 @_check
-async def a_request_whose_answer_was_lost_is_found(rig: Rig) -> str | None:
+async def a_request_whose_response_was_lost_is_found(rig: Rig) -> str | None:
     """The shop knows only its key and its time. The provider forgets its idempotency keys, if the rig can make it."""
     if reason := _lacks(rig):
         return reason
@@ -301,7 +301,7 @@ async def a_request_whose_answer_was_lost_is_found(rig: Rig) -> str | None:
 
 
 @_check
-async def without_an_answer_the_result_is_unknown(rig: Rig) -> str | None:
+async def without_a_response_the_result_is_unknown(rig: Rig) -> str | None:
     """If `find` returned None without an answer, a worker would send a refund for the second time."""
     if reason := _lacks(rig):
         return reason

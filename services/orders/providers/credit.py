@@ -30,7 +30,7 @@ from services.contracts.credit import (
     CreditRefusal,
     CreditRequest,
     CreditResult,
-    answer_id,
+    response_id,
 )
 from services.contracts.orders import PaymentFlow
 from services.orders.providers.provider import (
@@ -68,7 +68,7 @@ METHOD: Final = Method(
     keys_kept_ms=ID_MAX,  # for ever
 )
 _TIMEOUT_S: Final = 10.0  # longer than an election in the user service's store
-_ANSWER_BYTES_MAX: Final = 4096  # an answer has some 200 bytes
+_RESPONSE_BYTES_MAX: Final = 4096  # an answer has some 200 bytes
 _DECLINES: Final = {
     CreditRefusal.NOT_ENOUGH: (DeclineCode.INSUFFICIENT_CREDIT, "The store credit does not cover the whole amount"),
     CreditRefusal.RELEASED: (DeclineCode.VOIDED, "The payment was withdrawn"),
@@ -115,11 +115,11 @@ class StoreCredit:
         raise InvalidWebhook("no_webhooks", "This way to pay has no webhooks")
 
     async def _do(self, request: CreditRequest, traceparent: str | None) -> Result:
-        answer = await self._send(request, traceparent)
-        result = _result_of(request.key, answer)
+        response = await self._send(request, traceparent)
+        result = _result_of(request.key, response)
         if result is None:
             raise ProviderRefused(
-                answer.refusal or "refused", f"The user service refused to {request.operation} credit"
+                response.refusal or "refused", f"The user service refused to {request.operation} credit"
             )
         return result
 
@@ -132,12 +132,12 @@ class StoreCredit:
         try:
             async with self._session.post(
                 self._url, data=body, headers=headers, allow_redirects=False, timeout=aiohttp.ClientTimeout(_TIMEOUT_S)
-            ) as answer:
-                if answer.status != 200 or not 0 < (answer.content_length or 0) <= _ANSWER_BYTES_MAX:
+            ) as response:
+                if response.status != 200 or not 0 < (response.content_length or 0) <= _RESPONSE_BYTES_MAX:
                     advice = f"check its --store-credit and {SECRET_VARIABLE}. After a restore, run reconcile-credit"
-                    raise ProviderUnknown("bad_status", f"The user service answered {answer.status}: {advice}")
-                content = await answer.read()
-            if verify(answer.headers, secrets, content, time.time()) != answer_id(request_id):
+                    raise ProviderUnknown("bad_status", f"The user service answered {response.status}: {advice}")
+                content = await response.read()
+            if verify(response.headers, secrets, content, time.time()) != response_id(request_id):
                 raise ProviderUnknown("bad_answer", "The answer belongs to another request")
             return msgspec.json.decode(content, type=CreditResult)
         except (aiohttp.ClientError, OSError) as error:
@@ -146,18 +146,18 @@ class StoreCredit:
             raise ProviderUnknown("bad_answer", f"The answer is not one of the user service: {error}") from error
 
 
-def _result_of(key: str, answer: CreditResult) -> Result | None:
+def _result_of(key: str, response: CreditResult) -> Result | None:
     """Return the result of a key, or None if its request was refused or has not arrived. The id of a charge is the key
     of its hold, and the id of a refund is its own key."""
-    charge_id, operation, hold = payment_key(key), parts_of_key(key)[2], answer.hold
-    if not answer.is_done:
-        is_declined = operation is Operation.AUTHORISE and answer.refusal in _DECLINES
-        return Declined(*_DECLINES[answer.refusal], charge_id) if answer.refusal and is_declined else None
+    charge_id, operation, hold = payment_key(key), parts_of_key(key)[2], response.hold
+    if not response.is_done:
+        is_declined = operation is Operation.AUTHORISE and response.refusal in _DECLINES
+        return Declined(*_DECLINES[response.refusal], charge_id) if response.refusal and is_declined else None
     if hold is None:  # a grant, or the release of a hold that has not arrived
         charge = Charge(charge_id, "", 0, 0, 0, is_voided=operation is Operation.VOID)
     else:
         charge = Charge(charge_id, hold.currency, hold.amount, hold.captured, hold.refunded, hold.is_released)
-    return Succeeded(charge, key, answer.amount) if operation is Operation.REFUND else Succeeded(charge)
+    return Succeeded(charge, key, response.amount) if operation is Operation.REFUND else Succeeded(charge)
 
 
 def open_store_credit(session: aiohttp.ClientSession) -> StoreCredit:

@@ -65,7 +65,7 @@ from services.shared.private_files import Renewed, newest, renewed_secret, secre
 
 API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` checks requests and answers by the OpenAPI file of this one
 TIMEOUT_S: Final = 10.0  # no request waits for a bank: the customer does that, on Stripe's page
-ANSWER_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of a hundred intents with their charges has less than 1 MiB
+RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of a hundred intents with their charges has less than 1 MiB
 KEY_FIELD: Final = "shop_request"  # in the metadata
 # The events that the shop needs. It ignores all others.
 EVENTS: Final = {
@@ -278,19 +278,21 @@ class _Transport(stripe.HTTPClient):
         try:
             async with self._session.request(
                 method, url, headers=headers, data=post_data, timeout=self._timeout, allow_redirects=False
-            ) as answer:
-                async for part in answer.content.iter_any():
+            ) as response:
+                async for part in response.content.iter_any():
                     body += part
-                    if len(body) > ANSWER_BYTES_MAX:
-                        raise ProviderUnknown("answer_too_large", f"the answer has more than {ANSWER_BYTES_MAX} bytes")
+                    if len(body) > RESPONSE_BYTES_MAX:
+                        raise ProviderUnknown(
+                            "answer_too_large", f"the answer has more than {RESPONSE_BYTES_MAX} bytes"
+                        )
         except TimeoutError:
             raise ProviderUnknown("timeout", f"no answer within {self._timeout.total:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
         _decode(body, dict)  # the package assumes an object
-        if not 200 <= answer.status < 300:
-            raise _Failure(answer.status, _decode(body, _ErrorBody).error, answer.headers)
-        return bytes(body), answer.status, answer.headers
+        if not 200 <= response.status < 300:
+            raise _Failure(response.status, _decode(body, _ErrorBody).error, response.headers)
+        return bytes(body), response.status, response.headers
 
 
 class _Error(Struct, frozen=True):
@@ -322,11 +324,11 @@ def _decode(raw: bytes | bytearray | str, kind: type[T]) -> T:
 async def _read(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
     """Return the answer to a request. Raises only `ProviderUnknown`."""
     try:
-        answer = (await request).last_response
+        response = (await request).last_response
     except stripe.StripeError as error:
         raise ProviderUnknown("answer_invalid", str(error)[:200]) from None
-    assert answer is not None
-    return _decode(answer.body, kind)
+    assert response is not None
+    return _decode(response.body, kind)
 
 
 async def _change(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:

@@ -1,6 +1,6 @@
 """Alarms: things about the whole shop that its owner must learn.
 
-    await raise_alarm(store, Alarm.UNPAID_ORDERS)
+    await raise_alert(store, Alarm.UNPAID_ORDERS)
 
 An alarm is logged, and the back office shows it for `SHOWN_MS`. The owner gets an email, at most once a day for each
 kind (`emails/owner.py`). A new kind needs words in `ALARMS` of `services/pages/wording.py`. The email has a general
@@ -17,11 +17,11 @@ import structlog
 
 import kvstore
 from services.contracts.shop import Alarm
-from services.orders.records.settings import StoredAlarm, alarm_key, decode_alarm
+from services.orders.records.settings import StoredAlert, alert_key, decode_alert
 from services.shared.store.ids import now_ms
 from services.shared.store.records import encode, read_keys
 
-__all__ = ["Alarm", "raise_alarm", "recent_alarms"]
+__all__ = ["Alarm", "raise_alert", "recent_alerts"]
 
 SHOWN_MS: Final = 3 * 24 * 3600_000  # an alarm of Friday evening is still there on Monday
 _AGAIN_AFTER_S: Final = 60.0  # a flood of requests must not become a flood of writes
@@ -31,7 +31,7 @@ _raised_s: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKe
 log = structlog.get_logger("services.orders")
 
 
-async def raise_alarm(store: kvstore.Client, alarm: Alarm) -> None:
+async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
     """Record an alarm, unless this process has done so within the last minute. Raises `KvError`."""
     raised_s = _raised_s.setdefault(store, {})
     if alarm in raised_s and time.monotonic() - raised_s[alarm] < _AGAIN_AFTER_S:
@@ -39,14 +39,14 @@ async def raise_alarm(store: kvstore.Client, alarm: Alarm) -> None:
     raised_s[alarm] = time.monotonic()
     log.error("alarm", alarm=alarm.value)
     try:
-        await store.put(alarm_key(alarm), encode(StoredAlarm(now_ms())))
+        await store.put(alert_key(alarm), encode(StoredAlert(now_ms())))
     except BaseException:
         raised_s.pop(alarm, None)  # the next call tries again
         raise
 
 
-async def recent_alarms(store: kvstore.Client) -> dict[Alarm, int]:
+async def recent_alerts(store: kvstore.Client) -> dict[Alarm, int]:
     """Return the alarms of the last `SHOWN_MS`, each with its newest time in milliseconds. Raises `KvError`."""
-    records = zip(Alarm, await read_keys(store, map(alarm_key, Alarm)), strict=True)
-    raised = {alarm: decode_alarm(record.value).raised_ms for alarm, record in records if record is not None}
+    records = zip(Alarm, await read_keys(store, map(alert_key, Alarm)), strict=True)
+    raised = {alarm: decode_alert(record.value).raised_ms for alarm, record in records if record is not None}
     return {alarm: at_ms for alarm, at_ms in raised.items() if now_ms() - at_ms < SHOWN_MS}

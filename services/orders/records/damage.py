@@ -15,7 +15,7 @@ import msgspec
 import structlog
 
 import kvstore
-from services.orders.records.alerts import Alarm, raise_alarm
+from services.orders.records.alerts import Alarm, raise_alert
 from services.shared.store.sealing import Unreadable
 
 T = TypeVar("T")
@@ -28,7 +28,7 @@ log = structlog.get_logger("services.orders")
 async def report_damage(store: kvstore.Client, key: bytes) -> None:
     """Log the key of a damaged record, and raise the alarm. Raises `KvError`."""
     log.error("a damaged record is left out", record=key.decode(errors="replace"))
-    await raise_alarm(store, Alarm.DAMAGED_RECORD)
+    await raise_alert(store, Alarm.DAMAGED_RECORD)
 
 
 async def readable(

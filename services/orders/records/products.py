@@ -99,7 +99,7 @@ class Variant(Struct, frozen=True, omit_defaults=True):
     needs_shipping: bool = True
 
 
-class ProductPicture(Struct, frozen=True, omit_defaults=True):
+class ProductImage(Struct, frozen=True, omit_defaults=True):
     """A picture of a product. `source` is the address or the name of the file that it was imported from, or empty."""
 
     hash: str
@@ -131,7 +131,7 @@ class Product(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     tags: tuple[str, ...] = ()
     category_ids: tuple[int, ...] = ()
     options: tuple[str, ...] = ()
-    pictures: tuple[ProductPicture, ...] = ()
+    pictures: tuple[ProductImage, ...] = ()
     is_active: bool = True
     changed_by: int = 0
 
@@ -238,22 +238,22 @@ def item_key(sku: str) -> bytes:
     return spellings_of(sku) + _in_key(sku)
 
 
-def picture_records_of(picture_hash: str) -> bytes:
+def image_records_of(image_hash: str) -> bytes:
     """Return the prefix of all records of a picture."""
-    return b"%b%b/" % (PICTURES, picture_hash.encode())
+    return b"%b%b/" % (PICTURES, image_hash.encode())
 
 
-def picture_file_key(picture_hash: str, size: str) -> bytes:
-    return picture_records_of(picture_hash) + size.encode()
+def image_file_key(image_hash: str, size: str) -> bytes:
+    return image_records_of(image_hash) + size.encode()
 
 
-def picture_users_of(picture_hash: str) -> bytes:
+def image_users_of(image_hash: str) -> bytes:
     """Return the prefix of the index of the products that show a picture."""
-    return picture_records_of(picture_hash) + b"of/"
+    return image_records_of(image_hash) + b"of/"
 
 
-def picture_user_key(picture_hash: str, product_id: int) -> bytes:
-    return b"%b%016d" % (picture_users_of(picture_hash), product_id)
+def image_user_key(image_hash: str, product_id: int) -> bytes:
+    return b"%b%016d" % (image_users_of(image_hash), product_id)
 
 
 def on_hand_key(sku: str) -> bytes:

@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.shop import Alarm
-from services.orders.records.alerts import raise_alarm
+from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.store.ids import first_id, now_ms
 from services.shared.store.owners import Service, from_reserve
@@ -131,7 +131,7 @@ async def watch_for_restores(store: kvstore.Client) -> None:
         try:
             restore, unchanged = await read_stored_restore(store)
             if restore.is_open:
-                await raise_alarm(store, Alarm.RESTORED)
+                await raise_alert(store, Alarm.RESTORED)
             if number % _LOOKS_PER_WRITE == 0:
                 await store.txn([unchanged], [kvstore.Put(RESTORE_KEY, encode(restore))])
         except kvstore.KvError as error:

@@ -5,10 +5,10 @@
 | `identity` | `StoredShop` |
 | `logo` | a PNG file. It changes together with `identity`, which has its hash |
 | `text/{name}/{language}` | `StoredText` |
-| `test-mail` | `StoredTestMail` |
+| `test-mail` | `StoredTestEmail` |
 | `owner` | `StoredOwner`. It exists only with an email |
 | `unsent` | `Unsent`: see `emails/owner.py` |
-| `alarm/{kind}` | `StoredAlarm` |
+| `alarm/{kind}` | `StoredAlert` |
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from services.shared.store.personal_data import SHOP, personal_data
 IDENTITY_KEY: Final = b"orders/shop/identity"
 LOGO_KEY: Final = b"orders/shop/logo"
 TEXTS: Final = b"orders/shop/text/"
-TEST_MAIL_KEY: Final = b"orders/shop/test-mail"
+TEST_EMAIL_KEY: Final = b"orders/shop/test-mail"
 OWNER_KEY: Final = b"orders/shop/owner"
 UNSENT_KEY: Final = b"orders/shop/unsent"
 
@@ -39,7 +39,7 @@ class StoredText(Struct, frozen=True, tag_field="v", tag=1):
     text: str
 
 
-class StoredTestMail(Struct, frozen=True, tag_field="v", tag=1):
+class StoredTestEmail(Struct, frozen=True, tag_field="v", tag=1):
     """The newest test mail. `route` names the server and the sender that it has tried."""
 
     route: str
@@ -51,17 +51,17 @@ class StoredOwner(OwnerMailsBody, frozen=True, tag_field="v", tag=1):
     pass
 
 
-class StoredAlarm(Struct, frozen=True, tag_field="v", tag=1):
+class StoredAlert(Struct, frozen=True, tag_field="v", tag=1):
     raised_ms: int
 
 
-decode_alarm = msgspec.json.Decoder(StoredAlarm).decode
+decode_alert = msgspec.json.Decoder(StoredAlert).decode
 decode_shop = msgspec.json.Decoder(StoredShop).decode
 decode_text = msgspec.json.Decoder(StoredText).decode
-decode_test_mail = msgspec.json.Decoder(StoredTestMail).decode
+decode_test_email = msgspec.json.Decoder(StoredTestEmail).decode
 
 
-def alarm_key(alarm: Alarm) -> bytes:
+def alert_key(alarm: Alarm) -> bytes:
     return f"orders/shop/alarm/{alarm}".encode()
 
 

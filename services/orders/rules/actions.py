@@ -139,7 +139,7 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
     order = trials.found.order
     if trials.allows(payment_rules.refund, 1, ""):
         refunded = trials.refunded
-        pieces = tuple(
+        units = tuple(
             LineItem(line.sku, 0 if line.missed else line.shipped - refunded.pieces(line))
             for line in order.lines
             if refunded.left(line)
@@ -147,7 +147,7 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
         is_paid = order.captured >= order.owed
         yield ActionBody(
             OrderAction.REFUND,
-            lines=pieces if is_paid else (),
+            lines=units if is_paid else (),
             amount=order.refundable,
             shipping=refunded.shipping_left if is_paid else 0,
         )

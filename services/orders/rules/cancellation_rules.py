@@ -6,7 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from services.contracts.orders import LineItem, RefundLine
-from services.contracts.prices import pieces_of
+from services.contracts.prices import units_of
 from services.contracts.states import TAKEN, OrderEvent, OrderState, PaymentState
 from services.orders.records.orders import StockHeld
 from services.orders.rules import payment_rules
@@ -62,7 +62,7 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
         raise Problem("order_state", f"Lines of an order that is {draft.order.state} cannot be cancelled")
     overpaid_before = overpaid(draft)
     not_captured = max(0, draft.order.owed - draft.order.captured)
-    changed, pieces = [], []
+    changed, units = [], []
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
     # The pieces without stock are cancelled first: there may be none to replace them.
     held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
@@ -70,20 +70,20 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     sellable = {line.sku: quantity for line, quantity in back}
     refunded = Refunded(draft)
     for line, quantity in goods:
-        paid_back = min(quantity, refunded.open_pieces(line))
+        paid_back = min(quantity, refunded.open_units(line))
         unheld = quantity - held[line.sku]
         draft.take_from_stock(line.sku, held[line.sku])
         draft.restock(line.sku, sellable.get(line.sku, 0))
-        uncharged = min(not_captured, pieces_of(line, line.cancelled, quantity).gross)
+        uncharged = min(not_captured, units_of(line, line.cancelled, quantity).gross)
         not_captured -= uncharged
-        pieces.append(RefundLine(line.sku, quantity, 0, is_cancelled=True))
+        units.append(RefundLine(line.sku, quantity, 0, is_cancelled=True))
         changed.append(
             replace(
                 line,
                 cancelled=line.cancelled + quantity,
                 unheld=line.unheld - unheld,
                 missed=max(0, line.missed - quantity),
-                refunded_open=refunded.open_pieces(line) - paid_back,
+                refunded_open=refunded.open_units(line) - paid_back,
                 refunded_cancelled=line.refunded_cancelled + paid_back,
                 uncharged=line.uncharged + uncharged,
                 written_off=line.written_off + held[line.sku] - sellable.get(line.sku, 0),
@@ -97,7 +97,7 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     if excess > 0:
         if any(line.open for line in changed):
             payment_rules.check_refund_count(draft)
-        payment_rules.give_back(draft, excess, payment_rules.REASON_CANCELLED, Refunded(draft).unpaid(pieces))
+        payment_rules.give_back(draft, excess, payment_rules.REASON_CANCELLED, Refunded(draft).unpaid(units))
     payment_rules.release(draft)
     settle(draft)
 

@@ -83,7 +83,7 @@ from services.orders.records.public_events import EVENT_LOG, of_order, placed, s
 from services.orders.records.texts import clear_texts, is_same_text, new_text_key, seal_text
 from services.orders.records.unpaid_counts import bounded, recount
 from services.orders.rules.bodies import order_of, part_body
-from services.orders.rules.notifications import mail_job, news_for_customer, news_for_shop
+from services.orders.rules.notifications import email_job, news_for_customer, news_for_shop
 from services.shared.events.log import Happened
 from services.shared.problems import Problem
 from services.shared.store.owners import Service
@@ -532,7 +532,7 @@ class Draft:
         if reservation or before.reservation is not Reservation.PAYING:  # the call would cost every sale more
             writes += recount(before, order)
         if order.is_mailed:
-            writes += [mail_job(self.order, one, self._message()) for one in news_for_customer(self._before, self)]
+            writes += [email_job(self.order, one, self._message()) for one in news_for_customer(self._before, self)]
         happened = self._order_events()
         if stock:
             happened.append(stock_of_order(order.id, stock))
@@ -626,7 +626,7 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     if ship_to:
         writes.append(kvstore.Put(address_key(order.id), ship_to))
     if new and order.is_mailed:
-        writes += [mail_job(order, notice) for notice in news_for_customer(None, new)]
+        writes += [email_job(order, notice) for notice in news_for_customer(None, new)]
     return writes
 
 

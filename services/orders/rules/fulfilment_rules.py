@@ -229,7 +229,7 @@ def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> Non
     were refunded since the parcel left are the first lost ones, unless the refund was for a return. Raises `Problem`
     `order_state` if a return needs these pieces."""
     refunded = Refunded(draft)
-    since = refunded.pieces_since(shipment.created_ms)
+    since = refunded.units_since(shipment.created_ms)
     changed = []
     for line, quantity in _lines_of(draft, lost):
         if quantity > line.returnable:
@@ -241,7 +241,7 @@ def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> Non
                 shipped=line.shipped - quantity,
                 unheld=line.unheld + quantity,
                 missed=line.missed + quantity,
-                refunded_open=refunded.open_pieces(line) + paid_back,
+                refunded_open=refunded.open_units(line) + paid_back,
             )
         )
     draft.set_lines(changed)
@@ -345,12 +345,12 @@ def receive_return(
     if amount:
         payment_rules.check_refund_count(draft)
         refunded = Refunded(draft)
-        pieces = [
+        units = [
             RefundLine(line.sku, max(0, min(quantity, line.returned - refunded.pieces(line))), 0)
             for line, quantity in _lines_of(draft, received)
         ]
         refund_number = payment_rules.give_back(
-            draft, amount, f"return {number}", refunded.unpaid(pieces), number
+            draft, amount, f"return {number}", refunded.unpaid(units), number
         ).number
     if state is approved.state:  # an event is needed for each parcel, also without a new state
         draft.add_event(f"return.{state}", number=number)

@@ -28,7 +28,7 @@ _GIVEN_BACK: Final = (RefundState.SUCCEEDED, RefundState.SETTLED_OUTSIDE)
 _CANCELLED: Final = (OrderState.CANCELLING, OrderState.CANCELLED)
 
 
-class OrderMail(StrEnum):
+class OrderEmail(StrEnum):
     """The kinds of mails. Each is the name of a template."""
 
     RECEIVED = "order-received"
@@ -48,14 +48,14 @@ class OrderMail(StrEnum):
 
 
 # These are the customer's receipts. They ask for nothing, so they are sent however late.
-_RECEIPTS: Final = (OrderMail.RECEIVED, OrderMail.PAID, OrderMail.SHIPPED, OrderMail.LINES_CANCELLED)
+_RECEIPTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID, OrderEmail.SHIPPED, OrderEmail.LINES_CANCELLED)
 
 
 class Notice(NamedTuple):
     """Something that the customer has to know. `number` is that of the part that it is about, or 0. If `detail`
     changes, the customer is told again."""
 
-    kind: OrderMail
+    kind: OrderEmail
     number: int = 0
     detail: str = ""
 
@@ -68,7 +68,7 @@ def news_for_customer(before: WithParts | None, after: WithParts) -> list[Notice
         for notice in _of_customer(after)
         if notice not in known
         # A failure corrects our earlier email. Without one, staff have to find out first whether the money is owed.
-        and (notice.kind is not OrderMail.REFUND_FAILED or Notice(OrderMail.REFUNDED, notice.number) in known)
+        and (notice.kind is not OrderEmail.REFUND_FAILED or Notice(OrderEmail.REFUNDED, notice.number) in known)
     ]
 
 
@@ -83,13 +83,13 @@ def is_outdated(now: WithParts, notice: Notice) -> bool:
     return notice.kind not in _RECEIPTS and notice not in _of_customer(now)
 
 
-def mail_job(order: Order, notice: Notice, message: str | None = None) -> kvstore.Put:
+def email_job(order: Order, notice: Notice, message: str | None = None) -> kvstore.Put:
     """Return the job of an email. `message` is a text of staff for the customer, as it is stored."""
     kind, number, detail = notice
     # The subject makes the Message-ID, and mailboxes drop a second mail with the same. A new tracking adds no event.
     subject = f"{order.id}-{order.events + order.changes}-{kind}-{number}"
     more: dict[str, Any] = ({"detail": detail} if detail else {}) | ({} if message is None else {"message": message})
-    return jobs.put(Service.ORDERS, jobs.MAIL_JOB, subject, order=order.id, mail=kind, number=number, **more)
+    return jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, order=order.id, mail=kind, number=number, **more)
 
 
 def _of_customer(found: WithParts) -> Iterator[Notice]:
@@ -97,45 +97,45 @@ def _of_customer(found: WithParts) -> Iterator[Notice]:
     if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
         # This may be the address of a stranger's victim. It gets one email, with the link that proves the mailbox.
         if not order.with_payment or (_is_past_checkout(found) and not order.is_first_paying):
-            yield Notice(OrderMail.RECEIVED)
+            yield Notice(OrderEmail.RECEIVED)
         return
     for turn in turns_of(found):
         if turn.step is Step.TRANSFER:
-            yield Notice(OrderMail.PAYMENT_DUE, turn.number)
+            yield Notice(OrderEmail.PAYMENT_DUE, turn.number)
         elif turn.step is Step.COLLECT_CASH:
-            yield Notice(OrderMail.RECEIVED, order.live_payment)
+            yield Notice(OrderEmail.RECEIVED, order.live_payment)
         elif turn.step is Step.PAY and not turn.number:
-            yield Notice(OrderMail.RECEIVED)
+            yield Notice(OrderEmail.RECEIVED)
         elif turn.step is Step.PAY and found.payments[turn.number].authorised:  # else the customer is at the checkout
-            yield Notice(OrderMail.PAY_AGAIN, turn.number)
+            yield Notice(OrderEmail.PAY_AGAIN, turn.number)
     if not order.total:
-        yield Notice(OrderMail.RECEIVED)
+        yield Notice(OrderEmail.RECEIVED)
     if order.state in (OrderState.CONFIRMED, OrderState.COMPLETED):
         payment = found.payments.get(order.live_payment)
         if payment is not None and (payment.captured or payment.flow is not PaymentFlow.ON_DELIVERY):
-            yield Notice(OrderMail.PAID)
+            yield Notice(OrderEmail.PAID)
     elif order.is_written_off:
         pass  # the customer has the goods and still owes their price, so "do not pay" would be wrong
     elif order.state is not OrderState.PENDING_PAYMENT and (not order.with_payment or _is_past_checkout(found)):
-        yield Notice(OrderMail.CANCELLED if order.state in _CANCELLED else OrderMail.EXPIRED)
+        yield Notice(OrderEmail.CANCELLED if order.state in _CANCELLED else OrderEmail.EXPIRED)
     if order.withdrawn_links:
-        yield Notice(OrderMail.NEW_LINK, 0, str(order.withdrawn_links))
+        yield Notice(OrderEmail.NEW_LINK, 0, str(order.withdrawn_links))
     if cancelled := sum(line.cancelled for line in order.lines):
-        yield Notice(OrderMail.LINES_CANCELLED, 0, str(cancelled))
+        yield Notice(OrderEmail.LINES_CANCELLED, 0, str(cancelled))
     if order.edition:
-        yield Notice(OrderMail.INVOICE_REISSUED, 0, str(order.edition))
+        yield Notice(OrderEmail.INVOICE_REISSUED, 0, str(order.edition))
     for number, parcel in found.shipments.items():
         if parcel.state is ShipmentState.SHIPPED:
-            yield Notice(OrderMail.SHIPPED, number, parcel.tracking)
+            yield Notice(OrderEmail.SHIPPED, number, parcel.tracking)
         if parcel.state in (ShipmentState.LOST, ShipmentState.RETURNED_TO_SENDER):
-            yield Notice(OrderMail.PARCEL_FAILED, number)
+            yield Notice(OrderEmail.PARCEL_FAILED, number)
         elif parcel.missing:
-            yield Notice(OrderMail.PARCEL_FAILED, number, str(sum(line.quantity for line in parcel.missing)))
+            yield Notice(OrderEmail.PARCEL_FAILED, number, str(sum(line.quantity for line in parcel.missing)))
     for number, one in found.returns.items():
-        yield Notice(OrderMail.RETURN, number, f"{one.state} {sum(line.quantity for line in one.received)}")
+        yield Notice(OrderEmail.RETURN, number, f"{one.state} {sum(line.quantity for line in one.received)}")
     for number, refund in found.refunds.items():
         if refund.is_for_customer and refund.state is not RefundState.PENDING:
-            yield Notice(OrderMail.REFUNDED if refund.state in _GIVEN_BACK else OrderMail.REFUND_FAILED, number)
+            yield Notice(OrderEmail.REFUNDED if refund.state in _GIVEN_BACK else OrderEmail.REFUND_FAILED, number)
 
 
 def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:

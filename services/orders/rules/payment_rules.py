@@ -44,7 +44,7 @@ from services.orders.providers.provider import (
 )
 from services.orders.records.orders import Order, Payment, Refund, StockHeld
 from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draft, payment_subject, settle
-from services.orders.rules.refund_parts import NO_PURPOSE, Purpose, Refunded, may_mean_missed_pieces, overpaid
+from services.orders.rules.refund_parts import NO_PURPOSE, Purpose, Refunded, may_mean_missed_units, overpaid
 from services.shared.problems import Problem, field_problem
 
 # A customer who looks for the right card does not need twenty attempts. Each read of an order reads all its parts, so
@@ -458,7 +458,7 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     refunded, purpose = Refunded(draft), Purpose(failed.lines, sum(part.gross for part in failed.shipping))
     if not refunded.allows(purpose):
         raise Problem("order_state", "Another refund has given the money for the same goods back")
-    if may_mean_missed_pieces(draft, failed):
+    if may_mean_missed_units(draft, failed):
         detail = "Pieces of this refund did not arrive: cancel them, which refunds them. Refund other pieces anew"
         raise Problem("order_state", detail)
     shipping, by_rate = refunded.split(failed.amount, purpose)  # other refunds may have changed what is left

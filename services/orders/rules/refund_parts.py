@@ -26,7 +26,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from services.contracts.orders import RefundLine, RefundOrigin
-from services.contracts.prices import Taxed, by_rate, first_pieces, part_of, spread, whole_line
+from services.contracts.prices import Taxed, by_rate, first_units, part_of, spread, whole_line
 from services.contracts.states import RefundState, ShipmentState
 from services.orders.records.orders import OrderLine, Refund
 from services.orders.rules.draft import Draft
@@ -85,28 +85,28 @@ class Refunded:
 
     def pieces(self, line: OrderLine) -> int:
         """Return how many shipped pieces of a line were refunded."""
-        return min(self._pieces[line.sku] - self.open_pieces(line), line.shipped)
+        return min(self._pieces[line.sku] - self.open_units(line), line.shipped)
 
-    def open_pieces(self, line: OrderLine) -> int:
+    def open_units(self, line: OrderLine) -> int:
         """Return how many pieces of a line were refunded, did not arrive, and are not cancelled yet."""
         return min(line.refunded_open, self._pieces[line.sku], line.open)
 
-    def pieces_since(self, since_ms: int) -> Counter[str]:
+    def units_since(self, since_ms: int) -> Counter[str]:
         """Return, by SKU, how many shipped pieces the refunds have named from this moment on."""
-        pieces: Counter[str] = Counter()
+        units: Counter[str] = Counter()
         for refund in self._refunds:
             if refund.created_ms >= since_ms:
-                pieces.update({line.sku: line.quantity for line in refund.lines if not line.is_cancelled})
-        return pieces
+                units.update({line.sku: line.quantity for line in refund.lines if not line.is_cancelled})
+        return units
 
     def _given_up(self, line: OrderLine) -> int:
         """Return how many pieces of a line the customer will not get."""
-        return line.cancelled + self.open_pieces(line)
+        return line.cancelled + self.open_units(line)
 
     def price_of(self, line: OrderLine, count: int) -> int:
         """Return the amount to refund for `count` more shipped pieces of a line."""
         before = self._given_up(line) + self.pieces(line)
-        return min(first_pieces(line, before + count) - first_pieces(line, before), self.left(line))
+        return min(first_units(line, before + count) - first_units(line, before), self.left(line))
 
     def shippable(self, line: OrderLine) -> int:
         """Return how many pieces of a line may be shipped. A piece may not if its price has gone back, except as
@@ -119,7 +119,7 @@ class Refunded:
         is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
         if is_reduced_to_nothing or self._pieces[line.sku] + line.cancelled >= line.quantity:
             return 0
-        return line.open - self.open_pieces(line)
+        return line.open - self.open_units(line)
 
     def everything(self, *, is_cancelled: bool) -> Purpose:
         """Return all that can still be refunded."""
@@ -135,7 +135,7 @@ class Refunded:
         shipping. The lines of `first` come first, with their numbers of pieces."""
         lines = {one.sku: one for one in first}
         for line in self._order.lines:
-            kept = line.total - first_pieces(line, self._given_up(line) + max(line.returned, self.pieces(line)))
+            kept = line.total - first_units(line, self._given_up(line) + max(line.returned, self.pieces(line)))
             amount = max(0, self.left(line) - kept)
             lines[line.sku] = replace(lines.get(line.sku) or RefundLine(line.sku, 0, 0), amount=amount)
         is_all_gone = all(line.cancelled + line.returned == line.quantity for line in self._order.lines)
@@ -175,7 +175,7 @@ def overpaid(draft: Draft) -> int:
     return Refunded(draft).overpaid() if is_any_gone else 0
 
 
-def may_mean_missed_pieces(draft: Draft, failed: Refund) -> bool:
+def may_mean_missed_units(draft: Draft, failed: Refund) -> bool:
     """Return whether a failed refund names pieces that were on their way, did not arrive, and do not count as refunded.
     Those are shipped again, or their cancellation pays for them."""
     if failed.return_number:
@@ -187,7 +187,7 @@ def may_mean_missed_pieces(draft: Draft, failed: Refund) -> bool:
         for item in (one.missing if one.state in (ShipmentState.SHIPPED, ShipmentState.DELIVERED) else one.lines)
     }
     named = {one.sku for one in failed.lines if one.quantity and not one.is_cancelled}
-    paid = Refunded(draft).pieces_since(0)
+    paid = Refunded(draft).units_since(0)
     lines = (line for line in draft.order.lines if line.sku in missed & named)
     return any(line.refunded_open + line.refunded_cancelled <= paid[line.sku] for line in lines)
 

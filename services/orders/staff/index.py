@@ -373,7 +373,7 @@ class OrderIndex:
                 refunds = await read_values(self._store, keys, decode_refund)
                 if is_held_by_refunds(order, refunds):
                     marks[order.id] -= BITS[WaitsFor.SHIPMENT]
-                if has_refunded_pieces(order, refunds) and not order.has_open_dispute:
+                if has_refunded_units(order, refunds) and not order.has_open_dispute:
                     marks[order.id] |= BITS[WaitsFor.CANCELLATION]
             if order.needs_attention and order.holds:
                 marks[order.id] &= ~BITS[WaitsFor.SHIPMENT]
@@ -425,7 +425,7 @@ def is_held_by_refunds(order: Order, refunds: Iterable[Refund]) -> bool:
     return not any(map(refunded.shippable, order.lines))
 
 
-def has_refunded_pieces(order: Order, refunds: Iterable[Refund]) -> bool:
+def has_refunded_units(order: Order, refunds: Iterable[Refund]) -> bool:
     """Return whether some unshipped pieces can only be cancelled, because their money has gone back."""
     refunded = _refunded(order, refunds)
     return any(refunded.shippable(line) < line.open for line in order.lines)

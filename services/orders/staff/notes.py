@@ -21,7 +21,7 @@ from services.orders.records.orders import Note, Order, decode_order, note_key, 
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.problems import Problem
 from services.shared.store.audit_log import AuditLog, Change, StaffRequest
-from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import SHOP, erased_key, personal_data
@@ -39,7 +39,7 @@ class OrderNotes:
         self._personal = personal_data(store, Service.ORDERS)
         self._audit = AuditLog(store, Service.ORDERS)
 
-    async def add(self, command: IdempotentRequest, user_id: int, order_id: int, text: str) -> Answer:
+    async def add(self, command: IdempotentRequest, user_id: int, order_id: int, text: str) -> Response:
         """Add a note as a command of `user_id`, who is staff. Raises `Problem`: `not_found`, `too_many_notes`,
         `customer_erased`."""
 
@@ -59,7 +59,7 @@ class OrderNotes:
             data = {"order_id": order_id, "user_id": customer, "number": note.number}
             event = EVENT_LOG.append((events.NOTE_ADDED, events.order(order_id), data))
             return Attempt(
-                Answer(201, await shown(note.number, note.created_ms), body_arguments=(note.number, note.created_ms)),
+                Response(201, await shown(note.number, note.created_ms), body_arguments=(note.number, note.created_ms)),
                 # Without the second comparison, a slow request could write its note after the erasure has run.
                 compare=[kvstore.absent(key), kvstore.absent(erased_key(Service.ORDERS, customer))],
                 success=[kvstore.Put(key, await self._personal.encode(note, SHOP)), event],

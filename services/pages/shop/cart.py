@@ -189,10 +189,10 @@ async def _newest_cart(visit: Visit, terms: dict[str, str]) -> CartBody | None:
 
 async def _guests_cart(visit: Visit, **terms: str) -> QuoteBody | None:
     """Have the order service price the cart in the cookies."""
-    lines, pieces = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
-    if visit.user is None and pieces < visit.memory.cart_pieces:  # the browser has not kept or sent all cookies
+    lines, units = _as_lines(visit.memory.guest_cart), sum(visit.memory.guest_cart.values())
+    if visit.user is None and units < visit.memory.cart_pieces:  # the browser has not kept or sent all cookies
         visit.say(_NOT_ALL_STAYED)
-        visit.memory.cart_pieces = pieces
+        visit.memory.cart_pieces = units
     body = {"lines": lines, **{name: value for name, value in terms.items() if value}}
     return (await visit.orders.send("POST", "/v1/quote", body)).decoded(QuoteBody) if lines else None
 

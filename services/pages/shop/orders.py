@@ -19,20 +19,20 @@ from services.pages.order_view import (
 from services.pages.rendering import View
 from services.pages.routing import Page, Who
 from services.pages.shop.cart import refill, sku_path
-from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_picture, ways_to_pay
+from services.pages.shop.paying import come_from_bank, go_to_bank, pay, qr_image, ways_to_pay
 from services.pages.visitor.backend import Refusal
 from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 ID: Final = "{id:[0-9]+}"
-_PICTURES_MAX: Final = 10  # each needs a request. Further lines of an order have no picture
+_IMAGES_MAX: Final = 10  # each needs a request. Further lines of an order have no picture
 
 
 async def show_order(visit: Visit) -> View:
     view = await read_order(visit)
-    paths = (sku_path(line.sku) for line in view.order.lines[:_PICTURES_MAX])
+    paths = (sku_path(line.sku) for line in view.order.lines[:_IMAGES_MAX])
     found = await asyncio.gather(*(visit.orders.find(path, SkuBody) for path in paths))
-    pictures = {sold.sku: sold.picture for sold in found if sold is not None}
+    images = {sold.sku: sold.picture for sold in found if sold is not None}
     may_erase = view.is_of_guest and view.documents
     invoicing = await visit.orders.find("/v1/invoicing", Invoicing) if may_erase else None
     ways = (
@@ -44,9 +44,9 @@ async def show_order(visit: Visit) -> View:
         "shop/order.html",
         view=view,
         invoicing=invoicing,
-        pictures=pictures,
+        pictures=images,
         ways=ways,
-        qr_picture=qr_picture(view.payment),
+        qr_image=qr_image(view.payment),
     )
 
 

@@ -82,7 +82,7 @@ def chosen_payment(visit: Visit, order_id: str) -> dict[str, str]:
     return {"provider": provider, "token": token, "return_url": f"{visit.origin}/orders/{order_id}/from-bank"}
 
 
-def qr_picture(payment: PaymentBody | None) -> str:
+def qr_image(payment: PaymentBody | None) -> str:
     """Return the QR code that the customer has to scan, as the address of a picture. It is empty if there is none."""
     if payment is None or payment.state is not PaymentState.REQUIRES_ACTION or not payment.action_qr:
         return ""

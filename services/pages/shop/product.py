@@ -71,7 +71,7 @@ async def show_product(visit: Visit) -> View:
         raise Refusal("not_found", 404)
     chosen = min(variants, key=lambda variant: (variant.sku != wanted, variant.available == 0))
     unpaid = await unpaid_order(visit) if chosen.available == 0 else None
-    has_last_piece = unpaid is not None and any(line.sku == chosen.sku for line in unpaid.lines)
+    has_last_unit = unpaid is not None and any(line.sku == chosen.sku for line in unpaid.lines)
     shown = visit.parameter("picture") or chosen.picture
     return View(
         "shop/product.html",
@@ -79,10 +79,10 @@ async def show_product(visit: Visit) -> View:
         variant=chosen,
         is_gone=wanted not in ("", chosen.sku),
         options=[(place, choices(variants, chosen, place)) for place in range(len(product.options))],
-        picture=min(product.pictures, key=lambda picture: picture.hash != shown, default=None),
+        picture=min(product.pictures, key=lambda image: image.hash != shown, default=None),
         category_path=await _category_path(visit, product),
         description=_cleaned(product.description),
-        unpaid=unpaid if has_last_piece else None,
+        unpaid=unpaid if has_last_unit else None,
         countries=countries,
     )
 

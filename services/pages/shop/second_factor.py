@@ -31,8 +31,8 @@ async def show(visit: Visit) -> View:
     email = (await visit.users.get("/v1/users/me", AccountBody)).email
     issuer = visit.shop.shown_name[:_LABEL_CHARS_MAX]
     uri = pyotp.TOTP(secret).provisioning_uri(email[:_LABEL_CHARS_MAX], issuer_name=issuer)
-    picture = segno.make(uri, micro=False).svg_data_uri(scale=5, light="white")
-    return View("shop/second_factor_app.html", secret=secret, picture=picture, codes=visit.text("codes").split())
+    image = segno.make(uri, micro=False).svg_data_uri(scale=5, light="white")
+    return View("shop/second_factor_app.html", secret=secret, picture=image, codes=visit.text("codes").split())
 
 
 async def begin(visit: Visit) -> web.Response:

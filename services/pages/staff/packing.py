@@ -42,8 +42,8 @@ async def show_slips(visit: Visit) -> View:
         if refusal.code != "invalid_parameter":
             raise
         slips = []  # the page says how many orders to choose
-    pieces = {slip.order.id: {line.sku: line.quantity for line in slip.lines} for slip in slips}
-    return View("staff/slips.html", slips=slips, pieces=pieces, most=SLIPS_MAX)
+    units = {slip.order.id: {line.sku: line.quantity for line in slip.lines} for slip in slips}
+    return View("staff/slips.html", slips=slips, pieces=units, most=SLIPS_MAX)
 
 
 PAGES: Final = [

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 from aiohttp import web
 from msgspec import Struct
 
-from services.contracts.catalogue.products import PICTURE_BYTES_MAX, AdjustmentBody, ProductBody, VariantBody
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX, AdjustmentBody, ProductBody, VariantBody
 from services.contracts.currencies import MINOR_DIGITS
 from services.contracts.prices import STANDARD_CLASS
 from services.pages.rendering import View
@@ -27,7 +27,7 @@ from services.shared.api import paging
 _ADJUSTMENTS_SHOWN: Final = 10
 _VARIANTS_SHOWN: Final = 15  # each has a dozen fields, and the page stays under 100 KB
 _SKUS_ASKED: Final = 5  # in one address. There the longest SKU has 1,200 bytes, and a request line may have 8 KB
-_UPLOAD_BYTES_MAX: Final = 4 * PICTURE_BYTES_MAX  # some ten photos from a phone
+_UPLOAD_BYTES_MAX: Final = 4 * IMAGE_BYTES_MAX  # some ten photos from a phone
 _CURRENCIES: Final = [(code, code) for code in sorted(MINOR_DIGITS)]
 
 
@@ -94,7 +94,7 @@ async def _editor(visit: Visit, product: ProductBody, etag: str) -> View:
         key_of=partial(key_of, product),
         new_key=NEW,
         empty_options=EMPTY_OPTIONS,
-        picture_choices=[("", "–"), *((one.hash, str(number)) for number, one in enumerate(product.pictures, 1))],
+        image_choices=[("", "–"), *((one.hash, str(number)) for number, one in enumerate(product.pictures, 1))],
         stock=stock,
         adjustments=adjustments,
         categories=categories,
@@ -168,7 +168,7 @@ async def save(visit: Visit) -> str:
     try:
         for row in of_new:
             await _adjust_stock(visit, row, stock_key)
-        await _add_pictures(visit, product_id)
+        await _add_images(visit, product_id)
     except Refusal as refusal:
         if is_new:  # its page has another address
             reason = visit.reader.text(refusal_text(refusal))
@@ -196,12 +196,12 @@ async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
     del visit.form[f"delta{row.key}"]
 
 
-async def _add_pictures(visit: Visit, product_id: int) -> None:
+async def _add_images(visit: Visit, product_id: int) -> None:
     """Add each file that is a picture. Then raise the `Refusal` of the first file that is not."""
     refusals = []
     for file in visit.uploads:
         try:
-            if len(file) > PICTURE_BYTES_MAX:
+            if len(file) > IMAGE_BYTES_MAX:
                 raise Refusal("body_too_large", 413)
             headers = {"Content-Type": "application/octet-stream"}
             await visit.orders.send("POST", f"{_path(product_id)}/pictures", file, headers=headers)

@@ -95,7 +95,7 @@ class ProductForm:
         self._visit, self._product = visit, product
         self._currency = visit.text("currency")
         self._button, _, self._subject = visit.text("then").partition(":")
-        self._pictures = self._read_pictures()
+        self._images = self._read_images()
         self.rows = self._read_rows()
         self._options = self._read_options()
         if len(self.rows) > 1 and any(row.delta and not row.key for row in self.rows):
@@ -109,14 +109,14 @@ class ProductForm:
         variants = [msgspec.structs.asdict(row.variant) for row in self.rows]
         for variant in variants:
             del variant["available"]
-            if variant["picture"] not in self._pictures:
+            if variant["picture"] not in self._images:
                 variant["picture"] = ""
         return {
             **{name: visit.text(name) for name in _TEXTS},
             "tags": tags,
             "category_ids": [int(found[1]) for name in visit.form if (found := re.fullmatch("in-([0-9]{1,16})", name))],
             "options": list(self._options.values()),
-            "pictures": [{"hash": one, "alt": alt} for one, alt in self._pictures.items()],
+            "pictures": [{"hash": one, "alt": alt} for one, alt in self._images.items()],
             "variants": variants,
             "is_active": "is_active" in visit.form,
         }
@@ -143,20 +143,20 @@ class ProductForm:
             case ["options", place]:
                 return f"option-{list(self._options)[int(place)]}"
             case ["pictures", place, *_]:
-                return f"alt-{list(self._pictures)[int(place)]}"
+                return f"alt-{list(self._images)[int(place)]}"
             case parts:
                 return parts[0] if parts else ""
 
-    def _read_pictures(self) -> dict[str, str]:
+    def _read_images(self) -> dict[str, str]:
         """Return the text of each picture by its hash, in the order that the pressed button asks for."""
-        pictures = list(self._product.pictures)
-        place = next((place for place, one in enumerate(pictures) if one.hash == self._subject), None)
+        images = list(self._product.pictures)
+        place = next((place for place, one in enumerate(images) if one.hash == self._subject), None)
         if place is not None and self._button in ("earlier", "later", "remove-picture"):
-            moved = pictures.pop(place)
+            moved = images.pop(place)
             if self._button != "remove-picture":
-                pictures.insert(max(place - 1, 0) if self._button == "earlier" else place + 1, moved)
+                images.insert(max(place - 1, 0) if self._button == "earlier" else place + 1, moved)
         form, text = self._visit.form, self._visit.text
-        return {one.hash: text(f"alt-{one.hash}") if f"alt-{one.hash}" in form else one.alt for one in pictures}
+        return {one.hash: text(f"alt-{one.hash}") if f"alt-{one.hash}" in form else one.alt for one in images}
 
     def _read_rows(self) -> list[Row]:
         visit, product = self._visit, self._product

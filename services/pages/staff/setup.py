@@ -42,7 +42,7 @@ class Step(NamedTuple):
 async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
     """Return the state of the shop, and its steps by name. Raises `Refusal`."""
     setup = await visit.orders.get(f"{_SHOP}/setup", SetupBody)
-    has_mail = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
+    has_email = setup.mail is MailDelivery.SMTP and setup.test_mail is not None and not setup.test_mail.failure
     takes_money = bool(set(setup.providers) - {credit.PROVIDER}) and not setup.test_providers
     steps = (
         Step("name", N_("Name and logo"), "/staff/setup#step-name", setup.has_name),
@@ -51,7 +51,7 @@ async def read_steps(visit: Visit) -> tuple[SetupBody, dict[str, Step]]:
         Step("tax", N_("Tax rates"), "/staff/prices", setup.has_tax),
         Step("invoices", N_("Seller's details"), "/staff/invoices", setup.writes_invoices),
         Step("payment", N_("Payment"), "/staff/setup#step-payment", takes_money),
-        Step("mail", N_("Mail"), "/staff/setup#step-mail", has_mail),
+        Step("mail", N_("Mail"), "/staff/setup#step-mail", has_email),
         Step("owner", N_("Emails to the owner"), "/staff/setup#step-owner", setup.has_owner_email),
         Step("texts", N_("Legal pages"), "/staff/setup#step-texts", len(setup.texts) == len(TextName)),
     )
@@ -93,7 +93,7 @@ async def send_test_mail(visit: Visit) -> str:
     return "/staff/setup"
 
 
-async def save_owner_mails(visit: Visit) -> None:
+async def save_owner_emails(visit: Visit) -> None:
     kinds = [kind for kind in OwnerMailKind if kind in visit.form]
     body = {"email": visit.text("email") or None, "language": visit.reader.language, "kinds": kinds}
     await visit.orders.send("PUT", f"{_SHOP}/owner-mails", body)
@@ -131,7 +131,7 @@ _ACTIONS: Final = {
     "name": save_name,
     "no-logo": remove_logo,
     "mail": send_test_mail,
-    "owner": save_owner_mails,
+    "owner": save_owner_emails,
     "budget": save_budget,
 }
 PAGES: Final = [

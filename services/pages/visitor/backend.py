@@ -33,7 +33,7 @@ _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a
 _ROUNDS_MAX: Final = 4
 _VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for answers that need neither
 # With these codes, a service says that it can do nothing at the moment, and that nothing has changed.
-_AWAY_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
+_UNAVAILABLE_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
 
 log = structlog.get_logger("services.pages")
 
@@ -165,9 +165,9 @@ class Service:
                     headers=all_headers,
                     timeout=_LARGE_TIMEOUT if is_large else _TIMEOUT,
                     allow_redirects=False,
-                ) as answer:
-                    await self._check(answer)
-                    return Reply(answer.status, answer.headers, await answer.read())
+                ) as response:
+                    await self._check(response)
+                    return Reply(response.status, response.headers, await response.read())
         except (aiohttp.ClientError, TimeoutError) as error:
             raise self._away(error) from None
 
@@ -176,9 +176,9 @@ class Service:
         try:
             async with self._backend.session.get(
                 self._backend.url + path, headers=self._headers(path), timeout=_STREAM_TIMEOUT, allow_redirects=False
-            ) as answer:
-                await self._check(answer)
-                async for arrived in answer.content.iter_any():
+            ) as response:
+                await self._check(response)
+                async for arrived in response.content.iter_any():
                     if arrived.strip(b":\n") and not (arrived.startswith(b"retry:") and b"data:" not in arrived):
                         yield
         except (aiohttp.ClientError, TimeoutError) as error:
@@ -188,14 +188,14 @@ class Service:
         log.warning("a service does not answer", url=self._backend.url, error=str(error) or type(error).__name__)
         return self._backend.away()
 
-    async def _check(self, answer: aiohttp.ClientResponse) -> None:
-        if answer.status < 400:
+    async def _check(self, response: aiohttp.ClientResponse) -> None:
+        if response.status < 400:
             return
         try:
-            problem = msgspec.json.decode(await answer.read(), type=ProblemBody)
+            problem = msgspec.json.decode(await response.read(), type=ProblemBody)
         except msgspec.DecodeError:  # the answer is from a proxy between the pages and the service
-            raise aiohttp.ClientError(f"status {answer.status}, without a problem body") from None
-        if problem.code in _AWAY_CODES:
+            raise aiohttp.ClientError(f"status {response.status}, without a problem body") from None
+        if problem.code in _UNAVAILABLE_CODES:
             raise self._backend.away()
         is_passing = problem.retryable and problem.status == 503
         raise Refusal(problem.code, problem.status, problem.detail, problem.errors, is_passing=is_passing)

@@ -11,7 +11,7 @@ document (`openapi.py`):
     app.add_routes(api.routes())
 
 The arguments of a handler say what it needs. `body` is a `RequestBody`, `query` is a `Query`, and any other argument is
-the part of the path with that name. A handler returns a response, or the `Answer` to a command. For bodies that are
+the part of the path with that name. A handler returns a response, or the `Response` to a command. For bodies that are
 not JSON, see `uploads.py`.
 
 A request with a wrong body or query never reaches the handler, and neither does a body or query that the endpoint does
@@ -46,14 +46,14 @@ from services.shared.http.limits import Allowance, Limit
 from services.shared.http.responses import NOTES, command_response
 from services.shared.problems import PROBLEMS, Problem, parameter_problem
 from services.shared.store.audit_log import StaffRequest
-from services.shared.store.idempotency import Answer, Idempotency, IdempotentRequest
+from services.shared.store.idempotency import Idempotency, IdempotentRequest, Response
 from services.shared.store.ids import Id, parse_id
 from services.shared.store.leases import forget_lost
 from services.shared.store.sealing import SEALED_TEXT
 
 log = structlog.get_logger("services")
 
-Handler = Callable[..., Awaitable[web.StreamResponse | Answer]]
+Handler = Callable[..., Awaitable[web.StreamResponse | Response]]
 H = TypeVar("H", bound=Handler)
 # The type of the answer's body by status: a struct, a tuple of structs if it may be any of them, a `Media`, or None for
 # no body.
@@ -232,11 +232,11 @@ class Call:
 _DECLARED: Final = "__endpoint__"
 
 
-def endpoint(method: str, path: str, answers: Answers, **more: Any) -> Callable[[H], H]:
+def endpoint(method: str, path: str, responses: Answers, **more: Any) -> Callable[[H], H]:
     """Declare the decorated method as an endpoint. `more` are fields of `Endpoint`."""
 
     def declare(handler: H) -> H:
-        setattr(handler, _DECLARED, Endpoint(method=method, path=path, answers=answers, handler=handler, **more))
+        setattr(handler, _DECLARED, Endpoint(method=method, path=path, answers=responses, handler=handler, **more))
         return handler
 
     return declare
@@ -374,7 +374,7 @@ class Api:
                         if has_condition:
                             call._command.check_match = partial(check_match, request)
                     answered = await handler(call, **arguments)
-                    if not isinstance(answered, Answer):
+                    if not isinstance(answered, Response):
                         return answered
                     if allowance is not None and not answered.is_repeated:
                         call.count_bytes(len(answered.body))

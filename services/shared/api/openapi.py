@@ -103,7 +103,7 @@ class _Schemas:
         types: list[Any] = [ProblemBody]
         for bound in api.endpoints:
             declared = bound.endpoint
-            types += [kind for answer in declared.answers.values() for kind in _kinds(answer)]
+            types += [kind for response in declared.answers.values() for kind in _kinds(response)]
             types += [kind for kind in (declared.query, declared.body) if kind is not None]
             types += declared.parameters.values()
         unique = list(dict.fromkeys(types))
@@ -125,11 +125,11 @@ class _Schemas:
         return schema["properties"], frozenset(schema.get("required", ()))
 
 
-def _kinds(answer: Any) -> tuple[Any, ...]:
+def _kinds(response: Any) -> tuple[Any, ...]:
     """Return the types that the answer's body may have, if it is JSON."""
-    if answer in (None, EventStream) or isinstance(answer, Media):
+    if response in (None, EventStream) or isinstance(response, Media):
         return ()
-    return answer if isinstance(answer, tuple) else (answer,)
+    return response if isinstance(response, tuple) else (response,)
 
 
 def _portable(schema: Any) -> Any:
@@ -251,7 +251,7 @@ def _responses(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
     for status, kind in declared.answers.items():
         response: dict[str, Any] = {
             "description": _STATUS.get(status, "Success"),
-            "headers": _references(_answer_headers(declared, status)),
+            "headers": _references(_response_headers(declared, status)),
         }
         bodies = [schemas.of(one) for one in _kinds(kind)]
         if bodies:
@@ -289,7 +289,7 @@ def _problem(declared: Endpoint, status: int, codes: list[str], schemas: _Schema
     }
 
 
-def _answer_headers(declared: Endpoint, status: int) -> list[str]:
+def _response_headers(declared: Endpoint, status: int) -> list[str]:
     names = ["X-Request-Id", "RateLimit-Policy", "RateLimit"]
     if 304 in declared.answers:
         names.append("ETag")

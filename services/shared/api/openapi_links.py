@@ -17,14 +17,14 @@ from msgspec import Struct
 from services.shared.api.endpoints import Api, Bound, Endpoint
 
 
-def links_of(bound: Bound, answer: Any, api: Api) -> dict[str, Any]:
-    """Return the links of an answer by name. `answer` is the type of its body. If the body may have several types,
+def links_of(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
+    """Return the links of an answer by name. `response` is the type of its body. If the body may have several types,
     there are no links."""
     source = bound.endpoint
-    if isinstance(answer, tuple):
+    if isinstance(response, tuple):
         return {}
     links: dict[str, Any] = {}
-    item = _item_of(answer)
+    item = _item_of(response)
     if item is not None and source.query is not None and "starting_after" in source.query.__struct_fields__:
         links["next_page"] = {
             "operationId": source.handler.__name__,
@@ -35,7 +35,7 @@ def links_of(bound: Bound, answer: Any, api: Api) -> dict[str, Any]:
         target = other.endpoint
         if target is source or (item is not None and target.method != "GET"):
             continue
-        parameters = _parameters(source, target, answer if item is None else item, is_list=item is not None)
+        parameters = _parameters(source, target, response if item is None else item, is_list=item is not None)
         if parameters:
             links[target.handler.__name__] = {"operationId": target.handler.__name__, "parameters": parameters}
     return links

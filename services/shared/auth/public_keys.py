@@ -37,7 +37,7 @@ FETCH_EVERY_S: Final = 30.0  # for this long, tokens of a dropped key may still 
 FETCH_PAUSE_S: Final = 1.0
 WAITING_MAX: Final = 256  # a small part of the requests that a process may have in flight
 _FETCH_TIMEOUT: Final = aiohttp.ClientTimeout(total=3.0)
-_ANSWER_BYTES_MAX: Final = 64 * 1024  # some 500 keys. There are usually two or three
+_RESPONSE_BYTES_MAX: Final = 64 * 1024  # some 500 keys. There are usually two or three
 
 log = structlog.get_logger("services")
 
@@ -199,11 +199,11 @@ class FetchedKeys(PublicKeys):
     async def _fetch(self) -> KeySet | None:
         """Return the keys of the user service, or None if it does not give them. Logs the first failure of a row."""
         try:
-            async with aiohttp.request("GET", self._url, timeout=_FETCH_TIMEOUT, allow_redirects=False) as answer:
-                answer.raise_for_status()
+            async with aiohttp.request("GET", self._url, timeout=_FETCH_TIMEOUT, allow_redirects=False) as response:
+                response.raise_for_status()
                 body = b""
-                while len(body) < _ANSWER_BYTES_MAX and not answer.content.at_eof():
-                    body += await answer.content.read(_ANSWER_BYTES_MAX)
+                while len(body) < _RESPONSE_BYTES_MAX and not response.content.at_eof():
+                    body += await response.content.read(_RESPONSE_BYTES_MAX)
             fetched = msgspec.json.decode(body, type=KeySet)
         except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
             if not self._is_failing:

@@ -18,11 +18,11 @@ from msgspec import Struct
 from kvstore import Again, Park
 from services.shared.private_files import make_private_directory, new_file
 
-MAIL_DIRECTORY: Final = "data/mail"
+EMAIL_DIRECTORY: Final = "data/mail"
 
 # Reason codes of jobs that are tried again or parked.
 MAILER_FAILED: Final = "mailer_failed"
-MAIL_REFUSED: Final = "mail_refused"
+EMAIL_REFUSED: Final = "mail_refused"
 TEMPLATE_FAILED: Final = "mail_template"
 
 
@@ -33,7 +33,7 @@ class Attachment(Struct, frozen=True):
     text: str
 
 
-class Mail(Struct, frozen=True):
+class EmailMessage(Struct, frozen=True):
     """A mail. `kind` is the name of its template, and `to` is a bare address. `token` is the secret in
     the link of a mail about an account, or empty.
 
@@ -61,11 +61,11 @@ class NotSent(Exception):
 def job_failure(error: NotSent | OSError) -> Again | Park:
     """Return what the job of a mail raises. A mail that is refused for good is parked, and any other is tried again."""
     code = error.code if isinstance(error, NotSent) else MAILER_FAILED
-    return Park(code, str(error)) if code == MAIL_REFUSED else Again(code)
+    return Park(code, str(error)) if code == EMAIL_REFUSED else Again(code)
 
 
 class Mailer(Protocol):
-    async def send(self, mail: Mail) -> None:
+    async def send(self, message: EmailMessage) -> None:
         """Send the mail, within a time limit. Raises `NotSent` or OSError."""
 
 
@@ -76,18 +76,18 @@ class FileMailer:
     def __init__(self, directory: str | Path) -> None:
         self._directory = Path(os.path.expanduser(directory)).absolute()  # the working directory may change
 
-    async def send(self, mail: Mail) -> None:
-        await asyncio.to_thread(self._write, mail)
+    async def send(self, message: EmailMessage) -> None:
+        await asyncio.to_thread(self._write, message)
 
-    def _write(self, mail: Mail) -> None:
+    def _write(self, message: EmailMessage) -> None:
         make_private_directory(self._directory)
-        name = re.sub(r"[^A-Za-z0-9-]", "-", mail.id)
+        name = re.sub(r"[^A-Za-z0-9-]", "-", message.id)
         written = self._directory / f".{name}.{os.getpid()}"
         with new_file(written) as file:
-            file.write(msgspec.json.format(msgspec.json.encode(mail)))
+            file.write(msgspec.json.format(msgspec.json.encode(message)))
         written.rename(self._directory / f"{name}.json")
 
-    def newest(self, count: int) -> list[Mail]:
+    def newest(self, count: int) -> list[EmailMessage]:
         """Return at most `count` mails, the newest first. Raises OSError."""
         paths = heapq.nlargest(count, self._directory.glob("[!.]*.json"), key=lambda path: path.stat().st_mtime_ns)
-        return [msgspec.json.decode(path.read_bytes(), type=Mail) for path in paths]
+        return [msgspec.json.decode(path.read_bytes(), type=EmailMessage) for path in paths]

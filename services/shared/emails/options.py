@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from services.shared.emails.writing import Templates
 
 
-def mail_options(directory: str) -> Callable[[F], F]:
+def email_options(directory: str) -> Callable[[F], F]:
     """Return the options. `directory` is the default for mails that are files, or empty for no mails."""
 
     def decorate(command: F) -> F:
@@ -38,8 +38,8 @@ def mail_options(directory: str) -> Callable[[F], F]:
     return decorate
 
 
-def open_mail(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]]) -> tuple[Mailer | None, Templates]:
-    """Take the values of `mail_options` out of `options`. Return the mailer, or None if mails are off, and the
+def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]]) -> tuple[Mailer | None, Templates]:
+    """Take the values of `email_options` out of `options`. Return the mailer, or None if mails are off, and the
     templates, which are tried with `examples`. Raises `CannotServe`."""
     from services.shared.emails.writing import SHOP_NAME, SHOP_URL, Templates
 

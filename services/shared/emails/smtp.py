@@ -29,7 +29,7 @@ import aiosmtplib
 import idna
 
 from services.shared.authorities import trusting_context
-from services.shared.emails.mailers import MAIL_REFUSED, MAILER_FAILED, Attachment, Mail, NotSent
+from services.shared.emails.mailers import EMAIL_REFUSED, MAILER_FAILED, Attachment, EmailMessage, NotSent
 from services.shared.serving.serve import CannotServe, is_loopback
 
 _SEND_TIMEOUT_S: Final = 30.0  # a mail server that takes longer is down
@@ -90,21 +90,21 @@ class SmtpMailer:
         self._idle: deque[tuple[float, aiosmtplib.SMTP]] = deque()  # each with the time of its last mail
         self._closing: asyncio.Task[None] | None = None
 
-    async def send(self, mail: Mail) -> None:
+    async def send(self, message: EmailMessage) -> None:
         """Raises `NotSent`: `mail_refused` if the server refuses this mail for good, otherwise `mailer_failed`."""
-        to = _ascii_domain(mail.to)
+        to = _ascii_domain(message.to)
         if to is None:
-            raise NotSent(MAIL_REFUSED, "the receiver is not one bare address")
+            raise NotSent(EMAIL_REFUSED, "the receiver is not one bare address")
         try:
             async with self._places, asyncio.timeout(_SEND_TIMEOUT_S):
-                await self._deliver(to, self._message(mail, to))
+                await self._deliver(to, self._message(message, to))
         # The server's own words about a mail may quote its receiver, so only their number is passed on.
         except aiosmtplib.SMTPRecipientRefused as refused:
             raise _refusal("the receiver", refused) from None
         except aiosmtplib.SMTPDataError as refused:
             raise _refusal("the mail", refused) from None
         except aiosmtplib.SMTPNotSupported as error:
-            raise NotSent(MAILER_FAILED if to.isascii() else MAIL_REFUSED, str(error)) from None
+            raise NotSent(MAILER_FAILED if to.isascii() else EMAIL_REFUSED, str(error)) from None
         except (aiosmtplib.SMTPException, OSError) as error:
             raise NotSent(MAILER_FAILED, f"{type(error).__name__}: {error}") from None
 
@@ -165,20 +165,20 @@ class SmtpMailer:
             while self._idle:
                 self._idle.pop()[1].close()
 
-    def _message(self, mail: Mail, to: str) -> bytes:
+    def _message(self, message: EmailMessage, to: str) -> bytes:
         # A line break, also an encoded one, would begin another header.
-        subject = " ".join(mail.subject.replace("=?", "= ?").split())
+        subject = " ".join(message.subject.replace("=?", "= ?").split())
         if not (subject.isascii() and subject.isprintable() and len(f"Subject: {subject}") <= _LINE_CHARS):
             subject = Header(subject, "utf-8", header_name="Subject").encode(linesep="\r\n")
         head = (
             f"{self._from}To: {to}\r\nSubject: {subject}\r\nDate: {formatdate(usegmt=True)}\r\n"
-            f"Message-ID: <{hashlib.sha256(mail.id.encode()).hexdigest()[:32]}@{self._domain}>\r\n"
+            f"Message-ID: <{hashlib.sha256(message.id.encode()).hexdigest()[:32]}@{self._domain}>\r\n"
             "Auto-Submitted: auto-generated\r\n"  # no "out of office" comes back
             "MIME-Version: 1.0\r\n"
         )
-        text = _part(b"plain", mail.text)
-        body = _BOTH % (text, _part(b"html", mail.html)) if mail.html else text
-        return head.encode() + (_MIXED % (body, _files(mail.attachments)) if mail.attachments else body)
+        text = _part(b"plain", message.text)
+        body = _BOTH % (text, _part(b"html", message.html)) if message.html else text
+        return head.encode() + (_MIXED % (body, _files(message.attachments)) if message.attachments else body)
 
 
 @lru_cache(8)  # all confirmations in one language have the same files
@@ -204,11 +204,11 @@ def _encoded(domain: str) -> str:
     return idna.encode(domain, uts46=True).decode()
 
 
-def _refusal(what: str, answer: aiosmtplib.SMTPResponseException) -> NotSent:
-    found = _OF_THE_SENDER.match(answer.message)
-    is_final = answer.code >= 500 and answer.code != aiosmtplib.SMTPStatus.access_denied and not found
-    why = f"the server refuses {what} with {answer.code} {found[0] if found else ''}".strip()
-    return NotSent(MAIL_REFUSED if is_final else MAILER_FAILED, why)
+def _refusal(what: str, response: aiosmtplib.SMTPResponseException) -> NotSent:
+    found = _OF_THE_SENDER.match(response.message)
+    is_final = response.code >= 500 and response.code != aiosmtplib.SMTPStatus.access_denied and not found
+    why = f"the server refuses {what} with {response.code} {found[0] if found else ''}".strip()
+    return NotSent(EMAIL_REFUSED if is_final else MAILER_FAILED, why)
 
 
 def _bad_url(why: str) -> CannotServe:

@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 
 import jinja2
 
-from services.shared.emails.mailers import TEMPLATE_FAILED, Mail, NotSent
+from services.shared.emails.mailers import TEMPLATE_FAILED, EmailMessage, NotSent
 from services.shared.serving.serve import CannotServe
 
 SHOP_NAME: Final = "kvstore shop"
@@ -77,7 +77,9 @@ class Templates:
         """Return the language in which a customer gets this kind of mail, who wants one such as `zh` or `zh-CN`."""
         return next((one for one in (wanted, wanted.split("-")[0]) if f"{one}/{kind}.txt" in self._names), _ENGLISH)
 
-    def write(self, id_: str, kind: str, to: str, language: str, values: Mapping[str, Any], token: str = "") -> Mail:
+    def write(
+        self, id_: str, kind: str, to: str, language: str, values: Mapping[str, Any], token: str = ""
+    ) -> EmailMessage:
         """Return a mail. Raises `NotSent` `mail_template`."""
         language = self.language_of(kind, language)
         name = f"{language}/{kind}.txt"
@@ -87,7 +89,7 @@ class Templates:
         own = f"{language}/{kind}.html"
         more = {"language": language, "subject": subject, "paragraphs": paragraphs_of(text)}
         html = self._render(own if own in self._names else "layout.html", {**values, **more})
-        return Mail(id_, kind, to, token, subject, re.sub(r"\n{3,}", "\n\n", text) + "\n", html)
+        return EmailMessage(id_, kind, to, token, subject, re.sub(r"\n{3,}", "\n\n", text) + "\n", html)
 
     def _render(self, name: str, values: Mapping[str, Any]) -> str:
         try:

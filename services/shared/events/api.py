@@ -34,7 +34,7 @@ from services.shared.events.subscriptions import (
 from services.shared.http.responses import json_response
 from services.shared.http.streams import Frames, Streams, event_frame
 from services.shared.problems import Problem, parameter_problem
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.ids import Id
 from services.shared.store.records import encode
 
@@ -181,7 +181,7 @@ class SubscriptionEndpoints:
         self._subscriptions = subscriptions
 
     @post("/v1/subscriptions", {201: SubscriptionSecretsBody}, problems=("too_many_subscriptions",), **_COMMAND)
-    async def create_subscription(self, call: Call, body: SubscriptionInput) -> Answer:
+    async def create_subscription(self, call: Call, body: SubscriptionInput) -> Response:
         """Subscribe a third service to events
 
         Only this answer shows the token and the secret. Webhooks begin with the next event.
@@ -199,7 +199,7 @@ class SubscriptionEndpoints:
         return json_response(encode(await self._subscriptions.read(id)))
 
     @patch("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_COMMAND)
-    async def change_subscription(self, call: Call, id: Id, body: SubscriptionChange) -> Answer:
+    async def change_subscription(self, call: Call, id: Id, body: SubscriptionChange) -> Response:
         """Change a subscription
 
         Events that wait for a retry go to the new URL.
@@ -207,7 +207,7 @@ class SubscriptionEndpoints:
         return await self._subscriptions.change(call.command, id, body)
 
     @delete("/v1/subscriptions/{id}", {200: SubscriptionBody}, **_COMMAND)
-    async def delete_subscription(self, call: Call, id: Id) -> Answer:
+    async def delete_subscription(self, call: Call, id: Id) -> Response:
         """Delete a subscription
 
         Its token is refused at once. Its streams and webhooks end within some seconds.
@@ -215,7 +215,7 @@ class SubscriptionEndpoints:
         return await self._subscriptions.delete(call.command, id)
 
     @post("/v1/subscriptions/{id}/rotate", {200: SubscriptionSecretsBody}, **_COMMAND)
-    async def rotate_subscription(self, call: Call, id: Id, body: RotationInput) -> Answer:
+    async def rotate_subscription(self, call: Call, id: Id, body: RotationInput) -> Response:
         """Replace the token and the secret of a subscription"""
         return await self._subscriptions.rotate(call.command, id, body.overlap_s)
 
@@ -225,7 +225,7 @@ class SubscriptionEndpoints:
         problems=("no_webhooks", "cursor_expired", "cursor_unknown"),
         **_COMMAND,
     )
-    async def replay_events(self, call: Call, id: Id, body: ReplayInput) -> Answer:
+    async def replay_events(self, call: Call, id: Id, body: ReplayInput) -> Response:
         """Send events again
 
         They have the same ids as before. Events from before the subscription was made can be sent as well.
@@ -241,7 +241,7 @@ class SubscriptionEndpoints:
         return json_response(encode(await self._subscriptions.given_up(id, query)))
 
     @post("/v1/subscriptions/{id}/given-up/{event}/replay", {202: SubscriptionBody}, **_COMMAND)
-    async def replay_given_up_event(self, call: Call, id: Id, event: EventId) -> Answer:
+    async def replay_given_up_event(self, call: Call, id: Id, event: EventId) -> Response:
         """Send an event again that was given up
 
         It gets another three days of retries.

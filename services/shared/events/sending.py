@@ -3,7 +3,7 @@
 - **Internal addresses.** An admin must not reach the store or the cloud's metadata through a subscription. So the
   address is checked when the socket is made. That is after DNS and after each spelling of an address is understood.
 - **Slow receivers** get `TIMEOUT_S` for everything. Their names are looked up in threads that nothing else needs.
-- **Endless answers.** The body of an answer is never read, and a connection ends after `_ANSWER_BYTES_MAX`.
+- **Endless answers.** The body of an answer is never read, and a connection ends after `_RESPONSE_BYTES_MAX`.
 - **Redirects** are failures. No cookie is kept, and no proxy is used.
 """
 
@@ -31,7 +31,7 @@ from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 
 TIMEOUT_S: Final = 10.0  # a receiver should store the event and answer, and do its work afterwards
-_ANSWER_BYTES_MAX: Final = 32 * 1024  # proxies allow less than this for the headers of an answer
+_RESPONSE_BYTES_MAX: Final = 32 * 1024  # proxies allow less than this for the headers of an answer
 _LOOKUPS_MAX: Final = 32  # aiohttp looks up each name once at a time, and there are fewer subscriptions than this
 
 Networks = Sequence[IPv4Network | IPv6Network]
@@ -107,7 +107,7 @@ class _Resolver(AbstractResolver):
         self._threads.shutdown(wait=False, cancel_futures=True)
 
 
-class _BoundedAnswers(ResponseHandler):
+class _BoundedResponses(ResponseHandler):
     """Ends a connection whose receiver sends too much for one request. aiohttp alone parses any number of interim
     answers (1xx), and keeps all answers that arrive while the connection is idle."""
 
@@ -129,7 +129,7 @@ class _BoundedAnswers(ResponseHandler):
 
 @contextlib.asynccontextmanager
 async def webhook_session(
-    allowed: Networks, answer_bytes_max: int = _ANSWER_BYTES_MAX
+    allowed: Networks, response_bytes_max: int = _RESPONSE_BYTES_MAX
 ) -> AsyncIterator[aiohttp.ClientSession]:
     """Open an HTTP client that connects only to public addresses, and to the networks `allowed`."""
 
@@ -146,7 +146,7 @@ async def webhook_session(
     resolver = _Resolver()
     # The callers limit the connections of each receiver. A common limit would let a slow one hold up the others.
     connector = aiohttp.TCPConnector(socket_factory=opened, resolver=resolver, limit=0, ssl=for_aiohttp())
-    protocol: Any = partial(_BoundedAnswers, asyncio.get_running_loop(), answer_bytes_max)
+    protocol: Any = partial(_BoundedResponses, asyncio.get_running_loop(), response_bytes_max)
     connector._factory = protocol  # aiohttp has no option for this
     try:
         async with aiohttp.ClientSession(
@@ -177,9 +177,9 @@ async def _post(
     try:
         async with (
             asyncio.timeout(TIMEOUT_S),
-            session.post(url, data=body, headers=headers, allow_redirects=False) as answer,
+            session.post(url, data=body, headers=headers, allow_redirects=False) as response,
         ):
-            return Sent("" if 200 <= answer.status < 300 else f"http_{answer.status}", answer.headers)
+            return Sent("" if 200 <= response.status < 300 else f"http_{response.status}", response.headers)
     except TimeoutError:
         return Sent("timeout")
     except aiohttp.ClientSSLError:

@@ -40,7 +40,7 @@ from services.shared.events.signatures import new_secret
 from services.shared.http.bodies import Name, RequestBody
 from services.shared.problems import Problem, field_problem
 from services.shared.store.audit_log import Change
-from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import Ids, Timestamp, parse_id
 from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, read_keys
@@ -175,7 +175,7 @@ class Subscriptions:
         page = await page_of(self._store, (await self._stored(number)).keys.given_up, query)
         return page.showing(body_of(GivenUpBody, decode_undelivered(record.value)) for record in page.data)
 
-    async def create(self, command: IdempotentRequest, given: SubscriptionInput) -> Answer:
+    async def create(self, command: IdempotentRequest, given: SubscriptionInput) -> Response:
         """Make a subscription. Its webhooks begin with the next event. Raises `Problem`: `invalid_body`,
         `too_many_subscriptions`."""
         self._check(given)
@@ -193,7 +193,7 @@ class Subscriptions:
             )
             progress = Progress(end_of_revision(found.revision))
             return Attempt(
-                Answer(201, shown, f"/v1/subscriptions/{made.id}", is_personal=True),
+                Response(201, shown, f"/v1/subscriptions/{made.id}", is_personal=True),
                 [has_room, kvstore.absent(keys.subscription)],
                 [await self._put(made), kvstore.Put(keys.progress, encode(progress))],
                 change=Change(after=_recorded(made)),
@@ -201,7 +201,7 @@ class Subscriptions:
 
         return await command.run(self._store, prepare)
 
-    async def change(self, command: IdempotentRequest, number: int, given: SubscriptionChange) -> Answer:
+    async def change(self, command: IdempotentRequest, number: int, given: SubscriptionChange) -> Response:
         """Change a subscription. If it gets its first URL, its webhooks begin with the next event. Raises `Problem`
         `invalid_body`."""
         self._check(given)
@@ -215,11 +215,11 @@ class Subscriptions:
                 writes.append(kvstore.Put(stored.keys.progress, encode(Progress(now))))
             shown = encode(await self._body(before, stored.progress, after))
             change = Change(before=_recorded(before), after=_recorded(after))
-            return Attempt(Answer(200, shown, is_personal=True), [stored.unchanged], writes, change=change)
+            return Attempt(Response(200, shown, is_personal=True), [stored.unchanged], writes, change=change)
 
         return await self._run(command, number, attempt)
 
-    async def rotate(self, command: IdempotentRequest, number: int, overlap_s: int) -> Answer:
+    async def rotate(self, command: IdempotentRequest, number: int, overlap_s: int) -> Response:
         """Give a subscription a new token and a new secret."""
 
         async def attempt(stored: _Stored) -> Attempt:
@@ -230,11 +230,11 @@ class Subscriptions:
                 old = replace(old, old_secret="", old_token_hash="", old_until_ms=0)
             new, shown = _with_new_secrets(old)
             put, change = await self._put(new), Change(after={"overlap_s": overlap_s})
-            return Attempt(Answer(200, shown, is_personal=True), [stored.unchanged], [put], change=change)
+            return Attempt(Response(200, shown, is_personal=True), [stored.unchanged], [put], change=change)
 
         return await self._run(command, number, attempt)
 
-    async def delete(self, command: IdempotentRequest, number: int) -> Answer:
+    async def delete(self, command: IdempotentRequest, number: int) -> Response:
         """Delete a subscription. A job deletes its held events, because there may be many."""
 
         async def attempt(stored: _Stored) -> Attempt:
@@ -245,11 +245,11 @@ class Subscriptions:
                 jobs.put(self._service, jobs.FORGET_SUBSCRIBER_JOB, str(number)),
             ]
             change = Change(before=_recorded(stored.subscription))
-            return Attempt(Answer(200, shown, is_personal=True), [stored.unchanged], writes, change=change)
+            return Attempt(Response(200, shown, is_personal=True), [stored.unchanged], writes, change=change)
 
         return await self._run(command, number, attempt)
 
-    async def replay(self, command: IdempotentRequest, number: int, after: str) -> Answer:
+    async def replay(self, command: IdempotentRequest, number: int, after: str) -> Response:
         """Send all events after the one with the id `after` again, or all if it is empty. Raises `Problem`:
         `no_webhooks`, `cursor_expired`, `cursor_unknown`."""
 
@@ -261,7 +261,7 @@ class Subscriptions:
 
         return await self._run(command, number, attempt)
 
-    async def replay_given_up(self, command: IdempotentRequest, number: int, event_id: str) -> Answer:
+    async def replay_given_up(self, command: IdempotentRequest, number: int, event_id: str) -> Response:
         """Give an event that was given up another three days."""
 
         async def attempt(stored: _Stored) -> Attempt:
@@ -283,12 +283,12 @@ class Subscriptions:
         self, stored: _Stored, progress: Progress, writes: list[kvstore.Operation], change: Change
     ) -> Attempt:
         put = kvstore.Put(stored.keys.progress, encode(replace(progress, paused_until_ms=0)))
-        answer = Answer(202, encode(await self._body(stored.subscription, progress)), is_personal=True)
-        return Attempt(answer, [stored.same_progress], [put, *writes], change=change)
+        response = Response(202, encode(await self._body(stored.subscription, progress)), is_personal=True)
+        return Attempt(response, [stored.same_progress], [put, *writes], change=change)
 
     async def _run(
         self, command: IdempotentRequest, number: int, attempt: Callable[[_Stored], Awaitable[Attempt]]
-    ) -> Answer:
+    ) -> Response:
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
             return await attempt(await self._stored(number))
 

@@ -165,7 +165,7 @@ class Server(web.Server):
             self.connection,
             certificate=certificate,
             key=key,
-            plain_answer=None if accepts_plain else _NEEDS_TLS,
+            plain_response=None if accepts_plain else _NEEDS_TLS,
             handshakes_max=max(1, self.connections_max // _HANDSHAKES_SHARE),
         )
 

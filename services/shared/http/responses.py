@@ -9,7 +9,7 @@ from msgspec import Struct
 from multidict import CIMultiDict, istr
 
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer
+from services.shared.store.idempotency import Response
 from services.shared.store.ids import random_bits
 
 
@@ -58,7 +58,7 @@ def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None
     return web.Response(body=body, status=status, content_type="application/json", headers=headers)
 
 
-def command_response(answer: Answer) -> web.Response:
+def command_response(answer: Response) -> web.Response:
     """Make a response from the answer to a command."""
     response = json_response(answer.body, answer.status)
     if answer.status >= 400:

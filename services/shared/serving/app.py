@@ -82,7 +82,7 @@ def plain_app(
     ready, or None. `header_bytes_max` is the size of one header. The caller closes the store and the log."""
     app = _framed_app(State(), Metrics(), access_log, header_bytes_max)
     app[PROXIES], app[NEEDED_STORE] = Proxies(), store
-    app.add_routes([web.get("/readyz", Health(store, app[STATE]).answer_stranger)])
+    app.add_routes([web.get("/readyz", Health(store, app[STATE]).respond_to_stranger)])
     return app
 
 
@@ -115,7 +115,7 @@ def operators_app(
         return web.Response(body=app[METRICS].text(), headers={"Content-Type": METRICS_TYPE})
 
     health = Health(store, app[STATE], why_not_ready)
-    app.add_routes([web.get("/metrics", read_metrics), web.get("/readyz", health.answer_operator)])
+    app.add_routes([web.get("/metrics", read_metrics), web.get("/readyz", health.respond_to_operator)])
     return app
 
 
@@ -219,14 +219,14 @@ class Health:
         self._asking = asyncio.Lock()
         self._known: dict[bool, tuple[float, Problem | None]] = {}  # the last answer, and when it was asked for
 
-    async def answer_operator(self, request: web.Request) -> web.Response:
+    async def respond_to_operator(self, request: web.Request) -> web.Response:
         """Answer 200, or 503 with the reason."""
         problem = self._stopping() or await self._problem(_needs_writes(request))
         if problem is not None:
             raise problem
         return json_response(b'{"status":"ok"}')
 
-    async def answer_stranger(self, request: web.Request) -> web.Response:
+    async def respond_to_stranger(self, request: web.Request) -> web.Response:
         """Answer 200, or 503 without a reason. The store is asked at most once in `READY_AGE_S`."""
         needs_writes = _needs_writes(request)
         async with self._asking:  # requests at the same moment share one answer

@@ -23,7 +23,7 @@ from services.shared.store.ids import now_ms
 
 _EVERY_S: Final = 60.0
 _AGAIN_S: Final = 5.0  # if the store cannot be reached, or until a worker may begin
-_ANSWER_S: Final = 1.0  # a node that needs longer is down
+_RESPONSE_S: Final = 1.0  # a node that needs longer is down
 _DIFFER_MS: Final = 30_000  # far more than a slow answer, and less than the services can bear
 # Even clocks that nobody sets do not get this wrong in years. Customers have half an hour to pay.
 _WRONG_MS: Final = 600_000
@@ -66,7 +66,7 @@ async def compare_clocks(store: kvstore.Client) -> int:
     differences = []
     for member in (await store.status()).members:
         with contextlib.suppress(kvstore.KvError):  # the node may be down
-            clock_ms = (await store.status(member.client_address, timeout=_ANSWER_S)).clock_ms
+            clock_ms = (await store.status(member.client_address, timeout=_RESPONSE_S)).clock_ms
             differences.append(now_ms() - clock_ms)
     ahead_ms = statistics.median_low(differences) if differences else 0
     if abs(ahead_ms) > _DIFFER_MS:

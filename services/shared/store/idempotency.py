@@ -19,12 +19,12 @@ Rules:
    refusal that is worth a retry (503) is not stored either.
 3. A record is kept for at least `KEPT_S`. Then it ends with its lease. Many records share a lease, because a lease for
    each would cost the store as much as the command.
-4. If an answer has personal data (`Answer.is_personal`), it is stored encrypted. The body of the request may have some
-   as well. So the record has only a pseudonym of the body: nobody can find out the body by trying likely ones.
+4. If an answer has personal data (`Response.is_personal`), it is stored encrypted. The body of the request may have
+   some as well. So the record has only a pseudonym of the body: nobody can find out the body by trying likely ones.
 5. A command of staff takes effect only while its sender is signed in, and the same transaction writes an entry in the
    audit log (`audit_log.py`). For a command of a customer, this costs nothing.
 6. If the body of an answer can be made again from other records, a few numbers are stored instead
-   (`Answer.body_arguments`).
+   (`Response.body_arguments`).
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ _decode: Callable[[bytes], RequestRecord | ShortRecord] = msgspec.json.Decoder(R
 _encode_body = msgspec.msgpack.Encoder().encode
 
 
-class Answer(Struct, frozen=True):
+class Response(Struct, frozen=True):
     """The answer to a command: an HTTP status, a body in JSON, and the path of the new resource, if there is one.
     `is_repeated` is true if the answer comes from the record of an earlier copy. `body_arguments` has the arguments
     with which a `MakeBody` returns the same body."""
@@ -98,7 +98,7 @@ class Attempt(Struct, frozen=True):
     the audit log, and only used for commands of staff.
     """
 
-    answer: Answer
+    answer: Response
     compare: Sequence[kvstore.Compare]
     success: Sequence[kvstore.Operation]
     reads: Sequence[kvstore.Range] = ()
@@ -138,7 +138,7 @@ class IdempotentRequest:
         self._personal = personal
         self._request_id = request_id
 
-    async def run(self, store: kvstore.Client, prepare: Prepare, make_body: MakeBody | None = None) -> Answer:
+    async def run(self, store: kvstore.Client, prepare: Prepare, make_body: MakeBody | None = None) -> Response:
         """Carry the command out once, and return its answer. `prepare` is called before each attempt, with the records
         that the previous attempt has read. Raises `Problem`: those of `prepare`, `idempotency_key_reused`, `contended`,
         and `invalid_token` if the session of a member of staff has ended.
@@ -175,26 +175,26 @@ class IdempotentRequest:
         """Return the service's own key, with which the command encrypts what its sender has typed."""
         return await self._personal.shop_key()
 
-    async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Answer:
+    async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Response:
         """Store the problem as the answer, and raise it. If another copy was answered meanwhile, return its answer."""
         if problem.retryable or not problem.is_kept:
             raise problem
-        answer = Answer(problem.kind.status, problem.body(self._path, self._request_id))
-        result = await store.txn([kvstore.absent(self.key)], [await self._put(answer)], [kvstore.Range(self.key)])
+        response = Response(problem.kind.status, problem.body(self._path, self._request_id))
+        result = await store.txn([kvstore.absent(self.key)], [await self._put(response)], [kvstore.Range(self.key)])
         if result.succeeded:
             raise problem
         return await self._repeat(result.ranges[0].records[0], make_body)
 
-    async def _put(self, answer: Answer) -> kvstore.Put:
+    async def _put(self, response: Response) -> kvstore.Put:
         record: RequestRecord | ShortRecord
-        if answer.body_arguments:
-            record = ShortRecord(await self._fingerprint(), answer.status, answer.location, answer.body_arguments)
+        if response.body_arguments:
+            record = ShortRecord(await self._fingerprint(), response.status, response.location, response.body_arguments)
         else:
-            body = await self._personal.seal_json(answer.body) if answer.is_personal else answer.body
-            record = RequestRecord(await self._fingerprint(), answer.status, answer.location, Raw(body), now_ms())
+            body = await self._personal.seal_json(response.body) if response.is_personal else response.body
+            record = RequestRecord(await self._fingerprint(), response.status, response.location, Raw(body), now_ms())
         return kvstore.Put(self.key, encode(record), lease=self._lease)
 
-    async def _repeat(self, record: kvstore.Record, make_body: MakeBody | None) -> Answer:
+    async def _repeat(self, record: kvstore.Record, make_body: MakeBody | None) -> Response:
         stored = _decode(record.value)
         if stored.fingerprint != await self._fingerprint():
             raise Problem("idempotency_key_reused", "Use a new Idempotency-Key for another request")
@@ -203,13 +203,13 @@ class IdempotentRequest:
             body = await make_body(*stored.body_arguments)
         else:
             body = await self._personal.open_json(bytes(stored.body))
-        return Answer(stored.status, body, stored.location, is_repeated=True)
+        return Response(stored.status, body, stored.location, is_repeated=True)
 
     async def _fingerprint(self) -> str:
         return await self._personal.pseudonym(f"command {self._digest}")
 
 
-def answers_of(service: Service) -> bytes:
+def responses_of(service: Service) -> bytes:
     """Return the prefix of the keys of a service's stored answers."""
     return service.prefix + b"idem/"
 
@@ -218,7 +218,7 @@ class Idempotency:
     """Makes commands from requests, and keeps their records under leases. One per process."""
 
     def __init__(self, store: kvstore.Client, service: Service, clock_s: Callable[[], float] = time.monotonic) -> None:
-        self._answers = answers_of(service)
+        self._responses = responses_of(service)
         self._lease = SharedLease(store, KEPT_S, _LEASE_FILLS_S, clock_s)
         self._audit = AuditLog(store, service)
         self._personal = personal_data(store, service)
@@ -229,5 +229,5 @@ class Idempotency:
         """Return the command that `scope` names. The scope is the caller, the method and path, and the client's key. If
         the caller has the role staff or admin, give `staff`."""
         digest = hashlib.blake2b(_encode_body(body), digest_size=16).hexdigest()
-        key, lease = self._answers + scope.encode(), await self._lease.take()
+        key, lease = self._responses + scope.encode(), await self._lease.take()
         return IdempotentRequest(key, digest, lease, path, request_id, staff, self._audit, self._personal)

@@ -251,9 +251,9 @@ async def _sent(request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType)
     ) as span:
         if traceparent():
             request.headers[HEADER] = traceparent()
-        answer = await send(request)
-        _note_status(span, answer.status, 400)
-        return answer
+        response = await send(request)
+        _note_status(span, response.status, 400)
+        return response
 
 
 def _note_status(span: Recorded | None, status: int, fails_from: int) -> None:

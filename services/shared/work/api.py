@@ -14,7 +14,7 @@ from services.shared.api.endpoints import Access, Call, get, post
 from services.shared.api.paging import Page, PageQuery, after_cursor, cursor_of, page_of
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer, Attempt
+from services.shared.store.idempotency import Attempt, Response
 from services.shared.store.ids import Timestamp, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode
@@ -78,7 +78,7 @@ class WorkEndpoints:
         return json_response(encode(page.showing(_body(queue.read_parked(record)) for record in page.data)))
 
     @post("/v1/parked-jobs/{kind}/{subject}/retry", {200: ParkedJobBody}, access=Access.STAFF, idempotent=True)
-    async def retry_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Answer:
+    async def retry_parked_job(self, call: Call, kind: JobKind, subject: Subject) -> Response:
         """Retry a parked job
 
         Workers do it as if it were new.
@@ -91,7 +91,7 @@ class WorkEndpoints:
             if change is None:
                 raise Problem("not_found", "There is no such parked job, or this version cannot read it")
             parked, compare, success = change
-            return Attempt(Answer(200, encode(_body(parked))), compare, success)
+            return Attempt(Response(200, encode(_body(parked))), compare, success)
 
         return await call.command.run(self._store, prepare)
 
@@ -119,7 +119,7 @@ class WorkEndpoints:
         return json_response(encode(page))
 
     @post("/v1/waiting-jobs/{kind}/{subject}/run", {200: WaitingJobBody}, access=Access.STAFF, idempotent=True)
-    async def run_waiting_job(self, call: Call, kind: JobKind, subject: Subject) -> Answer:
+    async def run_waiting_job(self, call: Call, kind: JobKind, subject: Subject) -> Response:
         """Try a waiting job now
 
         If it fails again, the pause after that is as long as it would have been.
@@ -130,7 +130,7 @@ class WorkEndpoints:
             call.command,
             kind,
             subject,
-            lambda job: Answer(200, encode(_waiting_body(job))),
+            lambda job: Response(200, encode(_waiting_body(job))),
         )
 
 

@@ -26,7 +26,7 @@ from services.shared.telemetry import tracing
 
 DELIVER_JOB: Final = "deliver"
 FORGET_SUBSCRIBER_JOB: Final = "forget-subscriber"
-MAIL_JOB: Final = "order-mail"
+EMAIL_JOB: Final = "order-mail"
 
 # Each partition costs the store a watch. Only the jobs of orders are enough work for many processes.
 _QUEUES: Final = {
@@ -38,15 +38,15 @@ _DELIVERIES: Final = {
     for service, queue in _QUEUES.items()
 }
 # A mail is tried for about three days. So nobody has to retry all mails of a weekend on which the mail server was down.
-_MAILS: Final = kvstore.Queue(
+_EMAILS: Final = kvstore.Queue(
     b"orders/mail/", partitions=4, attempts_max=340, pause_max_s=900.0, parked=_QUEUES[Service.ORDERS].parked_prefix
 )
 
 
 def queue_of(service: Service, kind: str = "") -> kvstore.Queue:
     """Return the queue for jobs of this kind. Without a kind, return the one for the service's own work."""
-    if kind == MAIL_JOB and service is Service.ORDERS:
-        return _MAILS
+    if kind == EMAIL_JOB and service is Service.ORDERS:
+        return _EMAILS
     return (_DELIVERIES if kind in (DELIVER_JOB, FORGET_SUBSCRIBER_JOB) else _QUEUES)[service]
 
 

@@ -15,7 +15,7 @@ from msgspec import Struct
 import kvstore
 from kvstore import Job
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer, Attempt, IdempotentRequest
+from services.shared.store.idempotency import Attempt, IdempotentRequest, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work.jobs import queue_of
@@ -62,9 +62,9 @@ async def run_now(
     command: IdempotentRequest,
     kind: str,
     subject: str,
-    answer: Callable[[Job], Answer],
-) -> Answer:
-    """Make a waiting job due now, so that the next free worker tries it. `answer` makes the command's answer from the
+    response: Callable[[Job], Response],
+) -> Response:
+    """Make a waiting job due now, so that the next free worker tries it. `response` makes the command's answer from the
     changed job.
 
     This brings the next attempt forward. If it fails, the pause after it is as long as it would have been. A job that
@@ -75,7 +75,7 @@ async def run_now(
     async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:
         record, job = await _failed(store, queue, kind, subject)
         moved, compare, success = queue.move(record, job, min(job.due_ms, now_ms()))
-        return Attempt(answer(moved), compare, success)
+        return Attempt(response(moved), compare, success)
 
     return await command.run(store, prepare)
 

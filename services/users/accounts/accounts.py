@@ -39,7 +39,7 @@ from services.users.authentication.passwords import Passwords
 from services.users.authentication.second_factor import SecondFactors, without_second_factor
 from services.users.authentication.sessions import Granted, Sessions
 from services.users.email_index import email_key, owner_of
-from services.users.email_jobs import NOTICE_PASSWORD, ask_for_mail
+from services.users.email_jobs import NOTICE_PASSWORD, ask_for_email
 from services.users.public_events import account_created
 from services.users.records import (
     EVENTS,
@@ -274,7 +274,7 @@ class Accounts:
         unless it is given. Returns the ids of the ended sessions."""
         changed = msgspec.structs.replace(user, password_hash=password_hash, password_changed_ms=self._clock_ms())
         await write_user(self._store, txn, changed)
-        ask_for_mail(txn, NOTICE_PASSWORD, user.id)
+        ask_for_email(txn, NOTICE_PASSWORD, user.id)
         write(txn, await self._audit.puts(action, origin, user.id, actor=actor))
         return await self._sessions.secure(txn, user.id, keep)
 

@@ -46,24 +46,24 @@ from services.users.email_jobs import (
     OTHER_EMAIL_KEPT_S,
     RESET,
     VERIFY_EMAIL,
-    ask_for_mail,
-    mail_job,
+    ask_for_email,
+    email_job,
     notice_to_former_email,
     split_token,
 )
 from services.users.records import (
     NOBODY,
     EmailChange,
-    MailedToken,
+    EmailedToken,
     User,
     email_change_key,
-    mailed_key,
+    emailed_key,
     secured_key,
     user_key,
 )
 from services.users.throttle import (
-    MAIL_ACCOUNT,
-    MAIL_ADDRESS,
+    EMAIL_ACCOUNT,
+    EMAIL_FROM_ADDRESS,
     SIGN_IN_PAIR,
     AttemptCounter,
     Throttle,
@@ -105,11 +105,11 @@ class Recovery:
     async def ask_for_reset(self, email: str, origin: Origin) -> None:
         """Ask a worker to mail a token for a new password. Raises `Problem` `mail_throttled`, also for an unknown
         email."""
-        await self._throttle_mail(origin, await reset_name(self._store, email))
+        await self._throttle_email(origin, await reset_name(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
         secured = revision_of(await self._store.get(secured_key(user_id)))
         puts = await self._audit.puts(Action.RESET_REQUESTED, origin, user_id, actor=NOBODY)
-        await self._store.txn(success=[mail_job(RESET, user_id, secured=secured), *puts])
+        await self._store.txn(success=[email_job(RESET, user_id, secured=secured), *puts])
 
     async def reset(self, token: str, new: str, origin: Origin) -> None:
         """Set a new password, and end all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
@@ -144,7 +144,7 @@ class Recovery:
         # Count mails by sender and by receiver. The counter for the receiver is not the one for password resets,
         # because the owner of that address cannot use this mail to get into an account.
         mailbox = await mailbox_name(self._store, email)
-        await self._throttle_mail(origin, f"user-{user_id}", f"to-{mailbox}")
+        await self._throttle_email(origin, f"user-{user_id}", f"to-{mailbox}")
 
         async def body(txn: kvstore.Transaction) -> None:
             if not self._credentials.still_holds(txn, checked, await read_user(self._store, txn, user_id)):
@@ -152,7 +152,7 @@ class Recovery:
             change = EmailChange(email, self._clock_ms())
             value = await personal_data(self._store, Service.USERS).encode(change, user_id)
             txn.put(email_change_key(user_id), value, lease=await self._lease.take())
-            ask_for_mail(txn, CONFIRM_EMAIL, user_id, secured=revision_of(await txn.get(secured_key(user_id))))
+            ask_for_email(txn, CONFIRM_EMAIL, user_id, secured=revision_of(await txn.get(secured_key(user_id))))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGE_REQUESTED, origin, user_id))
 
         await self._store.run_transaction(body)
@@ -163,8 +163,8 @@ class Recovery:
             user = (await read_user(self._store, reading, user_id)).user
             secured = revision_of(await reading.get(secured_key(user_id)))
         mailbox = await mailbox_name(self._store, user.email)
-        await self._throttle_mail(origin, f"to-{mailbox}")
-        await self._store.txn(success=[mail_job(VERIFY_EMAIL, user_id, secured)])
+        await self._throttle_email(origin, f"to-{mailbox}")
+        await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, secured)])
 
     async def confirm_email(self, caller: Caller, token: str, origin: Origin) -> None:
         """Change the caller's email to the address that received the token, and secure the account. A token that was
@@ -205,18 +205,18 @@ class Recovery:
 
     # --- inside -------------------------------------------------------------------------------------------------------
 
-    async def _throttle_mail(self, origin: Origin, *accounts: str) -> None:
+    async def _throttle_email(self, origin: Origin, *accounts: str) -> None:
         address = await address_name(self._store, origin.address)
-        counts = [AttemptCounter(MAIL_ACCOUNT, whom) for whom in accounts]
-        counts += [AttemptCounter(MAIL_ADDRESS, address)] if address else []
+        counts = [AttemptCounter(EMAIL_ACCOUNT, whom) for whom in accounts]
+        counts += [AttemptCounter(EMAIL_FROM_ADDRESS, address)] if address else []
         await self._throttle.count_attempt("mail_throttled", counts)
 
-    async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> MailedToken:
+    async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> EmailedToken:
         """Return the mailed token at `key`. Raises `Problem` `invalid_mail_token`, also if the account was secured
         after somebody had asked for the mail."""
         record = await txn.get(key)
         mailed = (
-            await personal_data(self._store, Service.USERS).decode(MailedToken, record.value)
+            await personal_data(self._store, Service.USERS).decode(EmailedToken, record.value)
             if record is not None
             else None
         )
@@ -238,7 +238,7 @@ def _place_of(token: str) -> tuple[int, bytes]:
     user_id = parse_id(user) if user else None
     if user_id is None:
         raise _invalid()
-    return user_id, mailed_key(user_id, token_hash)
+    return user_id, emailed_key(user_id, token_hash)
 
 
 def _invalid() -> Problem:

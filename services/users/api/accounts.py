@@ -25,7 +25,7 @@ from services.users.api.bodies import (
     Registration,
     UserBody,
 )
-from services.users.api.sessions import session_answer
+from services.users.api.sessions import session_response
 from services.users.audit_log import ActivityBody, read_activity
 from services.users.authentication.credentials import no_account
 from services.users.erasure.erasure import ExportBody
@@ -127,7 +127,7 @@ class MyAccountApi:
         """
         origin = origin_of(call.request)
         granted = await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)
-        return await session_answer(call, self._keys, granted, 200)
+        return await session_response(call, self._keys, granted, 200)
 
     @post(
         "/v1/users/me/email",

@@ -37,7 +37,7 @@ Age = Annotated[int, Meta(ge=0, le=150, description="0 if it is not known. Nothi
 Language = Annotated[
     str, Meta(pattern=r"\A[a-z]{2,3}(-[A-Za-z0-9]{2,8}){0,2}\Z", description="For your mails.", examples=["en"])
 ]
-MailToken = Annotated[str, Meta(min_length=1, max_length=TOKEN_CHARS_MAX, description="The token from the mail.")]
+EmailToken = Annotated[str, Meta(min_length=1, max_length=TOKEN_CHARS_MAX, description="The token from the mail.")]
 
 
 class Registration(RequestBody, frozen=True):
@@ -99,7 +99,7 @@ class ResetRequest(RequestBody, frozen=True):
 class ResetInput(RequestBody, frozen=True):
     """The token is in the body and not in the path, because paths are logged."""
 
-    token: MailToken
+    token: EmailToken
     password: NewPassword
 
 
@@ -109,7 +109,7 @@ class EmailInput(RequestBody, frozen=True):
 
 
 class EmailConfirmation(RequestBody, frozen=True):
-    token: MailToken
+    token: EmailToken
 
 
 class ErasureInput(RequestBody, frozen=True):

@@ -17,7 +17,7 @@ from services.contracts.credit import (
     CreditRefusal,
     CreditRequest,
     CreditResult,
-    answer_id,
+    response_id,
 )
 from services.shared.api.endpoints import Access, Call, get, post
 from services.shared.api.paging import Page, PageQuery
@@ -105,5 +105,5 @@ class CreditApi:
             self.stopped.labels(answer.refusal).inc()
         result = encode(answer)
         response = json_response(result)
-        response.headers.update(sign(secrets, answer_id(request_id), result, time.time()))
+        response.headers.update(sign(secrets, response_id(request_id), result, time.time()))
         return response

@@ -62,7 +62,7 @@ class SessionsApi:
         """
         origin = origin_of(call.request)
         granted = await self._accounts.sign_in(body.email, body.password, origin, call.count_change, body.code)
-        return await session_answer(call, self._keys, granted, 201)
+        return await session_response(call, self._keys, granted, 201)
 
     @post(
         "/v1/sessions/refresh",
@@ -83,7 +83,7 @@ class SessionsApi:
         except kvstore.OutcomeUnknown:
             again = f"Send the same request again within {GRACE_S} s. This is safe in any case"
             raise Problem("outcome_unknown", again, retryable=True) from None
-        return await session_answer(call, self._keys, granted, 200)
+        return await session_response(call, self._keys, granted, 200)
 
     @get("/v1/sessions", {200: SessionList}, access=Access.SIGNED_IN)
     async def list_sessions(self, call: Call) -> web.Response:
@@ -133,7 +133,7 @@ class SessionsApi:
         return json_response(encode(await self._keys.published()))
 
 
-async def session_answer(call: Call, keys: SigningKeys, granted: Granted, status: int) -> web.Response:
+async def session_response(call: Call, keys: SigningKeys, granted: Granted, status: int) -> web.Response:
     """Return the answer with the tokens of a session."""
     call.request[NOTES].caller_id = granted.user_id
     sign = partial((await keys.current()).sign, granted.user_id, granted.role, granted.session_id)
@@ -189,7 +189,7 @@ class SecondFactorApi:
         All sessions end. Go on with the new session in the answer, whose tokens have your role.
         """
         granted = await self._factors.confirm(call.caller, body.code, origin_of(call.request))
-        return await session_answer(call, self._keys, granted, 200)
+        return await session_response(call, self._keys, granted, 200)
 
 
 class RecoveryApi:

@@ -40,7 +40,7 @@ from services.shared.store.records import record_of, write
 from services.users.audit_log import Action
 from services.users.authentication.credentials import Credentials, read_user, write_user, wrong_password
 from services.users.authentication.sessions import Granted, Sessions, check_session
-from services.users.email_jobs import NOTICE_CODES, NOTICE_FACTOR, ask_for_mail
+from services.users.email_jobs import NOTICE_CODES, NOTICE_FACTOR, ask_for_email
 from services.users.records import NOBODY, SecondFactor, User, enrolment_key, second_factor_key, secret_hash
 from services.users.throttle import SECOND_FACTOR, AttemptCounter, Throttle
 
@@ -101,7 +101,7 @@ class SecondFactors:
                 factor = replace(factor, wrong_codes=factor.wrong_codes + 1)
                 write(txn, await self._audit.puts(Action.CODE_WRONG, origin, user.id, actor=NOBODY))
                 if factor.wrong_codes % WARN_EVERY == 0:
-                    ask_for_mail(txn, NOTICE_CODES, user.id)
+                    ask_for_email(txn, NOTICE_CODES, user.id)
             await self._write(txn, second_factor_key(user.id), factor, user.id)
             return factor.wrong_codes == 0
 
@@ -146,7 +146,7 @@ class SecondFactors:
             user = replace((await read_user(self._store, txn, user_id)).user, second_factor_ms=now)
             await write_user(self._store, txn, user)
             await self._write(txn, second_factor_key(user_id), replace(factor, used_step=step), user_id)
-            ask_for_mail(txn, NOTICE_FACTOR, user_id)
+            ask_for_email(txn, NOTICE_FACTOR, user_id)
             write(txn, await self._audit.puts(Action.FACTOR_ENROLLED, origin, user_id))
             granted = await self._sessions.successor(txn, user, caller, origin)
             return granted, await self._sessions.secure(txn, user_id, granted.session_id)
@@ -165,7 +165,7 @@ class SecondFactors:
             return user, []
         user = without_second_factor(txn, user)
         await write_user(self._store, txn, user)
-        ask_for_mail(txn, NOTICE_FACTOR, user_id)
+        ask_for_email(txn, NOTICE_FACTOR, user_id)
         write(txn, await self._audit.puts(Action.FACTOR_RESET, origin, user_id, actor=actor, target=target))
         return user, await self._sessions.secure(txn, user_id)
 

@@ -66,8 +66,8 @@ from services.users.records import (
     Session,
     User,
     email_change_key,
+    emailed_of,
     enrolment_key,
-    mailed_of,
     outline_session,
     secret_hash,
     secured_key,
@@ -179,7 +179,7 @@ class Sessions:
         # These are of no use any more, and hold personal data.
         txn.delete(email_change_key(user_id))
         txn.delete(enrolment_key(user_id))
-        await txn.delete_range(prefix=mailed_of(user_id))
+        await txn.delete_range(prefix=emailed_of(user_id))
         return ended
 
     def forget(self, ended: list[str]) -> None:

@@ -63,18 +63,18 @@ from services.users.records import (
     EVENTS,
     Address,
     EmailChange,
+    EmailedToken,
     ErasedUser,
     KnownAddresses,
-    MailedToken,
     Session,
     User,
     addresses_of,
     decode_erased,
     email_change_key,
+    emailed_of,
     encode,
     erased_key,
     known_key,
-    mailed_of,
     newest_key,
     role_key,
     second_factor_key,
@@ -93,7 +93,7 @@ _BATCH: Final = 100
 Check = Callable[[kvstore.Transaction], Awaitable[None]]
 
 
-class MailedExport(Struct, frozen=True):
+class EmailedExport(Struct, frozen=True):
     purpose: str
     email: str
     created_at: Timestamp
@@ -126,7 +126,7 @@ class ExportBody(Struct, frozen=True):
     sessions: list[SessionExport]
     known_addresses: list[str]
     waiting_email: str | None
-    mailed: list[MailedExport]
+    mailed: list[EmailedExport]
     attempts: list[AttemptsExport]
     activity: list[ActivityBody]
     activity_is_complete: bool
@@ -163,7 +163,7 @@ class Erasure:
             user = (await read_user(self._store, txn, user_id)).user
             addresses = await txn.range(prefix=addresses_of(user_id))
             sessions = await txn.range(prefix=sessions_of(user_id))
-            mailed = await txn.range(prefix=mailed_of(user_id))
+            mailed = await txn.range(prefix=emailed_of(user_id))
             known = await txn.get(known_key(user_id))
             waiting = await txn.get(email_change_key(user_id))
             counts = await counts_of(self._store, txn, normalise_email(user.email), user_id)
@@ -180,7 +180,7 @@ class Erasure:
             [body_of(SessionExport, one) for one in await personal.decode_all(Session, _values(sessions))],
             list((await personal.decode(KnownAddresses, known.value)).addresses) if known is not None else [],
             (await personal.decode(EmailChange, waiting.value)).email if waiting is not None else None,
-            [body_of(MailedExport, one) for one in await personal.decode_all(MailedToken, _values(mailed))],
+            [body_of(EmailedExport, one) for one in await personal.decode_all(EmailedToken, _values(mailed))],
             [_attempts_export(count) for count in counts],
             activity,
             is_complete,

@@ -168,8 +168,8 @@ class ProxiedCluster(Cluster):
 
         async def is_whole() -> bool:
             nonlocal found
-            answers = await asyncio.gather(*(self.status(name) for name in self.nodes))
-            looks = [answer for answer in answers if answer is not None]
+            responses = await asyncio.gather(*(self.status(name) for name in self.nodes))
+            looks = [response for response in responses if response is not None]
             leaders = [look for look in looks if look.role == "leader"]
             if len(looks) < len(self.nodes) or len(leaders) != 1:
                 return False

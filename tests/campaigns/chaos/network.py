@@ -32,7 +32,7 @@ from tests.support.patience import PATIENCE_S
 
 _ROOT = Path(__file__).parents[3]
 # Time to start an interpreter on a busy machine. A command takes a millisecond.
-_ANSWER_TIMEOUT_S = 20.0
+_RESPONSE_TIMEOUT_S = 20.0
 # A rule for each of the few dozen pairs needs a thousandth of this.
 _LINE_BYTES_MAX = 1024 * 1024
 
@@ -141,7 +141,7 @@ class Network:
         assert process is not None, "not started"
         assert process.stdin is not None
         assert process.stdout is not None
-        async with self._turn, asyncio.timeout(_ANSWER_TIMEOUT_S):
+        async with self._turn, asyncio.timeout(_RESPONSE_TIMEOUT_S):
             process.stdin.write(_encoder.encode(command) + b"\n")
             line = await process.stdout.readline()
         assert line, f"the proxy's process has ended: {process.returncode}"

@@ -51,7 +51,7 @@ from tests.campaigns.chaos_shop.kills import SERVICE_ROUND, STORE_ROUND, Kill, S
 from tests.campaigns.chaos_shop.kinds import ALL_FROM_MINUTES, count_kinds
 from tests.campaigns.chaos_shop.late_money import LateMoney, pass_an_hour
 from tests.campaigns.chaos_shop.leavers import Leavers
-from tests.campaigns.chaos_shop.mails import lost_mails
+from tests.campaigns.chaos_shop.mails import lost_emails
 from tests.campaigns.chaos_shop.outages import GOES_ON, OUTAGES, Outage, Survived, schedule
 from tests.campaigns.chaos_shop.provider import RATES, ProviderControl
 from tests.campaigns.chaos_shop.restore import restore_orders
@@ -66,7 +66,7 @@ from tests.support.rig.shop import (
     sandbox_options,
 )
 from tests.support.shop.fake_stripe import API_KEY, WEBHOOK_SECRET
-from tests.support.shop.mail_server import TAKEN, MailServer
+from tests.support.shop.mail_server import TAKEN, EmailServer
 
 # After many failures a job pauses for five minutes, and further jobs follow.
 QUIET_WITHIN_S = 420.0
@@ -80,8 +80,8 @@ ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
 ENDS_PER_MINUTE = 10
-_MAILS_REFUSED = 0.1  # the share of mails that the server refuses for now
-_MAILS_DOWN = 0.05  # the share of the campaign's time in which the mail server is down
+_EMAILS_REFUSED = 0.1  # the share of mails that the server refuses for now
+_EMAILS_DOWN = 0.05  # the share of the campaign's time in which the mail server is down
 _STORIES_MAX = 20
 # The default budget is that of a small shop. It would hold back most emails about unpaid orders, which look lost then.
 _BUDGET = msgspec.to_builtins(Budget(emails_per_hour=100_000))
@@ -140,7 +140,7 @@ class World(NamedTuple):
     provider: ProviderControl
     stripe: FailingStripe
     late_money: LateMoney
-    mails: MailServer
+    mails: EmailServer
 
 
 class ShopChaos(Campaign[Options]):
@@ -161,14 +161,14 @@ class ShopChaos(Campaign[Options]):
         options = self.options
         async with (
             aiohttp.ClientSession() as session,
-            MailServer.open() as mails,
+            EmailServer.open() as messages,
             FailingStripe.open(session, options.seed) as stripe,
             open_shop(
                 self.path,
                 pay_within_minutes=options.pay_within_minutes,
                 seed=options.seed,
                 rates=RATES,
-                mail_url=mails.url,
+                email_url=messages.url,
                 more_providers=[stripe_adapter.NAME],
                 environment=_finding(stripe),
             ) as shop,
@@ -176,7 +176,7 @@ class ShopChaos(Campaign[Options]):
         ):
             provider = ProviderControl(session, shop.url("psp"))
             chance = random.Random(options.seed)
-            mails.answer = lambda: "451 try again later" if chance.random() < _MAILS_REFUSED else TAKEN
+            messages.answer = lambda: "451 try again later" if chance.random() < _EMAILS_REFUSED else TAKEN
             shoppers, staff = self._shoppers(shop), await staff_of(shop.clusters[Service.USERS].endpoints)
             stripe.shop_urls = shoppers.orders_urls
             with self.collecting("wrong answers from the services"):
@@ -186,12 +186,12 @@ class ShopChaos(Campaign[Options]):
                     await _verify_emails(shop, simulation.accounts)
                     leavers = Leavers(session, shop.url("users"), shoppers.orders_urls, simulation.tally, options.seed)
                     late_money = LateMoney(store, provider, stripe, simulation.ledger, options.seed)
-                    world = World(shop, store, simulation, leavers, provider, stripe, late_money, mails)
+                    world = World(shop, store, simulation, leavers, provider, stripe, late_money, messages)
                     self.began = time.monotonic()
                     await together(self._shopping(world), beside=[leavers.watch(store), late_money.run()])
-                    mails.answer = lambda: TAKEN
+                    messages.answer = lambda: TAKEN
                     await together(self._end(world), beside=[leavers.watch(store)])
-                    await self._check_mails(store, mails)
+                    await self._check_emails(store, messages)
             self.figures.lasted_s = self.now()
             self._check_processes(shop)
             if stripe.errors:
@@ -227,7 +227,7 @@ class ShopChaos(Campaign[Options]):
             lane(options.seed, STORE_ROUND, options.store_pause_s),
         )
         faults = [self._kills(shop, provider, *one, lasts_s) for one in zip(lanes, self._lanes, strict=True)]
-        faults.append(self._mail_outage(world.mails, lasts_s))
+        faults.append(self._email_outage(world.mails, lasts_s))
         if options.has_outages:
             faults.append(self._outages(shop, lambda: _sales(simulation) + leavers.counts, lasts_s))
 
@@ -303,12 +303,12 @@ class ShopChaos(Campaign[Options]):
         await shop.start(*outage.victims)
         self.say(f"{outage.name} is back. Meanwhile: {survived}")
 
-    async def _mail_outage(self, mails: MailServer, lasts_s: float) -> None:
+    async def _email_outage(self, mails: EmailServer, lasts_s: float) -> None:
         """Take the mail server down. The shop may be down too, so wait for a mail to meet the outage."""
         await asyncio.sleep(lasts_s / 2 - self.now())
         self.say("the mail server is down")
         mails.is_down = True
-        await asyncio.sleep(_MAILS_DOWN * lasts_s)
+        await asyncio.sleep(_EMAILS_DOWN * lasts_s)
 
         async def was_met() -> bool:
             return mails.turned_away > 0
@@ -336,7 +336,7 @@ class ShopChaos(Campaign[Options]):
 
     async def _end(self, world: World) -> None:
         """Check everything after the last fault. Raises Violation, `GaveUp` and `Broken`."""
-        shop, store, simulation, leavers, provider, stripe, late_money, mails = world
+        shop, store, simulation, leavers, provider, stripe, late_money, messages = world
         self.say("no more faults; waiting until all work is done")
         healed_at = self.now()
         stripe.rates = {}
@@ -374,8 +374,8 @@ class ShopChaos(Campaign[Options]):
                 **of_restore,
                 "late money pays an order twice": len(late_money.refunded_at_desk),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
-                "a mail arrives": len(mails.mails),
-                "a mail meets a server that is down": mails.turned_away,
+                "a mail arrives": len(messages.mails),
+                "a mail meets a server that is down": messages.turned_away,
             }
             self.figures.parked = await _parked(stores)
         unlisted = sorted(set(self.figures.parked) - set(PARK_REASONS))
@@ -387,12 +387,12 @@ class ShopChaos(Campaign[Options]):
         with checking("replicas differ"):
             await together(*(cluster.converged() for cluster in shop.clusters.values()))
 
-    async def _check_mails(self, store: kvstore.Client, mails: MailServer) -> None:
+    async def _check_emails(self, store: kvstore.Client, mails: EmailServer) -> None:
         wanted, lost = 0, list[str]()
 
         async def none_is_lost() -> bool:
             nonlocal wanted, lost
-            wanted, lost = await lost_mails(store, mails)
+            wanted, lost = await lost_emails(store, mails)
             return not lost
 
         with suppress(AssertionError):  # the violation below names them

@@ -83,11 +83,11 @@ class Leavers:
 
         async def ask(what: str, method: str, path: str, **more: Any) -> Any:
             """Return the answer of the user service, or None if it says that this was done before."""
-            answer = None
+            response = None
             with suppress(Refused):
-                answer = (await self._users.send(method, path, headers=address, **more)).body
+                response = (await self._users.send(method, path, headers=address, **more)).body
             self.counts[what] += 1
-            return answer
+            return response
 
         person = {**credentials, "name": f"Leaver {number}", "age": 30}
         await ask("registrations", "POST", "/v1/users", body=person, allowed=("email_taken",))

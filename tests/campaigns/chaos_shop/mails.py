@@ -12,15 +12,15 @@ from services.contracts.states import RefundState
 from services.orders.emails.template_values import EXAMPLES
 from services.orders.order.order_store import OrderStore
 from services.orders.records.orders import decode_order
-from services.orders.rules.notifications import OrderMail
+from services.orders.rules.notifications import OrderEmail
 from services.shared.emails.writing import Templates
-from tests.support.shop.mail_server import MailServer
+from tests.support.shop.mail_server import EmailServer
 
 
-async def lost_mails(store: kvstore.Client, server: MailServer) -> tuple[int, list[str]]:
+async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, list[str]]:
     """Return how many mails the orders call for, and the names of those that the server has not got. Two
     copies of a mail count as one."""
-    wanted: Counter[tuple[str, OrderMail]] = Counter()
+    wanted: Counter[tuple[str, OrderEmail]] = Counter()
     orders = OrderStore(store)
     async for record in store.scan(prefix=ORDERS):
         order = decode_order(record.value)
@@ -28,12 +28,12 @@ async def lost_mails(store: kvstore.Client, server: MailServer) -> tuple[int, li
         if found is None or not found.has_address:
             continue
         refunds = [one for one in found.refunds.values() if one.origin is RefundOrigin.SHOP]
-        wanted[order.number, OrderMail.RECEIVED] = int(not order.with_payment)
-        wanted[order.number, OrderMail.PAID] = int(bool(order.captured and order.shipments))
-        wanted[order.number, OrderMail.SHIPPED] = order.shipments
-        wanted[order.number, OrderMail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)
+        wanted[order.number, OrderEmail.RECEIVED] = int(not order.with_payment)
+        wanted[order.number, OrderEmail.PAID] = int(bool(order.captured and order.shipments))
+        wanted[order.number, OrderEmail.SHIPPED] = order.shipments
+        wanted[order.number, OrderEmail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)
         # If staff have sent the money since, this mail may be left out.
-        wanted[order.number, OrderMail.REFUND_FAILED] = sum(
+        wanted[order.number, OrderEmail.REFUND_FAILED] = sum(
             bool(one.provider_id) and one.state is RefundState.FAILED for one in refunds
         )
     got = Counter({str(message["Message-ID"]): str(message["Subject"]) for _, message in server.mails}.values())
@@ -46,7 +46,7 @@ async def lost_mails(store: kvstore.Client, server: MailServer) -> tuple[int, li
 
 
 @cache
-def _subjects(kind: OrderMail) -> set[str]:
+def _subjects(kind: OrderEmail) -> set[str]:
     """Return the subjects that a mail can have, in each language, with {} for the number of the order."""
     forms = [EXAMPLES[kind] | {"number": "{}", "needs_confirmation": asks} for asks in (False, True)]
     return {Templates().write("", kind, "", language, values).subject for language in ("en", "zh") for values in forms}

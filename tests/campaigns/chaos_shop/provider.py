@@ -14,14 +14,14 @@ from typing import Any
 import aiohttp
 
 from demo.sandbox.adapter import SandboxProvider
-from demo.sandbox.failures import OF_ANSWERS, OF_WEBHOOKS, Failure
+from demo.sandbox.failures import OF_RESPONSES, OF_WEBHOOKS, Failure
 from services.orders.providers.loading import open_sandbox, sandbox_secrets
 
 _POLL_EVERY_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)
 # One request in six gets no plain answer, and one webhook in eight is delivered wrongly or late.
 RATES: dict[str, float] = {
-    **{str(kind): 0.02 for kind in OF_ANSWERS},
+    **{str(kind): 0.02 for kind in OF_RESPONSES},
     **{str(kind): 0.03 for kind in OF_WEBHOOKS},
     str(Failure.DECLINE): 0.04,
 }
@@ -94,6 +94,6 @@ class ProviderControl:
         headers = {"Authorization": f"Bearer {sandbox_secrets().api_key()}"} | ({"Idempotency-Key": key} if key else {})
         async with self._session.request(
             method, self.url + path, json=body, headers=headers, timeout=_TIMEOUT
-        ) as answer:
-            answer.raise_for_status()
-            return await answer.json()
+        ) as response:
+            response.raise_for_status()
+            return await response.json()

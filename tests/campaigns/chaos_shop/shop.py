@@ -25,7 +25,7 @@ async def open_shop(
     seed: int,
     rates: dict[str, float],
     shares_cluster: bool = False,
-    mail_url: str = "",
+    email_url: str = "",
     more_providers: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
 ) -> AsyncIterator[Shop]:
@@ -54,7 +54,7 @@ async def open_shop(
         options = [*providers, f"--pay-within-minutes={pay_within_minutes}", f"--users-url={users.url}", unlimited]
         options.append("--declined-cards=1000")  # an account has the open payments of many customers
         variables = {"BANK_TRANSFER_INSTRUCTIONS": "IBAN DE00 1234", "STORE_CREDIT_URL": users.url}
-        shop = Shop(clusters, {**variables, "MAIL_URL": mail_url, "SHOP_URL": SHOP_URL, **(environment or {})})
+        shop = Shop(clusters, {**variables, "MAIL_URL": email_url, "SHOP_URL": SHOP_URL, **(environment or {})})
         shop.add("psp", psp)
         shop.add("users", users)
         for number, port in ((1, orders_port), (2, other_port)):

@@ -98,17 +98,17 @@ class FailingStripe(FakeStripe):
             if session["status"] == "open" and self._happens(FASTER):
                 await self.pay(session["url"])
         try:
-            answer = await self.handle(request)
+            response = await self.handle(request)
         except (AssertionError, LookupError, ValueError) as wrong:
             self.errors.append(f"{request.method} {request.path_qs}: {wrong!r}")
             raise
         self.exchanges.clear()
         self.headers.clear()
         failure = FORGETS_REFUND if request.path == "/v1/refunds" else FORGETS_KEY
-        if request.method == "POST" and answer.status == 200 and self._happens(failure):
+        if request.method == "POST" and response.status == 200 and self._happens(failure):
             del self.keys[request.headers["Idempotency-Key"]]
             return web.Response(status=504)  # as from a proxy
-        return answer
+        return response
 
     def _open(self, asked: Json) -> Json:
         session = super()._open(asked)
@@ -145,9 +145,9 @@ class FailingStripe(FakeStripe):
             url, (headers, body) = f"{self._chance.choice(self.shop_urls)}/v1/webhooks/stripe", signed(event)
             headers["Content-Type"] = "application/json"
             with suppress(aiohttp.ClientError, TimeoutError, OSError):
-                async with self.session.post(url, data=body, headers=headers, timeout=_TIMEOUT) as answer:
-                    if answer.status not in (429, 503):
-                        if not answer.ok:
-                            self.errors.append(f"the webhook {event['type']}: {await answer.text()}")
+                async with self.session.post(url, data=body, headers=headers, timeout=_TIMEOUT) as response:
+                    if response.status not in (429, 503):
+                        if not response.ok:
+                            self.errors.append(f"the webhook {event['type']}: {await response.text()}")
                         return
             await asyncio.sleep(_AGAIN_S)

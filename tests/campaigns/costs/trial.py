@@ -131,13 +131,13 @@ def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
     gc.freeze()  # a node does not have the objects of the search
     before_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
     hold_s = total_s = 0.0
-    answer = b""
+    response = b""
     for decode, check, job in jobs:
         began = time.thread_time()
         try:
             check(decode(encoded), len(encoded)) if len(encoded) <= codec.FRAME_BYTES_MAX else check(request, 1 << 30)
         except Refused as refusal:
-            answer, job = refused(refusal), None
+            response, job = refused(refusal), None
         times = [time.thread_time() - began]
         slices = work.Slices()
         while job is not None and (len(times) == 1 or slices.is_paused):
@@ -145,11 +145,11 @@ def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
             results = slices.resume() if slices.is_paused else slices.start(job)
             times.append(time.thread_time() - began)
             if results:
-                answer = results[0]
+                response = results[0]
                 assert max(map(len, results)) < codec.FRAME_BYTES_MAX - 32, "an answer does not fit into a frame"
         hold_s, total_s = max(hold_s, *times), max(total_s, sum(times))
     memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib
-    return Cost(1000 * hold_s, 1000 * total_s, memory_kib / 1024, repr(answer[4:44])[2:-1])
+    return Cost(1000 * hold_s, 1000 * total_s, memory_kib / 1024, repr(response[4:44])[2:-1])
 
 
 def _read(machine: Machine, request: Any, actor: int) -> list[bytes]:

@@ -33,8 +33,8 @@ class Host:
     async def watch(self, session: aiohttp.ClientSession) -> None:
         while True:
             try:
-                async with session.get(self._url, ssl=False, timeout=_WITHIN) as answer:
-                    self.is_ready = answer.status == 200
+                async with session.get(self._url, ssl=False, timeout=_WITHIN) as response:
+                    self.is_ready = response.status == 200
             except (aiohttp.ClientError, OSError):
                 self.is_ready = False
                 for writer in self.connections:

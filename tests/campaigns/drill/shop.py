@@ -274,9 +274,9 @@ class Shop:
         context.load_cert_chain(lost.certs / "n2.pem", lost.certs / "n2.key")
         for port, code in ((PEERS, b"certificate_revoked"), (CLIENTS, b"certificate_wrong_purpose")):
             reader, writer = await asyncio.open_connection(self.nodes["n1"].address, port, ssl=context)
-            answer = await asyncio.wait_for(reader.read(4096), PATIENCE_S)
+            response = await asyncio.wait_for(reader.read(4096), PATIENCE_S)
             writer.transport.abort()
-            assert code in answer, f"port {port} says to the lost machine: {answer!r}"
+            assert code in response, f"port {port} says to the lost machine: {response!r}"
 
     # --- the shop -----------------------------------------------------------------------------------------------------
 
@@ -454,8 +454,8 @@ class Shop:
         tls = self.tls
         tls.load_verify_locations(self.offices[Service.USERS] / "ca.pem")
         with suppress(aiohttp.ClientError, OSError):
-            async with aiohttp.ClientSession(timeout=_WITHIN) as session, session.get(url, ssl=tls) as answer:
-                return await answer.read() if answer.status == 200 else b""
+            async with aiohttp.ClientSession(timeout=_WITHIN) as session, session.get(url, ssl=tls) as response:
+                return await response.read() if response.status == 200 else b""
         return b""
 
     async def metrics(self) -> bytes:

@@ -21,7 +21,7 @@ from aiohttp.test_utils import TestServer, get_unused_port_socket
 import kvstore
 from demo.sandbox.adapter import SandboxProvider
 from demo.sandbox.process import sandbox
-from demo.seed.drawings import picture_for
+from demo.seed.drawings import image_for
 from services.admin.audit.run import Report, audit
 from services.orders.app import Settings as OrdersSettings
 from services.orders.app import create_app as create_orders
@@ -120,8 +120,8 @@ class FuzzedShop:
         return {"Authorization": f"Bearer {self._tokens[who, service]}"} if (who, service) in self._tokens else {}
 
     async def document(self, service: str) -> dict[str, dict[str, dict[str, object]]]:
-        async with aiohttp.ClientSession() as session, session.get(f"{self.url(service)}/openapi.json") as answer:
-            document: dict[str, dict[str, dict[str, object]]] = await answer.json()
+        async with aiohttp.ClientSession() as session, session.get(f"{self.url(service)}/openapi.json") as response:
+            document: dict[str, dict[str, dict[str, object]]] = await response.json()
             return document
 
     async def answered(self, service: str) -> Counter[tuple[str, str, int]]:
@@ -166,14 +166,14 @@ class FuzzedShop:
             products = []
             for sku in _SKUS:
                 product = {"name": f"A {sku}", "price": 1250, "currency": "EUR"}
-                async with session.put(f"/v1/products/{sku}", json=product, headers=self.headers("staff")) as answer:
-                    assert answer.status == 201, await answer.text()
-                    products.append(await answer.json())
+                async with session.put(f"/v1/products/{sku}", json=product, headers=self.headers("staff")) as response:
+                    assert response.status == 201, await response.text()
+                    products.append(await response.json())
                 await self._post(session, "staff", f"/v1/products/{sku}/stock", delta=1_000_000, reason="received")
-            path, picture = f"/v1/catalogue/products/{products[0]['product_id']}/pictures", picture_for("A blue mug")
-            async with session.post(path, data=picture, headers=self.headers("staff")) as answer:
-                assert answer.status == 200, await answer.text()
-                hashes = [one["hash"] for one in (await answer.json())["pictures"]]
+            path, image = f"/v1/catalogue/products/{products[0]['product_id']}/pictures", image_for("A blue mug")
+            async with session.post(path, data=image, headers=self.headers("staff")) as response:
+                assert response.status == 200, await response.text()
+                hashes = [one["hash"] for one in (await response.json())["pictures"]]
             category = await self._post(session, "staff", "/v1/categories", name="Tea & Coffee")
             orders = [await self._order(session, state) for state in range(_LAST_STATE + 1) for _ in range(2)]
             carts = [(await self._post(session, "customer", "/v1/carts"))["id"] for _ in range(2)]
@@ -196,8 +196,8 @@ class FuzzedShop:
             await self._post(session, "customer", f"{order}/payments", token="tok_ok")
 
             async def is_paid() -> bool:
-                async with session.get(order, headers=self.headers("customer")) as answer:
-                    return bool((await answer.json())["payment_status"] == "paid")
+                async with session.get(order, headers=self.headers("customer")) as response:
+                    return bool((await response.json())["payment_status"] == "paid")
 
             await until(is_paid, PATIENCE_S, f"{order} is paid", poll_s=0.01)
         if state >= 2:
@@ -212,9 +212,9 @@ class FuzzedShop:
 
     async def _post(self, session: aiohttp.ClientSession, who: str, path: str, **body: Any) -> Any:
         headers = {**self.headers(who), "Idempotency-Key": f"first-{next(self._keys)}", "If-Match": "*"}
-        async with session.post(path, json=body or None, headers=headers) as answer:
-            assert answer.status in (200, 201), f"{path}: {await answer.text()}"
-            return await answer.json()
+        async with session.post(path, json=body or None, headers=headers) as response:
+            assert response.status in (200, 201), f"{path}: {await response.text()}"
+            return await response.json()
 
 
 _LAST_STATE: Final = 5

@@ -20,7 +20,7 @@ _COVERED = length(short="POST /v1/orders", long="")
 _EFFORT = Effort(seed=1, examples=length(short=1, long=3), phases=_PHASES, time_limit_s=_FOR_S, covered=_COVERED)
 
 
-async def test_no_answer_breaks_the_document(tmp_path: Path) -> None:
+async def test_no_response_breaks_the_document(tmp_path: Path) -> None:
     async with FuzzedShop(tmp_path, for_s=_FOR_S) as shop:
         outcomes = await fuzz_all(shop, SERVICES, _CALLERS, _EFFORT, lambda _: None)
         bad = [f"{one.service} as {one.who}:\n{one.report}" for one in outcomes if not one.is_good]

@@ -84,10 +84,10 @@ async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> Async
 
 async def answering(port: int) -> None:
     """Wait until a Redis client gets an answer at this port."""
-    await until(lambda: asyncio.to_thread(_answers, port), PATIENCE_S, f"an answer at port {port}")
+    await until(lambda: asyncio.to_thread(_responses, port), PATIENCE_S, f"an answer at port {port}")
 
 
-def _answers(port: int) -> bool:
+def _responses(port: int) -> bool:
     try:
         with redis.Redis(port=port) as client:
             return bool(client.ping())

@@ -76,8 +76,8 @@ async def _metrics(exporter: str, port: int) -> dict[str, float]:
     async def scrape() -> bool:
         nonlocal text
         try:
-            async with aiohttp.request("GET", f"http://{address}/metrics") as answer:
-                text = await answer.text()
+            async with aiohttp.request("GET", f"http://{address}/metrics") as response:
+                text = await response.text()
         except aiohttp.ClientConnectorError:
             return False
         return True

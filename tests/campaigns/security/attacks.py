@@ -135,7 +135,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     # a stolen secret
     "old-token": ("services/users/test_sessions.py::test_every_service_refuses_an_ended_sessions_token",),
     "copied-token": ("services/users/test_sessions.py::test_a_reused_token_ends_its_session",),
-    "late-mail": ("services/users/test_takeovers.py::test_mails_from_before_an_account_was_secured_give_nothing",),
+    "late-mail": ("services/users/test_takeovers.py::test_emails_from_before_an_account_was_secured_give_nothing",),
     "guessing": (
         "services/users/test_throttle.py::test_a_guesser_locks_out_only_the_own_address",
         "services/users/test_throttle.py::test_one_address_over_many_accounts",
@@ -212,7 +212,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     "mail-flood": (
         "services/orders/emails/test_email_budget.py::test_a_stranger_cannot_flood_a_mailbox",
-        "services/shared/emails/test_mail.py::test_a_mail_arrives_as_text_and_html_at_one_receiver",
+        "services/shared/emails/test_mail.py::test_an_email_arrives_as_text_and_html_at_one_receiver",
     ),
     "free-cup": ("services/shared/store/test_audit_log.py::test_a_price_that_was_0_for_a_moment_leaves_a_trace",),
     "own-order": (
@@ -264,7 +264,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "services/shared/events/test_delivery.py::test_a_receiver_that_never_answers_holds_up_nobody_and_its_lag_is_measured",
     ),
     "hostile-file": (
-        "services/orders/catalogue/import_export/test_importer.py::test_pictures_come_from_public_addresses_and_from_the_folder_only",
+        "services/orders/catalogue/import_export/test_importer.py::test_images_come_from_public_addresses_and_from_the_folder_only",
         "services/orders/catalogue/import_export/test_imports.py::test_an_import_ends_with_the_session_that_started_it",
     ),
     "foreign-events": (
@@ -308,4 +308,4 @@ class Attack(Struct, frozen=True):
 def attacks() -> dict[str, Attack]:
     """Return all attacks, in the order of the page. Raises KeyError if the page has one without a test."""
     rows = _ROW.findall(re.sub(r"\[([^]]+)\]\([^)]+\)", r"\1", PAGE.read_text(encoding="utf-8")))
-    return {name: Attack(name, wanted, answer, TESTS[name]) for wanted, answer, name in rows}
+    return {name: Attack(name, wanted, response, TESTS[name]) for wanted, response, name in rows}

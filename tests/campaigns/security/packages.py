@@ -47,7 +47,7 @@ def _normal(name: str, version: str) -> str:
     return f"{re.sub('[-_.]+', '-', name).lower()}=={version}"
 
 
-def answers_in(report: bytes, now_s: float) -> Answers:
+def responses_in(report: bytes, now_s: float) -> Answers:
     """Return the answers in a JSON report of pip-audit. Packages that it could not look up are not in them."""
     packages: list[dict[str, Any]] = msgspec.json.decode(report)["dependencies"] if report.strip() else []
     return {
@@ -63,7 +63,7 @@ def ask(constraints: Path) -> Answers:
     ran = subprocess.run([*command, "--format", "json", "--progress-spinner", "off"], capture_output=True)
     if not ran.stdout.strip():
         print(f"pip-audit has failed: {ran.stderr.decode().strip().rpartition(chr(10))[2]}", file=sys.stderr)
-    return answers_in(ran.stdout, time.time())
+    return responses_in(ran.stdout, time.time())
 
 
 def judge(pins: Iterable[str], answers: Answers, now_s: float) -> tuple[list[str], bool, bool]:
@@ -90,10 +90,10 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     pins = pinned(options.constraints.read_text())
     kept = msgspec.json.decode(KEPT.read_bytes(), type=Answers) if KEPT.exists() else {}
-    answers = kept | ask(options.constraints)
+    responses = kept | ask(options.constraints)
     KEPT.parent.mkdir(parents=True, exist_ok=True)
-    KEPT.write_bytes(msgspec.json.encode(answers))
-    lines, is_known, is_complete = judge(pins, answers, time.time())
+    KEPT.write_bytes(msgspec.json.encode(responses))
+    lines, is_known, is_complete = judge(pins, responses, time.time())
     print("\n".join(lines))
     return 1 if is_known else 0 if is_complete else NOT_RUN
 

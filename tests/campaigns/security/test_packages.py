@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.campaigns.security.packages import Answer, answers_in, judge, pinned
+from tests.campaigns.security.packages import Answer, judge, pinned, responses_in
 
 REPORT = b"""{"dependencies": [
   {"name": "Flask", "version": "3.1.3", "vulns": []},
@@ -14,7 +14,7 @@ DAY_S = 86400.0
 
 
 def test_vulnerabilities_and_missing_answers_are_reported() -> None:
-    lines, is_known, is_complete = judge(PINS, answers_in(REPORT, 0.0), 3 * DAY_S)
+    lines, is_known, is_complete = judge(PINS, responses_in(REPORT, 0.0), 3 * DAY_S)
     assert lines == [
         "mypy-extensions==1.0: PYSEC-1",
         "1 of 3 packages were NOT looked up: the database cannot be reached from here",
@@ -24,11 +24,11 @@ def test_vulnerabilities_and_missing_answers_are_reported() -> None:
 
 
 def test_without_any_answer_nothing_is_called_safe() -> None:
-    lines, is_known, is_complete = judge(PINS, answers_in(b"", 0.0), 0.0)
+    lines, is_known, is_complete = judge(PINS, responses_in(b"", 0.0), 0.0)
     assert lines == ["3 of 3 packages were NOT looked up: the database cannot be reached from here"]
     assert (is_known, is_complete) == (False, False)
 
 
 def test_answers_of_last_month_are_too_old() -> None:
-    answers = {pin: Answer(0.0, ()) for pin in PINS}
-    assert [judge(PINS, answers, days * DAY_S)[2] for days in (1, 30)] == [True, False]
+    responses = {pin: Answer(0.0, ()) for pin in PINS}
+    assert [judge(PINS, responses, days * DAY_S)[2] for days in (1, 30)] == [True, False]

@@ -107,8 +107,8 @@ async def test_requests(tls_cluster: Cluster, cases: Cases) -> None:
         for number, chance in enumerate(cases(15)):
             name = chance.choice(list(tls_cluster.nodes))
             async with asyncio.timeout(PATIENCE_S):
-                answer = await tls_cluster.exchange(name, stream_of(chance), LAST_ID, 2 * PATIENCE_S)
-            assert answer is None or isinstance(answer, codec.StatusAnswer | codec.Failure)
+                response = await tls_cluster.exchange(name, stream_of(chance), LAST_ID, 2 * PATIENCE_S)
+            assert response is None or isinstance(response, codec.StatusAnswer | codec.Failure)
             # In one transaction: a request from before may still be on its way, and delete all records.
             written = model.Put(b"honest", b"%d" % number), model.Range(b"honest")
             (found,) = (await kv.txn(success=written)).ranges

@@ -46,7 +46,7 @@ async def copying(address: str, there: bytearray, back: bytearray) -> AsyncItera
         yield "127.0.0.1:{1}".format(*server.sockets[0].getsockname())
 
 
-async def answer_of(address: str, context: ssl.SSLContext | None, sent: bytes) -> bytes:
+async def response_of(address: str, context: ssl.SSLContext | None, sent: bytes) -> bytes:
     """Send these bytes, and return everything that comes back until the connection ends."""
     got = b""
     async with asyncio.timeout(PATIENCE_S):
@@ -69,13 +69,13 @@ async def test_a_copy_of_all_bytes_is_of_no_use(tls_cluster: Cluster, monkeypatc
         before = await kv.add(b"count", 0)
         with monkeypatch.context() as patch:
             patch.setattr(node, "client_address", address)
-            answer = await tls_cluster.exchange(leader, GREETING + READ, 2, PATIENCE_S)
-            assert isinstance(answer, codec.Answer)
-            assert SECRET in bytes(answer.result)
+            response = await tls_cluster.exchange(leader, GREETING + READ, 2, PATIENCE_S)
+            assert isinstance(response, codec.Answer)
+            assert SECRET in bytes(response.result)
             assert isinstance(await tls_cluster.exchange(leader, GREETING + ADD, 3, PATIENCE_S), codec.Answer)
         assert len(back) > len(SECRET)
         assert SECRET not in back
-        await answer_of(node.client_address, None, bytes(there))
+        await response_of(node.client_address, None, bytes(there))
         assert (await kv.add(b"count", 0)).value == before.value + 1
 
 
@@ -89,10 +89,10 @@ async def test_strangers_learn_nothing(tls_cluster: Cluster, pki: Pki) -> None:
             hello = Hello(Identity(tls_cluster.cluster_id, "n2", "id"), node.name, Purpose.SNAPSHOT)
             greeting = peer_frame(2, PREFIX + msgspec.msgpack.encode(hello))
             for context in (None, nobody, foreign):
-                assert SECRET not in await answer_of(node.client_address, context, GREETING + READ + ADD)
+                assert SECRET not in await response_of(node.client_address, context, GREETING + READ + ADD)
             for context in (None, nobody, foreign, client):
-                answer = await answer_of(node.peer_address, context, greeting)
-                assert PREFIX not in answer, "the node has greeted the stranger"
+                response = await response_of(node.peer_address, context, greeting)
+                assert PREFIX not in response, "the node has greeted the stranger"
         assert (await kv.add(b"count", 0)).value == before.value
 
 
@@ -113,9 +113,9 @@ async def test_the_certificate_of_a_node_does_not_make_a_member(tls_cluster: Clu
     await tls_cluster.converged()
     for purpose in Purpose:
         greeting = greeting_of_n2(tls_cluster, "n1", purpose)
-        answer = await answer_of(tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2")), greeting)
-        assert b"member_unknown" in answer
-        assert PREFIX not in answer, "the node has greeted the stranger"
+        response = await response_of(tls_cluster.nodes["n1"].peer_address, client_context(pki.files("n2")), greeting)
+        assert b"member_unknown" in response
+        assert PREFIX not in response, "the node has greeted the stranger"
 
 
 async def test_silent_tls_connections_keep_no_node_out(tls_cluster: Cluster, pki: Pki) -> None:
@@ -126,7 +126,7 @@ async def test_silent_tls_connections_keep_no_node_out(tls_cluster: Cluster, pki
             opening = (asyncio.open_connection(*address.split(":"), ssl=context) for _ in range(40))
             for _, writer in await asyncio.gather(*opening):
                 stack.callback(writer.close)
-        assert b"not n9" in await answer_of(address, context, greeting_of_n2(tls_cluster, "n9", Purpose.MESSAGES))
+        assert b"not n9" in await response_of(address, context, greeting_of_n2(tls_cluster, "n9", Purpose.MESSAGES))
 
 
 async def test_a_flood_of_connections_keeps_nobody_out(tls_cluster: Cluster) -> None:

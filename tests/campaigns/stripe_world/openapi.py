@@ -38,8 +38,8 @@ class OpenApi:
             self._check(exchange.parameters, {"properties": known, "additionalProperties": False})
         else:
             self.check_post(path, exchange.parameters)
-        answer = operation["responses"]["200" if exchange.status == 200 else "default"]
-        self._check(exchange.answer, answer["content"]["application/json"]["schema"])
+        response = operation["responses"]["200" if exchange.status == 200 else "default"]
+        self._check(exchange.answer, response["content"]["application/json"]["schema"])
 
     def check_event(self, event: Json) -> None:
         schemas = self._file["components"]["schemas"]

@@ -47,7 +47,7 @@ ROOT = Path(__file__).parents[3]
 EMBEDDED_WRITERS = 8
 _PACKET_BYTES_MAX = 64 * 1024
 # The zygote only forks and waits. If it does not answer for a minute, it is gone, or the machine is stuck.
-_ANSWER_S = 60.0
+_RESPONSE_S = 60.0
 
 
 class Disk(Struct, frozen=True, kw_only=True):
@@ -86,7 +86,7 @@ class Zygote:
 
     def __enter__(self) -> Zygote:
         self._socket, other = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        self._socket.settimeout(_ANSWER_S)
+        self._socket.settimeout(_RESPONSE_S)
         with other:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", __name__, str(other.fileno())],
@@ -103,7 +103,7 @@ class Zygote:
         self._socket.close()
         assert self._process.stdin is not None
         self._process.stdin.close()
-        self._process.wait(_ANSWER_S)
+        self._process.wait(_RESPONSE_S)
 
     def start(self, command: StartNode | StartEmbedded, log_path: Path, report: int | None = None) -> int:
         """Start a process that logs to a file. Return its pid. `report`: the descriptor for the
@@ -119,9 +119,9 @@ class Zygote:
 
     def _ask(self, command: Command, fds: list[int]) -> Any:
         socket.send_fds(self._socket, [msgspec.msgpack.encode(command)], fds)
-        answer = self._socket.recv(_PACKET_BYTES_MAX)
-        assert answer, "the zygote is gone"
-        return msgspec.msgpack.decode(answer)
+        response = self._socket.recv(_PACKET_BYTES_MAX)
+        assert response, "the zygote is gone"
+        return msgspec.msgpack.decode(response)
 
 
 # --- the zygote -------------------------------------------------------------------------------------------------------

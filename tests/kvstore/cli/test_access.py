@@ -77,7 +77,7 @@ async def test_from_the_first_key_to_the_last(
         assert "[admin_key_needed]" in await shell("access", "remove", "ops", code=1)
 
 
-async def test_the_first_key_is_found_although_its_answer_was_lost(
+async def test_the_first_key_is_found_although_its_response_was_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     add = Client.access_add

@@ -338,9 +338,9 @@ class Leading:
 
     async def member_remove(self, name: str, *, force: bool) -> tuple[model.Member, ...]:
         self.asked.append(f"remove {name}")
-        answer = self.answers.pop(0)
-        if answer is not None:
-            raise answer
+        response = self.answers.pop(0)
+        if response is not None:
+            raise response
         return tuple(member for member in self.members if member.name != name)
 
     async def transfer_leader(self) -> None:

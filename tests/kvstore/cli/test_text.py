@@ -102,8 +102,8 @@ def test_an_address_is_never_broken_in_two(monkeypatch: pytest.MonkeyPatch, caps
     long = [msgspec.structs.replace(members[0], client_address="kv-1.shop.internal.example.org:7421")]
     terminal(monkeypatch, 80)
     for nodes in (members, long):
-        answers = (status, msgspec.structs.replace(status, storage_error=trouble))
-        rows = [cluster._status_row(node, answer, {}) for node, answer in zip(nodes, answers, strict=False)]
+        responses = (status, msgspec.structs.replace(status, storage_error=trouble))
+        rows = [cluster._status_row(node, response, {}) for node, response in zip(nodes, responses, strict=False)]
         print_table(cluster.STATUS_COLUMNS, rows)
         out = capsys.readouterr().out
         assert all(node.client_address in out for node in nodes)

@@ -49,9 +49,9 @@ async def test_get_many_reads_one_revision_however_large_the_result(kv: Client) 
     read = kv._read
 
     async def read_and_write(*arguments: Any) -> object:
-        answer = await read(*arguments)
+        response = await read(*arguments)
         await kv.put(("k", 9), "later")
-        return answer
+        return response
 
     kv._read = read_and_write  # type: ignore[method-assign,assignment]
     found = await kv.get_many([("k", number) for number in range(10)])

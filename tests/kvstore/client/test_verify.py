@@ -38,7 +38,7 @@ class Replica:
     def __init__(self) -> None:
         self.revisions: list[dict[bytes, Record]] = [{}]
         self.compacted_revision = 0
-        self.answers_left = 1_000_000  # after this many answers it is gone
+        self.responses_left = 1_000_000  # after this many answers it is gone
 
     @property
     def revision(self) -> int:
@@ -93,13 +93,13 @@ class Replicas:
         return result
 
     def _check_alive(self, address: str) -> None:
-        if not self.replicas[address].answers_left:
+        if not self.replicas[address].responses_left:
             raise Unavailable(f"{address} is gone", code="timeout")
 
     def _answer(self, address: str) -> Replica:
         self._check_alive(address)
         replica = self.replicas[address]
-        replica.answers_left -= 1
+        replica.responses_left -= 1
         return replica
 
     async def verify(self) -> Verified:
@@ -180,7 +180,7 @@ async def test_a_node_that_disappears_during_the_search_does_not_end_it() -> Non
     cluster = Replicas(*(filled() for _ in range(5)))
     for name in ("n2", "n4"):
         cluster.replicas[name].damage(b"0000", b"", since=7)
-    cluster.replicas["n4"].answers_left = 9 + 1  # all of its pages, and one more
+    cluster.replicas["n4"].responses_left = 9 + 1  # all of its pages, and one more
     found = await cluster.verify()
     assert statuses(found) == {"n1": "same", "n2": "differs", "n3": "same", "n4": "differs", "n5": "same"}
     assert since(found) == {"n2": 7, "n4": 0}
@@ -190,9 +190,9 @@ async def test_a_node_that_disappears_during_the_search_does_not_end_it() -> Non
 async def test_another_good_replica_takes_the_place_of_a_lost_one() -> None:
     cluster = Replicas(filled(), filled(), filled())
     cluster.replicas["n3"].damage(b"0000", b"", since=7)
-    cluster.replicas["n1"].answers_left = 9 + 1
+    cluster.replicas["n1"].responses_left = 9 + 1
     assert since(await cluster.verify()) == {"n3": 7}
-    cluster.replicas["n1"].answers_left = cluster.replicas["n2"].answers_left = 9 + 1
+    cluster.replicas["n1"].responses_left = cluster.replicas["n2"].responses_left = 9 + 1
     found = await cluster.verify()
     assert statuses(found) == {"n1": "same", "n2": "same", "n3": "differs"}
     assert since(found) == {"n3": 0}
@@ -202,14 +202,14 @@ async def test_another_good_replica_takes_the_place_of_a_lost_one() -> None:
 async def test_members_that_cannot_be_asked_are_reported() -> None:
     cluster = Replicas(filled(), filled(), filled(), without_address=("n3",))
     assert statuses(await cluster.verify()) == {"n1": "same", "n2": "same", "n3": "no client address"}
-    cluster.replicas["n2"].answers_left = 0
+    cluster.replicas["n2"].responses_left = 0
     found = await cluster.verify()
     assert statuses(found) == {"n1": "same", "n2": "unreachable", "n3": "no client address"}
     assert not found.agree
 
 
 @pytest.mark.parametrize("replica", [filled(), Replica()])
-async def test_the_answer_of_another_node_at_a_members_address_does_not_count(replica: Replica) -> None:
+async def test_the_response_of_another_node_at_a_members_address_does_not_count(replica: Replica) -> None:
     cluster = Replicas(replica, replica, replica)
     cluster.others["n3"] = ("n1", "id-1")
     found = await cluster.verify()
@@ -221,7 +221,7 @@ async def test_the_answer_of_another_node_at_a_members_address_does_not_count(re
     assert not found.agree
 
 
-async def test_the_answer_of_a_new_node_with_a_members_name_does_not_count() -> None:
+async def test_the_response_of_a_new_node_with_a_members_name_does_not_count() -> None:
     cluster = Replicas(filled(), filled())
     cluster.members = tuple(Member(name, "", name, f"id-{name}", True) for name in cluster.replicas)
     cluster.others["n1"] = ("n1", "")  # a version that did not report its node id
@@ -241,7 +241,7 @@ async def test_a_member_with_an_invalid_address_is_named() -> None:
 async def test_an_empty_store_is_compared_only_if_a_node_answers() -> None:
     cluster = Replicas(Replica(), Replica(), Replica())
     assert (await cluster.verify()).agree
-    cluster.replicas["n2"].answers_left = 0
+    cluster.replicas["n2"].responses_left = 0
     found = await cluster.verify()
     assert statuses(found) == {"n1": "same", "n2": "unreachable", "n3": "same"}
     assert not found.agree
@@ -249,7 +249,7 @@ async def test_an_empty_store_is_compared_only_if_a_node_answers() -> None:
 
 async def test_without_a_majority_no_replica_counts_as_the_good_one() -> None:
     cluster = Replicas(filled(), filled(), filled())
-    cluster.replicas["n1"].answers_left = 0
+    cluster.replicas["n1"].responses_left = 0
     cluster.replicas["n3"].damage(b"0000", b"", since=7)
     found = await cluster.verify()
     assert found.undecided

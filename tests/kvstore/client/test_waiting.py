@@ -221,8 +221,8 @@ def test_blocking_code_is_named_as_the_cause_of_a_lost_lease(
 
 
 async def kept(store: Store, lives: list[int]) -> None:
-    async for answer in keep_alive(store, 7):
-        lives.append(answer.ttl_ms)
+    async for response in keep_alive(store, 7):
+        lives.append(response.ttl_ms)
 
 
 def test_a_granted_lease_is_kept_through_an_outage_until_it_may_have_ended(store: Store) -> None:

@@ -251,16 +251,16 @@ class Cluster:
         return [node for node in self.nodes.values() if not node.is_leader]
 
     def propose(self, node: RaftNode, text: str | int) -> Answer:
-        answer = Answer()
-        node.propose(str(text).encode(), answer.with_result)
-        return answer
+        response = Answer()
+        node.propose(str(text).encode(), response.with_result)
+        return response
 
     def commit(self, *texts: str | int) -> None:
         """Let the leader commit these texts, and wait until all nodes have applied them."""
         leader = self.elect()
-        answers = [self.propose(leader, text) for text in texts]
-        self.wait(*answers)
-        assert [answer.error for answer in answers] == [None] * len(answers)
+        responses = [self.propose(leader, text) for text in texts]
+        self.wait(*responses)
+        assert [response.error for response in responses] == [None] * len(responses)
         self.time.run_until(
             lambda: all(node.machine.applied_index == leader.machine.applied_index for node in self.nodes.values())
         )
@@ -298,7 +298,7 @@ class Cluster:
 
     def wait(self, *answers: Answer) -> None:
         """Wait until these are there."""
-        self.until(lambda: all(answer.is_done for answer in answers))
+        self.until(lambda: all(response.is_done for response in answers))
 
     def until(self, condition: Callable[[], object], within_s: float = 10.0) -> float:
         return self.time.run_until(condition, within_s)

@@ -73,7 +73,7 @@ class HandClock:
     def wall_ms(self) -> int:
         return 1_700_000_000_000 + int(self.now_s * 1000)
 
-    def processor_wait_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         return 0.0
 
 

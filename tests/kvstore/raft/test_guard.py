@@ -735,7 +735,7 @@ def test_a_campaign_needs_the_pre_votes_of_a_quorum() -> None:
     assert pure.guard.receive("e", PreVoteReply(5, 6, True), LATER) == []
 
 
-def test_an_answer_to_an_earlier_pre_vote_does_not_count() -> None:
+def test_a_response_to_an_earlier_pre_vote_does_not_count() -> None:
     pure = asking("abc")
     assert pure.guard.receive("a", PreVoteReply(5, 5, True), LATER) == []
     pure.engine.term = 6
@@ -838,7 +838,7 @@ def test_a_node_that_is_told_of_its_removal_stops() -> None:
 
 
 @pytest.mark.parametrize("next_term", [5, 7])
-def test_an_answer_to_another_question_does_not_count_as_a_removal(next_term: int) -> None:
+def test_a_response_to_another_question_does_not_count_as_a_removal(next_term: int) -> None:
     """The question may have come from an earlier node with the same name."""
     pure = asking()
     assert pure.guard.receive("a", PreVoteReply(5, next_term, False, removed=True), LATER) == []

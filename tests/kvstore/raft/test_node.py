@@ -50,13 +50,13 @@ def test_a_new_leader_knows_the_clocks() -> None:
 
 
 def ask_for_read(cluster: Cluster, leader: ScriptedPeer) -> tuple[Answer, ReadRequest]:
-    answer, before = Answer(), len(leader.heard(ReadRequest))
-    cluster.nodes["b"].read_index(answer)
+    response, before = Answer(), len(leader.heard(ReadRequest))
+    cluster.nodes["b"].read_index(response)
     cluster.until(lambda: len(leader.heard(ReadRequest)) > before)
-    return answer, leader.heard(ReadRequest)[-1]
+    return response, leader.heard(ReadRequest)[-1]
 
 
-def test_a_late_answer_from_before_a_restart_serves_no_read() -> None:
+def test_a_late_response_from_before_a_restart_serves_no_read() -> None:
     """Its index may be older than a write that was acknowledged before the read began."""
     cluster, leader = following()
     _, first = ask_for_read(cluster, leader)
@@ -64,28 +64,28 @@ def test_a_late_answer_from_before_a_restart_serves_no_read() -> None:
     cluster.start("b")
     cluster.until(lambda: leader._is_connected("b"))
     leader.ask("b", append(1, (1, 0)), AppendReply)
-    answer, second = ask_for_read(cluster, leader)
+    response, second = ask_for_read(cluster, leader)
     leader.say("b", ReadReply(1, first.id, 1))
     cluster.time.advance(0.1)
-    assert not answer.is_done
+    assert not response.is_done
     leader.say("b", ReadReply(1, second.id, 1))
-    cluster.wait(answer)
-    assert answer.is_ok
+    cluster.wait(response)
+    assert response.is_ok
 
 
-def test_a_late_answer_from_before_an_install_serves_no_read() -> None:
+def test_a_late_response_from_before_an_install_serves_no_read() -> None:
     cluster, leader = following()
     old, first = ask_for_read(cluster, leader)
     install(cluster, 50)
     assert old.error is not None
     leader.ask("b", append(1, (50, 1)), AppendReply)
-    answer, second = ask_for_read(cluster, leader)
+    response, second = ask_for_read(cluster, leader)
     leader.say("b", ReadReply(1, first.id, 40))
     cluster.time.advance(0.1)
-    assert not answer.is_done
+    assert not response.is_done
     leader.say("b", ReadReply(1, second.id, 50))
-    cluster.wait(answer)
-    assert answer.is_ok
+    cluster.wait(response)
+    assert response.is_ok
 
 
 # --- snapshots --------------------------------------------------------------------------------------------------------
@@ -226,9 +226,9 @@ def test_two_nodes_that_cannot_reach_the_third_go_on_without_it() -> None:
     cluster.network.cut("a", "b")  # c reaches both, and sticks to a
     cluster.time.advance(10.0)
     assert cluster.leader is cluster.nodes["a"]
-    answer = cluster.propose(cluster.nodes["a"], "x")
-    cluster.wait(answer)
-    assert answer.is_ok
+    response = cluster.propose(cluster.nodes["a"], "x")
+    cluster.wait(response)
+    assert response.is_ok
 
 
 # --- idle -------------------------------------------------------------------------------------------------------------
@@ -296,6 +296,6 @@ def test_a_proposal_that_a_failing_tick_has_appended_is_in_doubt(monkeypatch: py
         raise MemoryError
 
     monkeypatch.setattr(leader, "_tick", failing)
-    answer = cluster.propose(leader, "in the log")
-    cluster.wait(answer)
-    assert isinstance(answer.error, OutcomeUnknown)
+    response = cluster.propose(leader, "in the log")
+    cluster.wait(response)
+    assert isinstance(response.error, OutcomeUnknown)

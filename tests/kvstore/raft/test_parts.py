@@ -17,7 +17,7 @@ from kvstore.raft.fsm import Checkpoint
 from kvstore.raft.members import Configuration
 from kvstore.raft.membership.roster import UNKNOWN_MAX, Roster, own_identity
 from kvstore.raft.replicas import AWAY_S, RETRY_S, Replicas
-from kvstore.raft.timer import SOONEST_S, Alarm
+from kvstore.raft.timer import SOONEST_S, ResettableTimer
 from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Identity
 from kvstore.system.env import Environment
@@ -121,17 +121,17 @@ def test_a_node_reports_the_address_at_which_others_reach_it() -> None:
 # --- alarm ------------------------------------------------------------------------------------------------------------
 
 
-def woken_at(set_all: Callable[[Alarm], None]) -> list[float]:
+def woken_at(set_all: Callable[[ResettableTimer], None]) -> list[float]:
     """Return the times within 10 s at which an alarm rings that is set at 0."""
     time, rung = VirtualTime(), []
-    alarm = Alarm(environment(time), lambda: rung.append(time.now_s))
+    alarm = ResettableTimer(environment(time), lambda: rung.append(time.now_s))
     set_all(alarm)
     time.advance(10.0)
     return rung
 
 
-def set_to(*dues: float) -> Callable[[Alarm], None]:
-    def set_all(alarm: Alarm) -> None:
+def set_to(*dues: float) -> Callable[[ResettableTimer], None]:
+    def set_all(alarm: ResettableTimer) -> None:
         for due in dues:
             alarm.set(due)
 
@@ -149,7 +149,7 @@ def test_an_alarm_rings_once_at_the_earliest_moment() -> None:
 def test_a_cancelled_or_distant_alarm_does_not_ring() -> None:
     assert woken_at(set_to()) == woken_at(set_to(math.inf)) == []
 
-    def cancelled(alarm: Alarm) -> None:
+    def cancelled(alarm: ResettableTimer) -> None:
         alarm.set(3.0)
         alarm.cancel()
 

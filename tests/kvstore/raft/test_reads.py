@@ -55,9 +55,9 @@ class Node:
         return node
 
     def ask(self) -> Answer:
-        answer = Answer()
-        self.reads.request(answer)
-        return answer
+        response = Answer()
+        self.reads.request(response)
+        return response
 
     def step(self) -> None:
         self.reads.step(self.now_s, self.commit_index, self.commit_term, lambda _peer: self.reachable)
@@ -72,34 +72,34 @@ class Node:
 
 def test_a_read_is_served_once_a_quorum_has_answered() -> None:
     node = Node()
-    answer = node.ask()
+    response = node.ask()
     assert node.sent == []
     node.step()
     assert node.taken() == [("b", ReadProbe(5, 1)), ("c", ReadProbe(5, 1))]
-    assert not answer.is_done
+    assert not response.is_done
     node.ack("b", 1)
-    assert answer.is_ok
+    assert response.is_ok
 
 
 def test_only_voters_count() -> None:
     node = Node()
-    answer = node.ask()
+    response = node.ask()
     node.step()
     node.ack("d", 1)
     node.ack("stranger", 1)
-    assert not answer.is_done
+    assert not response.is_done
 
 
 def test_one_voter_does_not_count_twice() -> None:
     node = Node()
     node.reads.members = configuration("abcde")
-    answer = node.ask()
+    response = node.ask()
     node.step()
     node.ack("b", 1)
     node.ack("b", 1)
-    assert not answer.is_done
+    assert not response.is_done
     node.ack("c", 1)
-    assert answer.is_ok
+    assert response.is_ok
 
 
 def test_a_round_serves_no_read_that_came_after_it_was_sent() -> None:
@@ -120,30 +120,30 @@ def test_a_round_serves_no_read_that_came_after_it_was_sent() -> None:
 def test_the_index_is_the_commit_index_when_the_round_was_sent() -> None:
     node = Node()
     node.commit_index = 12
-    answer = node.ask()
+    response = node.ask()
     node.step()
     node.commit_index = 99
     node.ack("b", 1)
-    assert not answer.is_done
+    assert not response.is_done
     node.reads.applied(11)
-    assert not answer.is_done
+    assert not response.is_done
     node.reads.applied(12)
-    assert answer.is_ok
+    assert response.is_ok
 
 
 def test_no_round_before_an_entry_of_the_own_term_is_committed() -> None:
     node = Node()
     node.commit_term = 4
-    answer = node.ask()
+    response = node.ask()
     node.step()
     assert node.sent == []
     node.commit_term = 5
     node.step()
     node.ack("c", 1)
-    assert answer.is_ok
+    assert response.is_ok
 
 
-def test_an_answer_to_a_later_round_serves_the_earlier_ones() -> None:
+def test_a_response_to_a_later_round_serves_the_earlier_ones() -> None:
     node = Node()
     first = node.ask()
     node.step()
@@ -154,21 +154,21 @@ def test_an_answer_to_a_later_round_serves_the_earlier_ones() -> None:
     assert second.is_ok
 
 
-def test_an_answer_to_a_round_that_was_never_sent_serves_no_read() -> None:
+def test_a_response_to_a_round_that_was_never_sent_serves_no_read() -> None:
     node = Node()
-    answer = node.ask()
+    response = node.ask()
     node.ack("b", 9)
     node.step()
-    assert not answer.is_done
+    assert not response.is_done
 
 
 def test_a_batch_of_reads_costs_one_round() -> None:
     node = Node()
-    answers = [node.ask() for _ in range(100)]
+    responses = [node.ask() for _ in range(100)]
     node.step()
     assert len(node.sent) == 2
     node.ack("b", 1)
-    assert all(answer.is_ok for answer in answers)
+    assert all(response.is_ok for response in responses)
 
 
 def test_the_rounds_under_way_are_bounded() -> None:
@@ -188,7 +188,7 @@ def test_the_rounds_under_way_are_bounded() -> None:
 
 def test_a_lost_question_is_asked_again() -> None:
     node = Node()
-    answer = node.ask()
+    response = node.ask()
     node.step()
     node.taken()
     node.now_s += 0.05
@@ -199,16 +199,16 @@ def test_a_lost_question_is_asked_again() -> None:
     node.step()
     assert node.taken() == [("b", ReadProbe(5, 1)), ("c", ReadProbe(5, 1))]
     node.ack("c", 1)
-    assert answer.is_ok
+    assert response.is_ok
     assert node.reads.due is None
 
 
 def test_a_sole_voter_asks_nobody() -> None:
     node = Node()
     node.reads.members = configuration("a")
-    answer = node.ask()
+    response = node.ask()
     node.step()
-    assert answer.is_ok
+    assert response.is_ok
     assert node.sent == []
 
 
@@ -219,21 +219,21 @@ def test_waiting_reads_fail_when_leadership_is_lost() -> None:
     unsent = node.ask()
     node.engine.is_leader = False
     node.reads.leadership_lost()
-    for answer in (sent, unsent):
-        assert isinstance(answer.error, Unavailable)
-        assert answer.error.code == "no_leader"
+    for response in (sent, unsent):
+        assert isinstance(response.error, Unavailable)
+        assert response.error.code == "no_leader"
     node.ack("b", 1)
 
 
 def test_confirmed_reads_are_still_served_after_leadership_is_lost() -> None:
     node = Node()
     node.commit_index = 12
-    answer = node.ask()
+    response = node.ask()
     node.step()
     node.ack("b", 1)
     node.reads.leadership_lost()
     node.reads.applied(12)
-    assert answer.is_ok
+    assert response.is_ok
 
 
 # --- through a follower -----------------------------------------------------------------------------------------------
@@ -241,13 +241,13 @@ def test_confirmed_reads_are_still_served_after_leadership_is_lost() -> None:
 
 def test_a_follower_asks_its_leader_and_waits_until_it_has_applied() -> None:
     node = Node.following()
-    answers = [node.ask(), node.ask()]
+    responses = [node.ask(), node.ask()]
     node.step()
     assert node.taken() == [("b", ReadRequest(5, 1))]
     node.reads.receive("b", ReadReply(5, 1, 12))
-    assert not answers[0].is_done
+    assert not responses[0].is_done
     node.reads.applied(12)
-    assert all(answer.is_ok for answer in answers)
+    assert all(response.is_ok for response in responses)
 
 
 def test_a_question_is_answered_once() -> None:
@@ -258,7 +258,7 @@ def test_a_question_is_answered_once() -> None:
     node.reads.receive("b", ReadReply(5, 1, 1))
 
 
-def test_an_answer_to_an_earlier_question_serves_no_later_read() -> None:
+def test_a_response_to_an_earlier_question_serves_no_later_read() -> None:
     node = Node.following()
     first = node.ask()
     node.step()
@@ -271,54 +271,54 @@ def test_an_answer_to_an_earlier_question_serves_no_later_read() -> None:
     assert second.is_ok
 
 
-def test_only_the_answer_of_the_asked_leader_counts() -> None:
+def test_only_the_response_of_the_asked_leader_counts() -> None:
     node = Node.following()
-    answer = node.ask()
+    response = node.ask()
     node.step()
     node.reads.receive("c", ReadReply(5, 1, 1))
-    assert not answer.is_done
+    assert not response.is_done
 
 
 @pytest.mark.parametrize(("leader", "reachable"), [("", True), ("b", False)])
 def test_without_a_leader_in_reach_a_read_fails_at_once(leader: str, reachable: bool) -> None:
     node = Node.following(leader)
     node.reachable = reachable
-    answer = node.ask()
+    response = node.ask()
     node.step()
-    assert isinstance(answer.error, Unavailable)
+    assert isinstance(response.error, Unavailable)
     assert node.sent == []
 
 
 def test_a_read_fails_if_the_leader_cannot_confirm_it() -> None:
     node = Node.following()
-    answer = node.ask()
+    response = node.ask()
     node.step()
     node.reads.receive("b", ReadReply(5, 1, 0))
-    assert isinstance(answer.error, Unavailable)
+    assert isinstance(response.error, Unavailable)
 
 
 def test_a_read_fails_if_the_leader_does_not_answer_in_time() -> None:
     node = Node.following()
-    answer = node.ask()
+    response = node.ask()
     node.step()
     assert node.reads.due == pytest.approx(101.0)
     node.now_s += 0.9
     node.step()
-    assert not answer.is_done
+    assert not response.is_done
     node.now_s += 0.1
     node.step()
-    assert isinstance(answer.error, Unavailable)
+    assert isinstance(response.error, Unavailable)
     assert node.reads.due is None
 
 
 def test_reads_at_a_follower_fail_when_its_leader_is_lost() -> None:
     node = Node.following()
-    answer = node.ask()
+    response = node.ask()
     node.step()
     node.reads.leader_lost("c")
-    assert not answer.is_done
+    assert not response.is_done
     node.reads.leader_lost("b")
-    assert isinstance(answer.error, Unavailable)
+    assert isinstance(response.error, Unavailable)
 
 
 def test_a_leader_answers_a_follower_with_an_index_of_a_later_round() -> None:
@@ -350,24 +350,24 @@ def test_a_deposed_leader_tells_the_asking_follower() -> None:
 
 def test_a_read_that_came_just_before_this_node_was_elected_is_served() -> None:
     node = Node.following("")
-    answer = node.ask()
+    response = node.ask()
     node.engine.is_leader = True
     node.step()
     node.ack("b", 1)
-    assert answer.is_ok
+    assert response.is_ok
 
 
 def test_the_end_of_the_node_ends_every_read() -> None:
     node = Node()
     node.commit_index = 12
-    answers = [node.ask()]
+    responses = [node.ask()]
     node.step()
     node.ack("b", 1)
-    answers.append(node.ask())
+    responses.append(node.ask())
     node.step()
-    answers.append(node.ask())
+    responses.append(node.ask())
     node.engine.is_leader = False
-    answers.append(node.ask())
+    responses.append(node.ask())
     node.reads.fail_all()
-    assert [answer.is_done for answer in answers] == [True] * 4
-    assert all(isinstance(answer.error, Unavailable) for answer in answers)
+    assert [response.is_done for response in responses] == [True] * 4
+    assert all(isinstance(response.error, Unavailable) for response in responses)

@@ -77,11 +77,11 @@ def test_a_sole_voter_sleeps_while_its_disk_works(monkeypatch: pytest.MonkeyPatc
     cluster = Cluster("a")
     cluster.start("a")
     leader = slow(cluster, 0.5)
-    answer = cluster.propose(leader, "x")
+    response = cluster.propose(leader, "x")
     assert cluster.count_turns("a", monkeypatch, 0.49) <= 5
-    assert not answer.is_done
-    cluster.wait(answer)
-    assert answer.is_ok
+    assert not response.is_done
+    cluster.wait(response)
+    assert response.is_ok
 
 
 def test_a_disk_that_fails_while_a_node_stops_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,10 +102,10 @@ def test_a_node_that_flushes_or_compacts_syncs_in_a_thread(monkeypatch: pytest.M
     cluster.time.thread_s = 0.1
 
     def is_threaded() -> bool:
-        answer = cluster.propose(leader, "x")
+        response = cluster.propose(leader, "x")
         cluster.time.advance(0.0)
         running = leader._sync.running
-        cluster.wait(answer)
+        cluster.wait(response)
         return running
 
     assert not is_threaded()

@@ -39,11 +39,11 @@ def test_strings_and_keys(tmp_path: Path) -> None:
                 args = args[:-1] or args
             ours.now_ms = now_ms()
             theirs = redis.call(*args)
-            (answer,) = ours.run(args)
+            (response,) = ours.run(args)
             if name == "KEYS":  # in any order
-                assert sorted(answer.split()) == sorted(theirs.split())
+                assert sorted(response.split()) == sorted(theirs.split())
             elif name != "INCRBYFLOAT":  # Redis rounds to 64 bits, and this store to 17 decimals
-                assert answer == theirs, args
+                assert response == theirs, args
             for key in KEYS:
                 if name == "INCRBYFLOAT":
                     ours.run([b"SET", key, b"0"])

@@ -172,8 +172,8 @@ def test_a_read_hides_a_key_only_when_the_log_has_its_time() -> None:
 
 def test_a_read_cannot_write() -> None:
     node = Node()
-    (answer,) = node.look(block("GET a", "SET a 1"))
-    assert answer == answers.REFUSED + b"ERR SET writes, and this is a read"
+    (response,) = node.look(block("GET a", "SET a 1"))
+    assert response == answers.REFUSED + b"ERR SET writes, and this is a read"
     assert node.look(block("EXISTS a")) == [b":0\r\n"]
     assert node.machine.revision == 0
 
@@ -325,8 +325,8 @@ def test_each_new_command_has_a_version() -> None:
 def test_short_commands_cannot_take_the_memory_or_the_time_of_all_nodes(command: str) -> None:
     node = Node()
     node.run(block("SETRANGE large 1000000 x"))
-    (answer,) = node.run(block(*[command.format(number) for number in range(300)]))
-    assert answer.startswith(answers.REFUSED + b"ERR this needs too much time or memory")
+    (response,) = node.run(block(*[command.format(number) for number in range(300)]))
+    assert response.startswith(answers.REFUSED + b"ERR this needs too much time or memory")
     assert node.machine.revision == 1
 
 

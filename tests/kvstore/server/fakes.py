@@ -86,7 +86,7 @@ class FakeMachine:
     def refusal(self, request: model.Read, actor: int) -> bytes | None:
         return None
 
-    def kept_answer(self, write: codec.Write, actor: int) -> bytes | None:
+    def kept_response(self, write: codec.Write, actor: int) -> bytes | None:
         return None
 
     def prefetch(self, requests: Iterable[model.Read]) -> None:

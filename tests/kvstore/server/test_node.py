@@ -18,7 +18,7 @@ from msgspec import Raw
 import kvstore
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.raft.membership.bootstrap import born_id, founding_id
+from kvstore.raft.membership.bootstrap import bootstrapped_id, founding_id
 from kvstore.raft.node import RaftNode
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.listeners.native import NativeListener
@@ -122,13 +122,13 @@ async def test_a_follower_sends_writes_and_membership_to_the_leader(served: tupl
     raft.lose_leadership(to="n2")
     frames = [write(model.Put(b"k", b"v")), codec.MemberRemove(9, "n2"), codec.TransferLeader(9)]
     for frame in frames:
-        answer = await ask(node, frame)
-        assert isinstance(answer, codec.Failure)
-        assert (answer.code, answer.leader) == ("not_leader", "127.0.0.1:12")
+        response = await ask(node, frame)
+        assert isinstance(response, codec.Failure)
+        assert (response.code, response.leader) == ("not_leader", "127.0.0.1:12")
     raft.leader = ""
-    answer = await ask(node, write(model.Put(b"k", b"v")))
-    assert isinstance(answer, codec.Failure)
-    assert (answer.code, answer.leader) == ("no_leader", "")
+    response = await ask(node, write(model.Put(b"k", b"v")))
+    assert isinstance(response, codec.Failure)
+    assert (response.code, response.leader) == ("no_leader", "")
     assert raft.calls == []
 
 
@@ -139,22 +139,22 @@ async def test_a_node_whose_disk_failed_refuses_writes_and_serves_local_reads(
     await ask(node, write(model.Put(b"k", b"v")))
     raft.lose_leadership(to="")
     raft.failure = Unavailable("this node's disk is full", code="storage_failed")
-    answer = await ask(node, write(model.Put(b"k", b"w")))
-    assert isinstance(answer, codec.Failure)
-    assert (answer.code, answer.message) == ("storage_failed", "this node's disk is full")
+    response = await ask(node, write(model.Put(b"k", b"w")))
+    assert isinstance(response, codec.Failure)
+    assert (response.code, response.message) == ("storage_failed", "this node's disk is full")
     assert isinstance(result_of(await ask(node, read(b"k", codec.ReadLevel.LOCAL))), model.RangeResult)
 
 
 async def test_status_and_its_digest(served: tuple[ServerNode, FakeRaft]) -> None:
     node, raft = served
-    answer = await ask(node, codec.StatusRequest(3))
-    assert isinstance(answer, codec.StatusAnswer)
-    status = answer.status
+    response = await ask(node, codec.StatusRequest(3))
+    assert isinstance(response, codec.StatusAnswer)
+    status = response.status
     assert (status.name, status.cluster_id, status.role, status.leader) == ("n1", OURS, "leader", "n1")
     assert (status.leader_client_address, status.members, status.digest) == ("127.0.0.1:11", raft.members, "")
-    answer = await ask(node, codec.StatusRequest(3, digest=True))
-    assert isinstance(answer, codec.StatusAnswer)
-    assert answer.status.digest == "digest-0"
+    response = await ask(node, codec.StatusRequest(3, digest=True))
+    assert isinstance(response, codec.StatusAnswer)
+    assert response.status.digest == "digest-0"
 
 
 async def test_membership_requests_reach_consensus_and_return_its_refusals(served: tuple[ServerNode, FakeRaft]) -> None:
@@ -169,11 +169,11 @@ async def test_membership_requests_reach_consensus_and_return_its_refusals(serve
     await ask(node, codec.MemberRemove(9, "n4", force=True))
     assert raft.calls[-1] == ("remove", "n4", "force")
     raft.admin_error = Refused("two of three are down", code="would_lose_quorum")
-    answer = await ask(node, codec.MemberRemove(9, "n2"))
-    assert answer == codec.Failure(9, "would_lose_quorum", "two of three are down")
-    answer = await ask(node, msgspec.structs.replace(add, cluster_id="other"))
-    assert isinstance(answer, codec.Failure)
-    assert answer.code == "wrong_cluster"
+    response = await ask(node, codec.MemberRemove(9, "n2"))
+    assert response == codec.Failure(9, "would_lose_quorum", "two of three are down")
+    response = await ask(node, msgspec.structs.replace(add, cluster_id="other"))
+    assert isinstance(response, codec.Failure)
+    assert response.code == "wrong_cluster"
 
 
 async def test_a_new_member_must_understand_the_version_of_the_log(
@@ -188,15 +188,15 @@ async def test_a_new_member_must_understand_the_version_of_the_log(
     raft.calls.clear()
     raft.term = 2  # entries of the previous leader may raise the version, and have not been applied here yet
     for frame in (add, codec.MemberPromote(9, "n4")):
-        answer = await ask(node, frame)
-        assert isinstance(answer, codec.Failure)
-        assert answer.code == "membership_busy"
+        response = await ask(node, frame)
+        assert isinstance(response, codec.Failure)
+        assert response.code == "membership_busy"
     raft.term = 1
     monkeypatch.setattr(Maintenance, "raises_version", True)
     for frame in (add, codec.MemberPromote(9, "n4")):
-        answer = await ask(node, frame)
-        assert isinstance(answer, codec.Failure)
-        assert answer.code == "membership_busy"
+        response = await ask(node, frame)
+        assert isinstance(response, codec.Failure)
+        assert response.code == "membership_busy"
     assert raft.calls == []
     await ask(node, codec.MemberRemove(9, "n4"))
     assert raft.calls == [("remove", "n4")]
@@ -206,9 +206,9 @@ async def test_the_greeting_checks_protocol_and_cluster(served: tuple[ServerNode
     node, _ = served
     assert await ask(node, codec.Hello(1, 2, OURS)) == codec.Welcome(1, 2, OURS, "n1", "127.0.0.1:11")
     for hello, code in ((codec.Hello(1, 9), "version_mismatch"), (codec.Hello(1, 2, "other"), "wrong_cluster")):
-        answer = await ask(node, hello)
-        assert isinstance(answer, codec.Failure)
-        assert (answer.id, answer.code) == (0, code)
+        response = await ask(node, hello)
+        assert isinstance(response, codec.Failure)
+        assert (response.id, response.code) == (0, code)
 
 
 # --- start and stop ---------------------------------------------------------------------------------------------------
@@ -248,19 +248,19 @@ async def test_a_node_that_stops_is_not_ready_while_its_listener_refuses(tmp_pat
     async def get(path: str) -> bytes:
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(b"GET %s HTTP/1.0\r\n\r\n" % path.encode())
-        answer = await reader.read()
+        response = await reader.read()
         writer.close()
         await writer.wait_closed()
-        return answer
+        return response
 
     assert b" 200 " in await get("/readyz")
     node.handle(write(model.Put(b"k", b"v")), Answers())
     await until(lambda: raft.proposed)
     stopping = asyncio.create_task(node.stop())
     await until(lambda: raft.calls)  # and the node waits for that write
-    answer = await ask(node, read(b"k"))
-    assert isinstance(answer, codec.Failure)
-    assert answer.code == "shutting_down"
+    response = await ask(node, read(b"k"))
+    assert isinstance(response, codec.Failure)
+    assert response.code == "shutting_down"
     for path in ("/readyz", "/health"):
         text = await get(path)
         assert b" 503 " in text
@@ -275,9 +275,9 @@ async def test_a_stopped_node_answers_that_it_stopped(tmp_path: Path) -> None:
     await node.start()
     await node.stop()
     await node.stop()
-    answer = await ask(node, read(b"k"))
-    assert isinstance(answer, codec.Failure)
-    assert answer.code == "shutting_down"
+    response = await ask(node, read(b"k"))
+    assert isinstance(response, codec.Failure)
+    assert response.code == "shutting_down"
 
 
 async def test_a_node_refuses_to_start_and_leaves_nothing_open(tmp_path: Path) -> None:
@@ -363,9 +363,9 @@ async def test_a_directory_that_cannot_be_claimed_leaves_nothing_open(
     assert "META" in refused.value.message
     assert not raft.running
     assert node.listener is None
-    answer = await ask(node, read(b"k"))
-    assert isinstance(answer, codec.Failure)
-    assert answer.code == "unavailable"
+    response = await ask(node, read(b"k"))
+    assert isinstance(response, codec.Failure)
+    assert response.code == "unavailable"
     again = node_of(tmp_path, FakeRaft(), client_listen=address)  # directory and address can be used again
     await again.start()
     await again.stop()
@@ -467,7 +467,7 @@ def test_the_founding_id_depends_on_names_and_token() -> None:
 
 def test_the_id_of_an_older_cluster_is_still_that_of_its_settings() -> None:
     assert founding_id(["n1", "n2", "n3"], "t") == "fafa398cdd6c4cf3dc38bf58bf5c21b1"
-    assert born_id(OURS, ["a", "b"]) == born_id(OURS, ["b", "a"]) != born_id(OURS, ["a", "c"])
+    assert bootstrapped_id(OURS, ["a", "b"]) == bootstrapped_id(OURS, ["b", "a"]) != bootstrapped_id(OURS, ["a", "c"])
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:1", "localhost:1", "[::1]:1"])
@@ -656,8 +656,8 @@ def test_a_postponed_read_is_not_served_from_a_reopened_state() -> None:
     setup.world.turn()
     setup.raft.confirm()
     setup.reads.stop()
-    [answer] = postponed
-    answer()
+    [response] = postponed
+    response()
     assert setup.answers.failure().code == "shutting_down"
 
 

@@ -175,9 +175,9 @@ class Model:
                 return ErrorResult("stale_sequence", "")
             if len(session.answers) >= 1024:
                 return ErrorResult("session_full", "")
-            answer = self._execute(position, request)
-            session.answers[call.seq] = answer
-            return answer
+            response = self._execute(position, request)
+            session.answers[call.seq] = response
+            return response
         return self._execute(position, request)
 
     def _execute(self, position: int, request: Any) -> Any:

@@ -228,9 +228,9 @@ def test_an_entry_that_has_used_its_budget_refuses_further_requests(store: Store
     else:
         session = filled(store)
     limits(**limit)
-    answers = store.apply(*spending, Call(Delete(b"9", b"\xff"), session, 1, 1), Call(Put(b"a", b""), session, 2, 1))
-    assert [code_of(answer) for answer in answers[-2:]] == ["overloaded", ""]
-    assert "overloaded" not in [code_of(answer) for answer in answers[:-2]]
+    responses = store.apply(*spending, Call(Delete(b"9", b"\xff"), session, 1, 1), Call(Put(b"a", b""), session, 2, 1))
+    assert [code_of(response) for response in responses[-2:]] == ["overloaded", ""]
+    assert "overloaded" not in [code_of(response) for response in responses[:-2]]
     assert store.read(Range(b"9")).records
     store.restart()
     # It was not executed, so it can be sent again.
@@ -243,8 +243,8 @@ def test_a_request_beyond_the_budget_changes_nothing(store: Store, limits: Any, 
     request = NEEDING[what]
     limits(REPLACED_MAX=5)
     # It keeps its session alive all the same, also after a restart.
-    answers = store.apply(Delete(b"0", b"5"), Call(request, session, 1, 1), Put(b"l3", b""), KeepLease(2), at_ms=500)
-    assert [code_of(answer) for answer in answers] == ["", "overloaded", "", ""]
+    responses = store.apply(Delete(b"0", b"5"), Call(request, session, 1, 1), Put(b"l3", b""), KeepLease(2), at_ms=500)
+    assert [code_of(response) for response in responses] == ["", "overloaded", "", ""]
     assert not store.read(Range(b"x")).records
     store.restart()
     assert code_of(store.apply(Call(request, session, 1, 1))[0]) == ""
@@ -253,17 +253,17 @@ def test_a_request_beyond_the_budget_changes_nothing(store: Store, limits: Any, 
 def test_after_many_refusals_an_entry_refuses_all_further_requests(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=10)
     calls = [COUNT] * (SENT_BACK_PER_ENTRY_MAX + 1)
-    answers = store.apply(*calls, Put(b"a", b""))
-    assert [code_of(answer) for answer in answers] == ["", *["overloaded"] * (SENT_BACK_PER_ENTRY_MAX + 1)]
-    answers = store.apply(*calls[1:], Put(b"a", b""))
-    assert [code_of(answer) for answer in answers] == ["", *["overloaded"] * (SENT_BACK_PER_ENTRY_MAX - 1), ""]
+    responses = store.apply(*calls, Put(b"a", b""))
+    assert [code_of(response) for response in responses] == ["", *["overloaded"] * (SENT_BACK_PER_ENTRY_MAX + 1)]
+    responses = store.apply(*calls[1:], Put(b"a", b""))
+    assert [code_of(response) for response in responses] == ["", *["overloaded"] * (SENT_BACK_PER_ENTRY_MAX - 1), ""]
 
 
 def test_a_refused_expiry_forgets_no_lease(store: Store, limits: Any) -> None:
     filled(store)
     limits(SCANNED_MAX=10)
-    answers = store.apply(COUNT, ExpireLeases(), at_ms=10**6)
-    assert [code_of(answer) for answer in answers] == ["", "overloaded"]
+    responses = store.apply(COUNT, ExpireLeases(), at_ms=10**6)
+    assert [code_of(response) for response in responses] == ["", "overloaded"]
     assert store.machine.lease_expiry_due(10**6)
     assert store.apply(ExpireLeases(), at_ms=10**6)[0].count == 2
 
@@ -283,7 +283,7 @@ def test_one_entry_ends_leases_until_its_budget_is_used_up(store: Store, limits:
 def test_records_deleted_earlier_in_the_entry_also_use_up_the_budget(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=29)
     in_one_entry = (Delete(*ALL), Put(b"a", b""), Txn((), (COUNT, COUNT)))
-    assert [code_of(answer) for answer in store.apply(*in_one_entry)] == ["", "", ""]
+    assert [code_of(response) for response in store.apply(*in_one_entry)] == ["", "", ""]
     store.apply(*[Put(b"%d" % number, b"") for number in range(10)])
     limits(SCANNED_MAX=21)
     assert code_of(store.apply(*in_one_entry)[2]) == "range_too_large"

@@ -178,7 +178,7 @@ def test_every_replica_refuses_the_same_requests_beyond_their_budget(
             assert restless.apply(index, 1, DATA, payload) == results
             account = Account(now, limits)
             expected = [account.answer(request) for request in calls]
-            assert [code_of(answer) for answer in decoded(results)] == expected
+            assert [code_of(response) for response in decoded(results)] == expected
             for code in expected:
                 event(code or "done")
             now = account.now

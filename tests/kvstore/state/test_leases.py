@@ -59,8 +59,8 @@ def test_a_repeated_grant_creates_only_one_lease(node: StateNode) -> None:
 
 def test_the_number_of_leases_is_bounded(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leases, "LEASES_MAX", 2)
-    answers = node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), GrantLease(TTL_MS, 3))
-    assert [code_of(answer) for answer in answers] == ["", "", "too_many_leases"]
+    responses = node.apply(GrantLease(TTL_MS, 1), GrantLease(TTL_MS, 2), GrantLease(TTL_MS, 3))
+    assert [code_of(response) for response in responses] == ["", "", "too_many_leases"]
     node.do(RevokeLease(1))
     assert code_of(node.do(GrantLease(TTL_MS, 3))) == ""
 
@@ -100,8 +100,8 @@ def test_a_deleted_record_has_no_lease(node: StateNode) -> None:
 
 def test_a_refused_transaction_attaches_nothing(node: StateNode) -> None:
     node.do(GrantLease(TTL_MS, 1))
-    answer = node.do(Txn((), (Put(b"a", b"1", 1), Add(b"n", 1, max=0))))
-    assert code_of(answer) == "out_of_range"
+    response = node.do(Txn((), (Put(b"a", b"1", 1), Add(b"n", 1, max=0))))
+    assert code_of(response) == "out_of_range"
     assert node.read(DescribeLease(1)).key_count == 0
     assert code_of(node.do(Txn((), (Put(b"a", b"1", 2),)))) == "lease_not_found"
 
@@ -109,8 +109,8 @@ def test_a_refused_transaction_attaches_nothing(node: StateNode) -> None:
 def test_the_number_of_records_under_a_lease_is_bounded(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 2)
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
-    answer = node.do(Txn((), (Put(b"b", b"1", 1), Put(b"c", b"1", 1))))
-    assert (code_of(answer), answer.operation) == ("lease_full", (1,))
+    response = node.do(Txn((), (Put(b"b", b"1", 1), Put(b"c", b"1", 1))))
+    assert (code_of(response), response.operation) == ("lease_full", (1,))
     assert node.keys() == [b"a"]
     assert code_of(node.do(Put(b"b", b"1", 1))) == ""
     assert code_of(node.do(Put(b"c", b"1", 1))) == "lease_full"
@@ -123,8 +123,8 @@ def test_a_lease_that_is_granted_again_in_the_same_entry_has_no_more_room(
 ) -> None:
     monkeypatch.setattr(model, "LEASE_KEYS_MAX", 1)
     node.apply(GrantLease(TTL_MS, 1), Put(b"a", b"1", 1))
-    answers = node.apply(RevokeLease(1), GrantLease(TTL_MS, 1), Put(b"b", b"1", 1), Put(b"c", b"1", 1))
-    assert [code_of(answer) for answer in answers] == ["", "", "", "lease_full"]
+    responses = node.apply(RevokeLease(1), GrantLease(TTL_MS, 1), Put(b"b", b"1", 1), Put(b"c", b"1", 1))
+    assert [code_of(response) for response in responses] == ["", "", "", "lease_full"]
 
 
 def test_the_records_of_a_full_lease_can_be_replaced(node: StateNode, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,8 +172,8 @@ def test_the_size_of_the_records_under_a_lease_is_bounded(node: StateNode, monke
     node.apply(Put(b"a", large, 1), Put(b"b", small, 1), Put(b"c", small, 1), Put(b"z", large, 2))
     assert code_of(node.do(Put(b"d", b"", 1))) == "lease_full"
     assert code_of(node.do(Put(b"b", small + b"x", 1))) == "lease_full"
-    answer = node.do(Txn((), (Put(b"x", large), Put(b"z", large, 1))))
-    assert (code_of(answer), answer.operation) == ("lease_full", (1,))
+    response = node.do(Txn((), (Put(b"x", large), Put(b"z", large, 1))))
+    assert (code_of(response), response.operation) == ("lease_full", (1,))
     node.restart()
     assert code_of(node.do(Put(b"b", small + b"x", 1))) == "lease_full"
     assert code_of(node.do(Put(b"b", bytes(10), 1))) == ""

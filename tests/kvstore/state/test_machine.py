@@ -92,22 +92,22 @@ def test_an_empty_entry_is_applied(node: Node) -> None:
 
 
 def test_results_keep_the_order_of_requests(node: Node) -> None:
-    answers = node.apply(Put(b"a", b"1"), Add(b"a", 5), Add(b"a", 1, max=3), Range(b"a"), Put(b"b", b""))
-    assert [type(answer).__name__ for answer in answers] == [
+    responses = node.apply(Put(b"a", b"1"), Add(b"a", 5), Add(b"a", 1, max=3), Range(b"a"), Put(b"b", b""))
+    assert [type(response).__name__ for response in responses] == [
         "PutResult",
         "AddResult",
         "ErrorResult",
         "RangeResult",
         "PutResult",
     ]
-    assert answers[1].value == 6
-    assert answers[3].records[0].value == b"6"
+    assert responses[1].value == 6
+    assert responses[3].records[0].value == b"6"
     assert node.machine.revision == 3
 
 
 def test_answers_to_one_entry_are_bounded(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(machine, "ANSWERS_BYTES_PER_ENTRY_MAX", 3000)
-    [session] = [answer.session for answer in node.apply(OpenSession())]
+    monkeypatch.setattr(machine, "RESPONSES_BYTES_PER_ENTRY_MAX", 3000)
+    [session] = [response.session for response in node.apply(OpenSession())]
     node.apply(Put(b"big", bytes(1000)))
     ask = [Put(b"big", bytes(1000), prev=True)] * 3
     *_, refused = node.apply(*ask, Call(Add(b"n", 1), session, 1, 1))
@@ -417,7 +417,7 @@ def test_reads_before_the_compacted_revision_are_refused(node: Node) -> None:
         "revision_in_future",
     ]
     assert node.read(Range(b"a", revision=3)).records[0].value == b"3"
-    assert [code_of(answer) for answer in node.apply(Compact(3), Compact(2), Compact(6), Compact(5))] == [
+    assert [code_of(response) for response in node.apply(Compact(3), Compact(2), Compact(6), Compact(5))] == [
         "revision_compacted",
         "revision_compacted",
         "revision_in_future",
@@ -426,9 +426,11 @@ def test_reads_before_the_compacted_revision_are_refused(node: Node) -> None:
 
 
 def test_compaction_counts_within_its_batch(node: Node) -> None:
-    answers = node.apply(Put(b"a", b"1"), Put(b"a", b"2"), Compact(2), Range(b"a", revision=1), Range(b"a", revision=2))
-    assert code_of(answers[3]) == "revision_compacted"
-    assert answers[4].records[0].value == b"2"
+    responses = node.apply(
+        Put(b"a", b"1"), Put(b"a", b"2"), Compact(2), Range(b"a", revision=1), Range(b"a", revision=2)
+    )
+    assert code_of(responses[3]) == "revision_compacted"
+    assert responses[4].records[0].value == b"2"
 
 
 def test_compaction_deletes_records_that_nobody_can_read(node: Node) -> None:

@@ -159,15 +159,15 @@ class Replica(RuleBasedStateMachine):
         log_time_ms = max(0, self.model.log_time_ms + step_ms)
         payload = entry(log_time_ms, calls)
         results = self.machine.apply(self.machine.applied_index + 1, 3, DATA, payload)
-        answers = decoded(results)
+        responses = decoded(results)
         expected = self.model.apply(log_time_ms, calls)
-        assert [bare(answer) for answer in answers] == [bare(answer) for answer in expected]
+        assert [bare(response) for response in responses] == [bare(response) for response in expected]
         self.entries.append((DATA, payload, results, self.machine.digest()))
-        for call, answer in zip(calls, answers, strict=True):
+        for call, response in zip(calls, responses, strict=True):
             request = call.request if isinstance(call, Call) else call
-            if isinstance(request, OpenSession) and isinstance(answer, SessionResult):
-                self.session_ids.append(answer.session)
-        return answers
+            if isinstance(request, OpenSession) and isinstance(response, SessionResult):
+                self.session_ids.append(response.session)
+        return responses
 
     @rule(
         step_ms=steps_ms,
@@ -206,8 +206,8 @@ class Replica(RuleBasedStateMachine):
     @rule(lease=leases, with_keys=st.booleans(), step_ms=steps_ms)
     def read_a_lease(self, lease: int, with_keys: bool, step_ms: int) -> None:
         request, log_time_ms = DescribeLease(lease, with_keys), max(0, self.model.log_time_ms + step_ms)
-        answer = codec.decode_result(self.machine.read(request, log_time_ms))
-        assert bare(answer) == bare(self.model.lease_status(request, log_time_ms))
+        response = codec.decode_result(self.machine.read(request, log_time_ms))
+        assert bare(response) == bare(self.model.lease_status(request, log_time_ms))
 
     @rule(back=st.integers(-1, 12), put=st.booleans())
     def compact(self, back: int, put: bool) -> None:
@@ -218,8 +218,8 @@ class Replica(RuleBasedStateMachine):
     def compact_by_itself(self) -> None:
         revision = self.machine.compaction_due(0)
         if revision is not None:
-            [answer] = self.enter(1, [Compact(revision)])
-            assert answer.revision == revision
+            [response] = self.enter(1, [Compact(revision)])
+            assert response.revision == revision
 
     @rule(members=st.none() | st.binary(min_size=1, max_size=4))
     def other_entry(self, members: bytes | None) -> None:
@@ -235,15 +235,15 @@ class Replica(RuleBasedStateMachine):
 
     @rule(request=ranges | points | transactions(ranges | points))
     def read(self, request: Any) -> None:
-        answer = codec.decode_result(self.machine.read(request))
-        assert bare(answer) == bare(self.model.operate(request, write=False))
+        response = codec.decode_result(self.machine.read(request))
+        assert bare(response) == bare(self.model.operate(request, write=False))
 
     @rule(start=keys | st.just(b""), end=st.just(b"") | keys, reverse=st.booleans())
     def read_the_past(self, start: bytes, end: bytes, reverse: bool) -> None:
         for revision in range(max(1, self.model.compacted), self.model.revision + 1):
             for request in (Range(start or b"a", revision=revision), Range(start, end, 0, revision, reverse=reverse)):
-                answer = codec.decode_result(self.machine.read(request))
-                assert answer == self.model.operate(request, write=False)
+                response = codec.decode_result(self.machine.read(request))
+                assert response == self.model.operate(request, write=False)
 
     @rule()
     def flush(self) -> None:
@@ -292,8 +292,8 @@ class Replica(RuleBasedStateMachine):
     @invariant()
     def every_key_reads_as_in_the_model(self) -> None:
         for key in KEYS:
-            answer = codec.decode_result(self.machine.read(Range(key)))
-            assert answer == self.model.operate(Range(key), write=False)
+            response = codec.decode_result(self.machine.read(Range(key)))
+            assert response == self.model.operate(Range(key), write=False)
 
     @invariant()
     def its_size_is_that_of_its_records(self) -> None:
@@ -309,8 +309,8 @@ class Replica(RuleBasedStateMachine):
 
     @invariant()
     def leases_are_the_model_s(self) -> None:
-        answer = codec.decode_result(self.machine.read(ListLeases()))
-        assert answer.leases == tuple(sorted(self.model.leases))
+        response = codec.decode_result(self.machine.read(ListLeases()))
+        assert response.leases == tuple(sorted(self.model.leases))
         for at in (self.model.log_time_ms, self.model.log_time_ms + 30_000):
             passed = any(lease.deadline_ms <= at for lease in self.model.leases.values())
             assert self.machine.lease_expiry_due(at) is passed

@@ -102,20 +102,25 @@ def test_the_keys_that_are_prefetched_for_each_request() -> None:
 
 def test_the_keys_of_an_entry_are_read_together() -> None:
     setup = Setup()
-    answers = setup.apply(Put(b"b", b"2"), Add(b"a", 1), Txn((equal(b"x"),), (Put(b"c", b"3"), Put(b"x", b""))))
+    responses = setup.apply(Put(b"b", b"2"), Add(b"a", 1), Txn((equal(b"x"),), (Put(b"c", b"3"), Put(b"x", b""))))
     assert setup.counted.together == [[b"ka", b"kb", b"kc", b"kx"]]
     assert setup.counted.single == []
-    assert answers[1].value == 2
-    assert answers[2].succeeded
+    assert responses[1].value == 2
+    assert responses[2].succeeded
     [read] = setup.read(Range(b"x"))
     assert read.count == 1
 
 
 def test_the_keys_of_reads_are_read_together_unless_cached() -> None:
     setup = Setup()
-    assert [answer.count for answer in setup.read(Range(b"a"), Range(b"y"), Range(b"b"), Range(b"a"))] == [1, 0, 1, 1]
+    assert [response.count for response in setup.read(Range(b"a"), Range(b"y"), Range(b"b"), Range(b"a"))] == [
+        1,
+        0,
+        1,
+        1,
+    ]
     assert setup.counted.together == [[b"ka", b"kb", b"ky"]]
-    assert [answer.count for answer in setup.read(Range(b"b"), Range(b"a"))] == [1, 1]
+    assert [response.count for response in setup.read(Range(b"b"), Range(b"a"))] == [1, 1]
     assert len(setup.counted.together) == 1
     assert setup.counted.single == []
 
@@ -141,8 +146,8 @@ def test_prefetching_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mvcc, "_PREFETCHED_TOGETHER", 2)
     monkeypatch.setattr(mvcc, "_PREFETCHED_BYTES_MAX", 3000)
     setup = Setup(value=bytes(1000))
-    answers = setup.read(*(Range(bytes([key])) for key in b"abcdef"))
-    assert [answer.count for answer in answers] == [1] * 6
+    responses = setup.read(*(Range(bytes([key])) for key in b"abcdef"))
+    assert [response.count for response in responses] == [1] * 6
     assert setup.counted.together == [[b"ka", b"kb"], [b"kc", b"kd"]]
     assert setup.counted.single == [b"ke", b"kf"]
 

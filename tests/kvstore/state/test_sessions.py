@@ -66,8 +66,8 @@ def test_a_repeated_request_gets_the_same_refusal(node: Node) -> None:
 
 def test_any_order_of_sequence_numbers(node: Node) -> None:
     session = node.open()
-    answers = node.apply(*[Call(INCREMENT, session, seq, 1) for seq in (3, 1, 7, 2, 3, 7)])
-    assert [answer.value for answer in answers] == [1, 2, 3, 4, 1, 3]
+    responses = node.apply(*[Call(INCREMENT, session, seq, 1) for seq in (3, 1, 7, 2, 3, 7)])
+    assert [response.value for response in responses] == [1, 2, 3, 4, 1, 3]
 
 
 def test_an_acknowledged_request_is_stale(node: Node) -> None:
@@ -180,9 +180,9 @@ def test_one_entry_ends_a_bounded_number_of_sessions(node: Node, monkeypatch: py
 
 def test_too_many_sessions(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 2)
-    answers = node.apply(OpenSession(), OpenSession(), OpenSession())
-    assert [code_of(answer) for answer in answers] == ["", "", "too_many_sessions"]
-    node.apply(Call(CloseSession(), answers[0].session))
+    responses = node.apply(OpenSession(), OpenSession(), OpenSession())
+    assert [code_of(response) for response in responses] == ["", "", "too_many_sessions"]
+    node.apply(Call(CloseSession(), responses[0].session))
     assert code_of(node.apply(OpenSession())[0]) == ""
 
 
@@ -200,8 +200,8 @@ def test_too_many_answers(node: Node) -> None:
 def test_too_large_answers(node: Node) -> None:
     session = node.open()
     node.apply(Put(b"big", bytes(1024 * 1024)))
-    answers = node.apply(*[Call(Range(b"big"), session, seq, 1) for seq in range(1, 6)])
-    assert [code_of(answer) for answer in answers] == ["", "", "", "", "session_full"]
+    responses = node.apply(*[Call(Range(b"big"), session, seq, 1) for seq in range(1, 6)])
+    assert [code_of(response) for response in responses] == ["", "", "", "", "session_full"]
     node.restart()
     assert code_of(node.apply(Call(Range(b"big"), session, 5, 1))[0]) == "session_full"
     assert code_of(node.apply(Call(Range(b"big"), session, 5, 2))[0]) == ""

@@ -162,7 +162,7 @@ def test_a_transaction_that_changes_nothing_takes_no_revision(store: Store) -> N
 
 def test_ranges_see_earlier_writes_of_their_transaction(store: Store) -> None:
     store.apply(Put(b"a", b"1"), Put(b"b", b"1"))
-    answer = store.txn(
+    response = store.txn(
         Range(b"", b"", keys_only=True),
         Put(b"ab", b"2"),
         Delete(b"b"),
@@ -174,7 +174,7 @@ def test_ranges_see_earlier_writes_of_their_transaction(store: Store) -> None:
     )
     seen = [
         (result.revision, [record.key for record in result.records], result.count, result.more)
-        for result in answer.results
+        for result in response.results
         if isinstance(result, RangeResult)
     ]
     assert seen == [
@@ -414,7 +414,7 @@ def test_many_small_records_stay_within_a_frame(store: Store) -> None:
 
 
 @pytest.mark.parametrize("keys", [(), (b"a", b"absent", b"a"), (b"large",), (b"large", b"a"), (b"large", b"large")])
-def test_a_read_of_a_few_keys_has_the_answer_of_any_other_transaction(store: Store, keys: tuple[bytes, ...]) -> None:
+def test_a_read_of_a_few_keys_has_the_response_of_any_other_transaction(store: Store, keys: tuple[bytes, ...]) -> None:
     store.apply(Put(b"a", b"1"), Put(b"large", bytes(model.VALUE_BYTES_MAX)))
     request = Txn((), tuple(map(Range, keys)))
     assert txn.is_few_keys(request)

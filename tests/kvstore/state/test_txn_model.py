@@ -58,9 +58,9 @@ nested = transactions(single | transactions(single, 1), 1)
 def check(batches: list[list[Any]]) -> None:
     model, machine = Model(), open_machine(MemoryDisk().open, "state")
     for index, requests in enumerate(batches, 1):
-        answers = decoded(machine.apply(index, 1, DATA, entry(index, requests)))
+        responses = decoded(machine.apply(index, 1, DATA, entry(index, requests)))
         expected = model.apply(index, requests)
-        assert [bare(answer) for answer in answers] == [bare(answer) for answer in expected]
+        assert [bare(response) for response in responses] == [bare(response) for response in expected]
         whole = Range(b"", b"")
         assert decoded([machine.read(whole)]) == [model.operate(whole)]
     for revision in range(1, model.revision + 1):

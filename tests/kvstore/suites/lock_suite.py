@@ -103,7 +103,7 @@ class LockSuite(ClientSuite):
         async with asyncio.timeout(PATIENCE_S), kv.lock(p):
             assert loop.time() - began_s > 0.9
 
-    async def test_more_clients_wait_than_one_answer_can_list(
+    async def test_more_clients_wait_than_one_response_can_list(
         self, kv: Client, kv_factory: KvFactory, p: bytes
     ) -> None:
         other = await kv_factory()

@@ -125,11 +125,11 @@ async def test_the_next_connection_begins_with_the_next_address() -> None:
 
 
 async def test_a_slow_look_up_does_not_shorten_or_block_connecting() -> None:
-    answers = threading.Event()
+    responses = threading.Event()
 
     def look_up(host: str, port: int) -> Sequence[AddressInfo]:
         if host == "slow":
-            assert answers.wait(PATIENCE_S)
+            assert responses.wait(PATIENCE_S)
         return [info("127.0.0.1", port)]
 
     async with greeting("127.0.0.1") as port:
@@ -141,7 +141,7 @@ async def test_a_slow_look_up_does_not_shorten_or_block_connecting() -> None:
         ]
         assert await reached(dialler, port) == "127.0.0.1"
         assert not any(task.done() for task in slow)
-        answers.set()
+        responses.set()
         await asyncio.gather(*slow, *(caller.heard for caller in callers))
 
 
@@ -162,14 +162,14 @@ async def test_simultaneous_connections_share_one_look_up_of_the_name(
 
 
 async def test_a_failed_look_up_is_reported_and_can_be_repeated() -> None:
-    answers: list[Exception] = [
+    responses: list[Exception] = [
         socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution"),
         UnicodeError("label too long"),
     ]
 
     def look_up(_host: str, port: int) -> Sequence[AddressInfo]:
-        if answers:
-            raise answers.pop(0)
+        if responses:
+            raise responses.pop(0)
         return [info("127.0.0.1", port)]
 
     async with greeting("127.0.0.1") as port:

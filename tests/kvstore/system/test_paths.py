@@ -14,7 +14,7 @@ from kvstore.cli.main import cli
 from kvstore.cli.options import AbsolutePath
 from kvstore.protocol.errors import StartupError
 from kvstore.system.paths import absolute_path
-from services.shared.emails.mailers import FileMailer, Mail
+from services.shared.emails.mailers import EmailMessage, FileMailer
 
 
 @pytest.fixture
@@ -41,13 +41,13 @@ async def test_a_store_stays_in_its_directory(elsewhere: Path, monkeypatch: pyte
     assert (elsewhere.parent / "a" / "shop.data" / "META").is_file()
 
 
-async def test_mails_and_the_sandbox_s_books_stay_in_their_directories(
+async def test_emails_and_the_sandbox_s_books_stay_in_their_directories(
     elsewhere: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mailer = FileMailer("mail")
     books = Books(Path("books"))
     monkeypatch.chdir(elsewhere)
-    await mailer.send(Mail("1", "notice", "ada@example.com", "", "Subject", "Text"))
+    await mailer.send(EmailMessage("1", "notice", "ada@example.com", "", "Subject", "Text"))
     await books.close()
     assert list(elsewhere.iterdir()) == []
     assert sorted(path.name for path in (elsewhere.parent / "a").iterdir()) == ["books", "mail"]

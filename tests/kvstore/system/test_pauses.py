@@ -14,7 +14,7 @@ class Thread(VirtualTime):
     def monotonic(self) -> float:
         return self.now_s + self.late_s
 
-    def processor_wait_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         return self.waited_s
 
 

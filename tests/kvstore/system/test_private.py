@@ -17,7 +17,7 @@ from demo.sandbox.books import Books
 from kvstore.cli.main import cli, run
 from services.__main__ import main as services
 from services.admin.supervisor import Output
-from services.shared.emails.mailers import FileMailer, Mail
+from services.shared.emails.mailers import EmailMessage, FileMailer
 from tests.kvstore.system.test_paths import options_of
 from tests.support.imports import name_of, sources
 
@@ -57,11 +57,11 @@ async def test_others_cannot_read_a_store_its_backup_or_what_is_restored_from_it
     assert "warning: other users of this machine can read" in capsys.readouterr().err
 
 
-async def test_others_cannot_read_mails_payments_and_logs(working: Path) -> None:
+async def test_others_cannot_read_emails_payments_and_logs(working: Path) -> None:
     for name in ("mail", "data", "data/logs"):
         (working / name).mkdir()
     (working / "data/logs/users.log").touch()
-    await FileMailer("mail").send(Mail("reset/7/ab", "reset", "ada@example.com", "7.token", "Subject", "Text"))
+    await FileMailer("mail").send(EmailMessage("reset/7/ab", "reset", "ada@example.com", "7.token", "Subject", "Text"))
     await Books(Path("new/books")).close()
     for log in Output(["users", "demo"], "demo")._logs.values():
         log.close()

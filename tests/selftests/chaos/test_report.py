@@ -92,15 +92,15 @@ def test_a_report_begins_with_the_violations(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lasted_s", [3.0, 500.0])
-def test_a_written_report_can_be_read_again_and_has_a_picture(lasted_s: float, tmp_path: Path) -> None:
+def test_a_written_report_can_be_read_again_and_has_an_image(lasted_s: float, tmp_path: Path) -> None:
     chaos = finished(tmp_path, lasted_s)
     chaos.write_report()
     written = msgspec.json.decode((tmp_path / "report.json").read_bytes())
     assert msgspec.convert(written["statistics"], Statistics) == chaos.statistics()
     assert (tmp_path / "report.md").read_text() == chaos.markdown()
-    picture = (tmp_path / "chaos.svg").read_text()
-    ElementTree.fromstring(picture)
-    assert "kvstore under faults" in picture
+    image = (tmp_path / "chaos.svg").read_text()
+    ElementTree.fromstring(image)
+    assert "kvstore under faults" in image
 
 
 def test_every_kind_of_fault_has_a_colour() -> None:

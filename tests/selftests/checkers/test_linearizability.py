@@ -75,7 +75,7 @@ def test_each_key_is_checked_by_itself() -> None:
     assert "b'k'" in message
 
 
-def test_a_write_whose_answer_shows_a_wrong_previous_value() -> None:
+def test_a_write_whose_response_shows_a_wrong_previous_value() -> None:
     good(ok(1, 2, put(b"a"), Wrote(before=ABSENT)), ok(3, 4, put(b"b"), Wrote(before=Seen(b"a"))))
     bad(ok(1, 2, put(b"a"), Wrote(before=ABSENT)), ok(3, 4, put(b"b"), Wrote(before=ABSENT)))
     bad(ok(1, 2, put(b"a"), DONE), ok(3, 4, Delete(K), Wrote(before=Seen(b"b"))))

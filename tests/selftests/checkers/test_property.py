@@ -47,15 +47,15 @@ class Happened:
         """Let operation n take effect at time n. It is called up to `reach` before that, and answered
         up to `reach` after it."""
         moments: list[tuple[float, str, int]] = []
-        answers: list[Any] = []
+        responses: list[Any] = []
         for number, operation in enumerate(operations):
             reach = self.chance.choice((0.4, 4.0))
             moments.append((number - self.chance.random() * reach, "call", number))
             moments.append((number + self.chance.random() * reach, "return", number))
             is_unknown = self.chance.random() < unknown_share
             takes_effect = not is_unknown or self.chance.random() < 0.5
-            answer = apply(operation) if takes_effect else None
-            answers.append(None if is_unknown else answer)
+            response = apply(operation) if takes_effect else None
+            responses.append(None if is_unknown else response)
         moments.sort()
         called: dict[int, int] = {}
         for event, (_, what, number) in enumerate(moments):
@@ -63,10 +63,10 @@ class Happened:
                 called[number] = event
                 continue
             operation = operations[number]
-            if answers[number] is None:
+            if responses[number] is None:
                 entry = Entry(_HISTORY, 0, operation, called[number], 0.0, Outcome.UNKNOWN)
             else:
-                result, revision, changed = answers[number]
+                result, revision, changed = responses[number]
                 entry = Entry(_HISTORY, 0, operation, called[number], 0.0, Outcome.OK, result, event)
                 entry.revision, entry.changed = revision, changed
             self.entries.append(entry)
@@ -207,7 +207,7 @@ def explains_register(order: list[Entry]) -> bool:
     store = Happened(Random(0))
     for entry in order:
         before = store.value
-        answer = store.apply(entry.operation)[0]
+        response = store.apply(entry.operation)[0]
         result = entry.result
         if not entry.is_ok:
             continue
@@ -216,11 +216,11 @@ def explains_register(order: list[Entry]) -> bool:
         if isinstance(result, Wrote) and result.before is not None and result.before.value != before:
             return False
         if isinstance(result, Swapped):  # noqa: SIM102
-            if result.succeeded != answer.succeeded or (result.seen is not None and result.seen.value != before):
+            if result.succeeded != response.succeeded or (result.seen is not None and result.seen.value != before):
                 return False
-        if isinstance(result, Sum) and (not isinstance(answer, Sum) or answer.value != result.value):
+        if isinstance(result, Sum) and (not isinstance(response, Sum) or response.value != result.value):
             return False
-        if isinstance(result, Refusal) and not isinstance(answer, Refusal):
+        if isinstance(result, Refusal) and not isinstance(response, Refusal):
             return False
     return True
 

@@ -123,7 +123,7 @@ def test_only_the_holder_extends_and_releases() -> None:
     assert broken(lambda: judge_locks(take(1, b"a"), wrong)) == "linearizability"
 
 
-def test_a_taker_whose_answer_was_lost_may_hold_the_lock_later() -> None:
+def test_a_taker_whose_response_was_lost_may_hold_the_lock_later() -> None:
     lost = unknown(2, Take("l", b"b", 10.0, 2))
     judge_locks(take(1, b"a"), lost, look(13, b"b"), look(24, None))
     assert broken(lambda: judge_locks(take(1, b"a"), lost, look(5, b"b"))) == "linearizability"

@@ -22,7 +22,7 @@ from tests.support.browser import NO_CHROMIUM, QUIET, WIDE, chromium
 from tests.support.patience import PATIENCE_S, block_until
 from tests.support.rig.cluster import ROOT, free_base_port, free_ports
 from tests.support.rig.process import Process, python
-from tests.support.shop.mail_server import MailServer
+from tests.support.shop.mail_server import EmailServer
 
 GUIDE = (ROOT / "docs/shop/start.md").read_text(encoding="utf-8")
 NAMED = {" ".join(words.split()) for words in re.findall(r"\*\*(.+?)\*\*", GUIDE, re.DOTALL)}
@@ -82,15 +82,15 @@ def block_of(kind: str) -> str:
 @pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) -> None:
     """The settings are there from the start, which saves a second start."""
-    port, mails, (mail_port,) = free_base_port(), MailServer(), free_ports(1)
+    port, messages, (email_port,) = free_base_port(), EmailServer(), free_ports(1)
     url, seen = f"http://127.0.0.1:{port}", dict[str, str]()
-    settings = block_of("sh").replace("USER:PASSWORD@mail.example", f"127.0.0.1:{mail_port}")
+    settings = block_of("sh").replace("USER:PASSWORD@mail.example", f"127.0.0.1:{email_port}")
     (tmp_path / "my-shop").mkdir()
     (tmp_path / "my-shop" / "settings.env").write_text(settings.replace("http://127.0.0.1:8000", url))
     (tmp_path / "products.csv").write_text(block_of("text"))
     expect.set_options(timeout=PATIENCE_S * 1000)
     with ExitStack() as stack:
-        (server := Controller(mails, "127.0.0.1", mail_port, ready_timeout=PATIENCE_S)).start()
+        (server := Controller(messages, "127.0.0.1", email_port, ready_timeout=PATIENCE_S)).start()
         stack.callback(server.stop)
         said = stack.enter_context(own_shop(tmp_path, port, free_base_port()))
         playwright = stack.enter_context(sync_playwright())
@@ -99,7 +99,7 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
 
         sign_in(owner, re.findall(r"with the password (\S+)", said)[0])
         set_up(owner, tmp_path / "products.csv")
-        buy(customer, mails)
+        buy(customer, messages)
         ship(owner)
         customer.sees("#waits", "on its way with DHL")
         customer.press(re.compile("Invoice 000001"))
@@ -108,9 +108,11 @@ def test_from_an_empty_shop_to_a_shipped_order_with_its_invoice(tmp_path: Path) 
         for words in ("Tea & Linen", "DE123456789", "Gartenweg 12", "SHIRT M", "19 %", "€46.90"):
             expect(invoice).to_contain_text(words)
         expect(customer.page.locator(".brand img")).not_to_have_js_property("naturalWidth", 0)
-        block_until(lambda: any("DHL" in str(mail) for _, mail in mails.mails))
-        block_until(lambda: any(to == [OWNER] and "order" in mail["Subject"].lower() for to, mail in mails.mails))
-        assert "A test mail from Tea & Linen" in [mail["Subject"] for _, mail in mails.mails]
+        block_until(lambda: any("DHL" in str(message) for _, message in messages.mails))
+        block_until(
+            lambda: any(to == [OWNER] and "order" in message["Subject"].lower() for to, message in messages.mails)
+        )
+        assert "A test mail from Tea & Linen" in [message["Subject"] for _, message in messages.mails]
         assert list(faults_in(window(browser, url), seen)) == []
 
 
@@ -167,7 +169,7 @@ def set_up(owner: Reader, products: Path) -> None:
     expect(page.locator("#all-done")).to_have_text("All steps are done.")
 
 
-def buy(customer: Reader, mails: MailServer) -> None:
+def buy(customer: Reader, mails: EmailServer) -> None:
     customer.page.goto("/")
     customer.press(re.compile("Linen shirt"))
     customer.press(re.compile(r"^\s*M\s*$"))
@@ -177,7 +179,7 @@ def buy(customer: Reader, mails: MailServer) -> None:
     customer.type({"Email": "ada@example.com", **address})
     customer.press(re.compile("Order and pay €46.90"))
     block_until(lambda: any(to == ["ada@example.com"] for to, _ in mails.mails))
-    text = next(mail for to, mail in mails.mails if to == ["ada@example.com"]).get_body(("plain",))
+    text = next(message for to, message in mails.mails if to == ["ada@example.com"]).get_body(("plain",))
     assert text is not None
     assert re.search(r"confirm it by \d{4}-", text.get_content())
     customer.page.goto(re.findall(r"http\S+", text.get_content())[0])

@@ -18,7 +18,7 @@ from services.shared.auth.tokens import Role
 from services.shared.problems import Problem
 from services.users.email_index import email_key
 from services.users.records import User, encode, user_key
-from services.users.throttle import MAIL_ACCOUNT
+from services.users.throttle import EMAIL_ACCOUNT
 from tests.support.shop.shop import PASSWORD, Shop, problem
 
 # --- emails -----------------------------------------------------------------------------------------------------------
@@ -60,7 +60,7 @@ def test_a_text_that_is_not_exactly_an_email_is_refused(email: str) -> None:
         ("ada@office.local", "ada@office.local"),
     ],
 )
-def test_an_email_is_stored_in_the_form_used_for_mails(typed: str, stored: str) -> None:
+def test_an_email_is_stored_in_the_form_used_for_emails(typed: str, stored: str) -> None:
     assert checked_email(typed) == stored
     assert index_name(typed) == normalise_email(stored)
     assert checked_email(stored) == stored
@@ -89,28 +89,28 @@ async def test_one_mailbox_has_one_account_however_its_domain_is_written(shop: S
     assert (await shop.sign_in("ADA@xn--bcher-kva.example")).id
 
 
-async def test_mails_to_one_mailbox_are_counted_together(shop: Shop) -> None:
-    people = [await shop.register() for _ in range(MAIL_ACCOUNT.free + 2)]
+async def test_emails_to_one_mailbox_are_counted_together(shop: Shop) -> None:
+    people = [await shop.register() for _ in range(EMAIL_ACCOUNT.free + 2)]
     statuses = []
     for number, person in enumerate(people):
         body = {"email": f"victim+{number}@example.com", "password": PASSWORD}
         statuses.append((await shop.users.post("/v1/users/me/email", json=body, headers=person.at_users)).status)
-    assert statuses == [202] * (MAIL_ACCOUNT.free + 1) + [429]
+    assert statuses == [202] * (EMAIL_ACCOUNT.free + 1) + [429]
 
 
 @pytest.mark.parametrize("name", ["O'Brien", "李", "ʻOkina", "👩‍🚀", "x" * 200, "Nguyễn Thị Minh Khai", "محمد"])
 async def test_names_of_people_are_stored_unchanged(shop: Shop, name: str) -> None:
     person = await shop.register()
     headers = {**person.at_users, "If-Match": "*"}
-    answer = await shop.users.patch("/v1/users/me", json={"name": name}, headers=headers)
-    assert (answer.status, (await answer.json())["name"]) == (200, name)
+    response = await shop.users.patch("/v1/users/me", json={"name": name}, headers=headers)
+    assert (response.status, (await response.json())["name"]) == (200, name)
 
 
 @pytest.mark.parametrize("name", ["\u200b", "\u3164", "\u2800 \ufeff", "\u3000"])
 async def test_an_invisible_name_is_refused(shop: Shop, name: str) -> None:
     ghost = await shop.customer()
-    answer = await shop.users.patch("/v1/users/me", json={"name": name}, headers={**ghost.at_users, "If-Match": "*"})
-    await problem(answer, 422, "invalid_body")
+    response = await shop.users.patch("/v1/users/me", json={"name": name}, headers={**ghost.at_users, "If-Match": "*"})
+    await problem(response, 422, "invalid_body")
 
 
 # --- addresses --------------------------------------------------------------------------------------------------------
@@ -253,16 +253,16 @@ def test_a_postal_code_may_have_any_dash(dash: str) -> None:
 @pytest.mark.parametrize("currency", ["ZZZ", "XXX", "DEM", "BTC", "XAU"])
 async def test_a_currency_that_nobody_can_pay_with_is_refused(shop: Shop, currency: str) -> None:
     body = {"name": "A cup", "price": 100, "currency": currency}
-    answer = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)
-    assert (await problem(answer, 422, "invalid_body"))["errors"][0]["pointer"] == "/currency"
+    response = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)
+    assert (await problem(response, 422, "invalid_body"))["errors"][0]["pointer"] == "/currency"
 
 
 async def test_a_product_keeps_a_currency_that_has_ended(shop: Shop) -> None:
     old = Product(1, "cup", "A cup", "DEM", (Variant("cup", 100),), 1, 1)
     await shop.store.txn(success=product_write(old, None).operations)
     body = {"name": "A cup", "price": 100, "currency": "DEM", "is_active": False}
-    answer = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)
-    assert answer.status == 200
+    response = await shop.orders.put("/v1/products/cup", json=body, headers=(await shop.staff()).headers)
+    assert response.status == 200
 
 
 def test_amounts_are_written_with_the_minor_units_of_their_currency() -> None:
@@ -303,8 +303,8 @@ async def test_capitals_in_a_sku_make_no_difference(shop: Shop) -> None:
 async def test_an_invalid_sku_is_refused_with_the_rule(shop: Shop, sku: str) -> None:
     staff = await shop.staff()
     body = {"name": "A cup", "price": 100, "currency": "EUR"}
-    answer = await shop.orders.put(f"/v1/products/{sku}", json=body, headers=staff.headers)
-    refused = await problem(answer, 400, "invalid_parameter")
+    response = await shop.orders.put(f"/v1/products/{sku}", json=body, headers=staff.headers)
+    refused = await problem(response, 400, "invalid_parameter")
     assert refused["errors"][0]["pointer"] == "/sku"
     missing = await problem(await shop.orders.get(f"/v1/products/{sku}"), 404, "not_found")
     for detail in (refused["detail"], missing["detail"]):

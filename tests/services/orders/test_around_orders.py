@@ -19,8 +19,8 @@ from tests.support.shop.shop import problem
 async def test_a_forged_webhook_changes_nothing(paid: PaidShop) -> None:
     body = b'{"id": "evt_1", "type": "charge.authorised", "key": "1:1:authorise", "charge": "ch_1", "created_ms": 1}'
     for headers in ({}, sign([new_secret()], "evt_1", body, time.time())):
-        answer = await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
-        await problem(answer, 400, "invalid_webhook")
+        response = await paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
+        await problem(response, 400, "invalid_webhook")
     assert (await paid.shop.store.range(prefix=b"orders/inbox/")).records == ()
     other = await paid.shop.orders.post("/v1/webhooks/other", data=body)
     await problem(other, 404, "not_found")
@@ -34,8 +34,8 @@ async def test_parts_of_another_users_order_are_not_found(paid: PaidShop) -> Non
     path = f"/v1/orders/{order['id']}"
     for tail in ("", "/payments", "/payments/1", "/refunds", "/refunds/1", "/shipments", "/returns", "/events",
                  "/events/stream"):  # fmt: skip
-        answer = await paid.shop.orders.get(path + tail, headers=eve.headers)
-        await problem(answer, 404, "not_found")
+        response = await paid.shop.orders.get(path + tail, headers=eve.headers)
+        await problem(response, 404, "not_found")
     for tail, body in (
         ("/payments", {"token": "tok_ok"}),
         ("/cancel", {"reason": "r"}),
@@ -79,10 +79,10 @@ async def test_the_events_of_an_order_are_streamed_and_resumed(paid: PaidShop) -
     async def read(stop_at: str, last: int = 0) -> list[tuple[int, str]]:
         headers = {**paid.buyer.headers, **({"Last-Event-ID": str(last)} if last else {})}
         seen: list[tuple[int, str]] = []
-        async with paid.shop.orders.get(url, headers=headers) as answer:
-            assert answer.status == 200
-            assert answer.content_type == "text/event-stream"
-            async for line in answer.content:
+        async with paid.shop.orders.get(url, headers=headers) as response:
+            assert response.status == 200
+            assert response.content_type == "text/event-stream"
+            async for line in response.content:
                 name, _, value = line.decode().strip().partition(": ")
                 if name == "id":
                     number = int(value)
@@ -117,9 +117,9 @@ async def test_an_order_is_placed_from_a_cart_once(paid: PaidShop) -> None:
     eve = await paid.shop.customer()
     await problem(await paid.say(eve, "/v1/orders", {"cart_id": cart["id"]}), 404, "not_found")
     body = {"cart_id": cart["id"], "cart_version": shown["version"], "expected_total": 6500}
-    answers = await asyncio.gather(*(paid.say(paid.buyer, "/v1/orders", body) for _ in range(4)))
-    assert sorted(answer.status for answer in answers) == [201, 409, 409, 409]
-    order = await next(answer for answer in answers if answer.status == 201).json()
+    responses = await asyncio.gather(*(paid.say(paid.buyer, "/v1/orders", body) for _ in range(4)))
+    assert sorted(response.status for response in responses) == [201, 409, 409, 409]
+    order = await next(response for response in responses if response.status == 201).json()
     assert (order["total"], order["cart_id"]) == (6500, cart["id"])
     found = await paid.get(f"/v1/carts/{cart['id']}")
     assert (found["state"], found["order_id"]) == ("ordered", order["id"])
@@ -194,8 +194,8 @@ async def test_lists_of_large_orders_come_in_pages_like_others(paid: PaidShop) -
     name = "ü" * 200
     for number in range(100):
         product = {"name": name, "price": 10, "currency": "EUR"}
-        answer = await paid.shop.orders.put(f"/v1/products/p{number}", json=product, headers=paid.staff.headers)
-        assert answer.status == 201
+        response = await paid.shop.orders.put(f"/v1/products/p{number}", json=product, headers=paid.staff.headers)
+        assert response.status == 201
         await paid.shop.store.put(f"orders/stock/p{number}/on_hand".encode(), b"1000")
     orders = [await paid.placed({f"p{number}": 1 for number in range(100)}) for _ in range(25)]
     newest = [order["id"] for order in reversed(orders)]

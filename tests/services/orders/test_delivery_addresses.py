@@ -164,8 +164,8 @@ async def test_an_erased_customer_s_order_loses_its_address_when_it_is_cancelled
     await erased(paid)
     assert await has_address(paid, order)
     await paid.stop_workers()
-    answer = await paid.did(paid.staff, f"{path_of(order)}/cancel", {"reason": "out of order"})
-    assert answer["state"] == "cancelling"
+    response = await paid.did(paid.staff, f"{path_of(order)}/cancel", {"reason": "out of order"})
+    assert response["state"] == "cancelling"
     assert await has_address(paid, order)  # the refund may still fail
     paid.start_patient_worker()
     await paid.becomes(order, state="cancelled", payment_status="refunded")
@@ -301,11 +301,11 @@ async def test_an_erasure_returns_two_dates_and_schedules_the_job_for_them(
         await paid.shop.stock(paid.staff, "cup", 10)
         paid.buyer = await paid.shop.register()
         order = await paid_for(paid)
-        answer = await paid.shop.users.post(
+        response = await paid.shop.users.post(
             "/v1/users/me/erasure", json={"password": PASSWORD}, headers=paid.buyer.at_users
         )
-        assert answer.status == 200, await answer.text()
-        dates = await answer.json()
+        assert response.status == 200, await response.text()
+        dates = await response.json()
         assert dates["erased_at"] < dates["free_by"] < dates["orders_free_by"]
         [job] = await jobs_of(paid)
         # The time of the job comes: the last token of the account has expired.

@@ -80,7 +80,7 @@ def test_refunds_are_limited_in_number_and_amount(rules: OrderRules) -> None:
     assert refund(1) == "too_many_refunds"
 
 
-def test_only_delivered_pieces_can_be_returned(rules: OrderRules) -> None:
+def test_only_delivered_units_can_be_returned(rules: OrderRules) -> None:
     rules.begin([2], [3], CaptureMode.AUTOMATIC, 2)
 
     def ask(count: int) -> str:

@@ -46,25 +46,25 @@ async def untouched(shop: Shop, sku: str, on_hand: int) -> None:
 async def test_put_and_read_a_product(shop: Shop) -> None:
     staff = await shop.staff()
     body = {"name": "A cup", "price": 1250, "currency": "EUR"}
-    answer = await shop.orders.put("/v1/products/cup-1", json=body, headers=staff.headers)
-    assert answer.status == 201
-    assert answer.headers["Location"] == "/v1/products/cup-1"
-    product = await answer.json()
+    response = await shop.orders.put("/v1/products/cup-1", json=body, headers=staff.headers)
+    assert response.status == 201
+    assert response.headers["Location"] == "/v1/products/cup-1"
+    product = await response.json()
     assert product == {
         "sku": "cup-1", **body, "description": "", "category": "", "is_active": True, "tax_class": "standard",
         "created_at": product["created_at"], "updated_at": product["created_at"],
         "product_id": await shop.product_id("cup-1"), "handle": "a-cup", "is_counted": True,
     }  # fmt: skip
-    tag = answer.headers["ETag"]
+    tag = response.headers["ETag"]
     read = await shop.orders.get("/v1/products/cup-1")
     assert read.status == 200
     assert read.headers["ETag"] == tag
     assert await read.json() == product
     assert (await shop.orders.get("/v1/products/cup-1", headers={"If-None-Match": tag})).status == 304
 
-    answer = await shop.orders.put("/v1/products/cup-1", json={**body, "price": 1300}, headers=staff.headers)
-    assert answer.status == 200
-    assert answer.headers["ETag"] != tag
+    response = await shop.orders.put("/v1/products/cup-1", json={**body, "price": 1300}, headers=staff.headers)
+    assert response.status == 200
+    assert response.headers["ETag"] != tag
     assert (await (await shop.orders.get("/v1/products/cup-1")).json())["price"] == 1300
     assert (await shop.orders.get("/v1/products/cup-1", headers={"If-None-Match": tag})).status == 200
 
@@ -126,22 +126,22 @@ async def test_stock_has_a_minimum_and_a_maximum(shop: Shop) -> None:
     await shop.stock(staff, "cup", 5)
     headers = staff.once()
     body = {"delta": -6, "reason": "count"}
-    answer = await shop.orders.post("/v1/products/cup/stock", json=body, headers=headers)
-    found = await problem(answer, 409, "insufficient_stock")
+    response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=headers)
+    found = await problem(response, 409, "insufficient_stock")
     assert found["errors"][0]["pointer"] == "/delta"
     assert await shop.on_hand("cup") == 5
     # A refused adjustment stays refused, even if there is enough stock by now.
     await shop.stock(staff, "cup", 5)
-    answer = await shop.orders.post("/v1/products/cup/stock", json=body, headers=headers)
-    assert answer.headers["Idempotent-Replayed"] == "true"
-    await problem(answer, 409, "insufficient_stock")
+    response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=headers)
+    assert response.headers["Idempotent-Replayed"] == "true"
+    await problem(response, 409, "insufficient_stock")
     assert await shop.on_hand("cup") == 10
 
     await shop.store.put(b"orders/stock/cup/on_hand", b"%d" % (2**53 - 2))
-    answer = await shop.orders.post(
+    response = await shop.orders.post(
         "/v1/products/cup/stock", json={"delta": 2, "reason": "count"}, headers=staff.once()
     )
-    await problem(answer, 422, "stock_too_large")
+    await problem(response, 422, "stock_too_large")
 
 
 async def test_reading_stock(shop: Shop) -> None:
@@ -149,10 +149,10 @@ async def test_reading_stock(shop: Shop) -> None:
     await shop.stock(staff, "cup", 5)
     assert (await shop.order(ada, {"cup": 2})).status == 201
     for headers in ({}, ada.headers):
-        answer = await shop.orders.get("/v1/products/cup/stock", headers=headers)
-        assert await answer.json() == {"sku": "cup", "available": 3}
-    answer = await shop.orders.get("/v1/products/cup/stock", headers=staff.headers)
-    assert await answer.json() == {"sku": "cup", "on_hand": 3, "reserved": 2, "allocated": 0}
+        response = await shop.orders.get("/v1/products/cup/stock", headers=headers)
+        assert await response.json() == {"sku": "cup", "available": 3}
+    response = await shop.orders.get("/v1/products/cup/stock", headers=staff.headers)
+    assert await response.json() == {"sku": "cup", "on_hand": 3, "reserved": 2, "allocated": 0}
     await problem(await shop.orders.get("/v1/products/cap/stock"), 404, "not_found")
 
 
@@ -181,8 +181,8 @@ async def test_products_and_stock_are_for_staff(shop: Shop) -> None:
 async def test_bad_adjustments(shop: Shop, body: dict[str, Any], pointer: str) -> None:
     staff = await shop.staff()
     await shop.stock(staff, "cup", 1)
-    answer = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once())
-    found = await problem(answer, 422, "invalid_body")
+    response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once())
+    found = await problem(response, 422, "invalid_body")
     assert found["errors"][0]["pointer"] == pointer
     assert await shop.on_hand("cup") == 1
 
@@ -191,9 +191,9 @@ async def test_stock_of_an_unknown_product(shop: Shop) -> None:
     staff = await shop.staff()
     body = {"delta": 1, "reason": "received"}
     for path in ("/v1/products/cup/stock", "/v1/products/%2e%2e/stock", "/v1/products/a%00b/stock"):
-        answer = await shop.orders.post(URL(path, encoded=True), json=body, headers=staff.once())
-        assert answer.status == 404
-        assert (await answer.json(content_type=None))["code"] == "not_found"
+        response = await shop.orders.post(URL(path, encoded=True), json=body, headers=staff.once())
+        assert response.status == 404
+        assert (await response.json(content_type=None))["code"] == "not_found"
     assert (await shop.store.range(prefix=b"orders/stock/")).records == ()
 
 
@@ -204,11 +204,11 @@ async def test_place_and_read_an_order(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 10, price=1250)
     await shop.stock(staff, "pot", 10, price=4999)
-    answer = await shop.order(ada, {"pot": 1, "cup": 3})
-    assert answer.status == 201
-    order = await answer.json()
-    assert answer.headers["Location"] == f"/v1/orders/{order['id']}"
-    assert "Idempotent-Replayed" not in answer.headers
+    response = await shop.order(ada, {"pot": 1, "cup": 3})
+    assert response.status == 201
+    order = await response.json()
+    assert response.headers["Location"] == f"/v1/orders/{order['id']}"
+    assert "Idempotent-Replayed" not in response.headers
     assert order["state"] == "pending_payment"
     assert order["user_id"] == ada.id
     assert order["currency"] == "EUR"
@@ -226,13 +226,13 @@ async def test_place_and_read_an_order(shop: Shop) -> None:
     assert [record.key.rpartition(b"/")[2] for record in index] == [b"%d" % order["id"]]
 
     for reader in (ada, staff):
-        read = await shop.orders.get(answer.headers["Location"], headers=reader.headers)
+        read = await shop.orders.get(response.headers["Location"], headers=reader.headers)
         assert read.status == 200
         assert await read.json() == order
         total = await shop.orders.get(f"/order/{order['id']}", headers=reader.headers)
         assert await total.json() == {"id": order["id"], "user_id": ada.id, "total": order["total"]}
     tag = {"If-None-Match": read.headers["ETag"]}
-    assert (await shop.orders.get(answer.headers["Location"], headers={**ada.headers, **tag})).status == 304
+    assert (await shop.orders.get(response.headers["Location"], headers={**ada.headers, **tag})).status == 304
 
 
 async def test_a_users_orders_are_indexed_newest_first(shop: Shop) -> None:
@@ -272,14 +272,14 @@ async def test_demand_for_a_product_in_several_lines_is_summed(shop: Shop) -> No
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     lines = [{"sku": "cup", "quantity": 3}, {"sku": "cup", "quantity": 3}]
-    answer = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.once())
-    found = await problem(answer, 409, "insufficient_stock")
+    response = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.once())
+    found = await problem(response, 409, "insufficient_stock")
     assert [error["pointer"] for error in found["errors"]] == ["/lines/0/quantity", "/lines/1/quantity"]
     await untouched(shop, "cup", 5)
     lines[1]["quantity"] = 2
-    answer = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.once())
-    assert answer.status == 201
-    assert [line["quantity"] for line in (await answer.json())["lines"]] == [5]
+    response = await shop.orders.post("/v1/orders", json={"lines": lines}, headers=ada.once())
+    assert response.status == 201
+    assert [line["quantity"] for line in (await response.json())["lines"]] == [5]
     assert await shop.on_hand("cup") == 0
 
 
@@ -295,11 +295,11 @@ async def test_an_order_takes_nothing_if_one_product_is_out_of_stock(shop: Shop)
     await untouched(shop, "pot", 1)
 
 
-async def test_the_last_piece_is_sold_once(shop: Shop) -> None:
+async def test_the_last_unit_is_sold_once(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 3)
-    answers = await asyncio.gather(*(shop.order(ada, {"cup": 1}) for _ in range(12)))
-    assert sorted(answer.status for answer in answers) == [201] * 3 + [409] * 9
+    responses = await asyncio.gather(*(shop.order(ada, {"cup": 1}) for _ in range(12)))
+    assert sorted(response.status for response in responses) == [201] * 3 + [409] * 9
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [0, 3]
     assert len(await orders_in_store(shop)) == 3
 
@@ -358,9 +358,9 @@ async def test_an_order_gets_another_id_if_the_first_one_is_taken(shop: Shop, mo
     fresh = Ids.next
     drawn = iter([first, first])
     monkeypatch.setattr(Ids, "next", lambda self: next(drawn, None) or fresh(self))
-    answer = await shop.order(ada, {"cup": 1})
-    assert answer.status == 201
-    assert (await answer.json())["id"] != first
+    response = await shop.order(ada, {"cup": 1})
+    assert response.status == 201
+    assert (await response.json())["id"] != first
     assert len(await orders_in_store(shop)) == 2
 
 
@@ -402,15 +402,15 @@ async def test_bad_orders(shop: Shop, body: dict[str, Any], pointer: str) -> Non
 )
 async def test_invalid_json_bodies(shop: Shop, raw: bytes, content_type: str, status: int, code: str) -> None:
     ada = await shop.customer()
-    answer = await shop.orders.post("/v1/orders", data=raw, headers={**ada.once(), "Content-Type": content_type})
-    await problem(answer, status, code)
+    response = await shop.orders.post("/v1/orders", data=raw, headers={**ada.once(), "Content-Type": content_type})
+    await problem(response, status, code)
 
 
 async def test_a_compressed_body_is_not_unpacked(shop: Shop) -> None:
     ada = await shop.customer()
     headers = {**ada.once(), "Content-Type": "application/json", "Content-Encoding": "gzip"}
-    answer = await shop.orders.post("/v1/orders", data=gzip.compress(b"x" * 10_000_000), headers=headers)
-    await problem(answer, 415, "unsupported_media_type")
+    response = await shop.orders.post("/v1/orders", data=gzip.compress(b"x" * 10_000_000), headers=headers)
+    await problem(response, 415, "unsupported_media_type")
 
 
 # --- idempotency ------------------------------------------------------------------------------------------------------
@@ -420,11 +420,11 @@ async def test_an_order_needs_an_idempotency_key(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     body = {"lines": [{"sku": "cup", "quantity": 1}]}
-    answer = await shop.orders.post("/v1/orders", json=body, headers=ada.headers)
-    await problem(answer, 400, "idempotency_key_required")
+    response = await shop.orders.post("/v1/orders", json=body, headers=ada.headers)
+    await problem(response, 400, "idempotency_key_required")
     for key in ("", "a b", "x" * 256, "\u00e9"):
-        answer = await shop.orders.post("/v1/orders", json=body, headers={**ada.headers, "Idempotency-Key": key})
-        await problem(answer, 400, "invalid_idempotency_key")
+        response = await shop.orders.post("/v1/orders", json=body, headers={**ada.headers, "Idempotency-Key": key})
+        await problem(response, 400, "invalid_idempotency_key")
     await untouched(shop, "cup", 5)
 
 
@@ -460,8 +460,8 @@ async def test_a_body_with_other_spacing_is_the_same_request(shop: Shop) -> None
     await shop.stock(staff, "cup", 5)
     headers = {**ada.once("k"), "Content-Type": "application/json"}
     spellings = (b'{"lines":[{"sku":"cup","quantity":1}]}', b' {"lines": [{"quantity": 1, "sku": "cup"}]}\n')
-    answers = [await shop.orders.post("/v1/orders", data=raw, headers=headers) for raw in spellings]
-    assert [answer.status for answer in answers] == [201, 201]
+    responses = [await shop.orders.post("/v1/orders", data=raw, headers=headers) for raw in spellings]
+    assert [response.status for response in responses] == [201, 201]
     assert await shop.on_hand("cup") == 4
 
 
@@ -473,9 +473,9 @@ async def test_a_keys_scope_is_the_caller_and_the_path(shop: Shop) -> None:
     assert other.status == 201
     assert "Idempotent-Replayed" not in other.headers
     body = {"delta": 1, "reason": "received"}
-    answer = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once("k"))
-    assert answer.status == 201
-    assert "Idempotent-Replayed" not in answer.headers
+    response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once("k"))
+    assert response.status == 201
+    assert "Idempotent-Replayed" not in response.headers
     assert await shop.on_hand("cup") == 4
 
 
@@ -485,11 +485,11 @@ async def test_simultaneous_requests_with_one_key_place_one_order(shop: Shop, sa
     await shop.stock(staff, "cup", 50)
     async with Shop(shop.store, with_users=False) as elsewhere:
         shops = [shop, shop if same_process else elsewhere]
-        answers = await asyncio.gather(*(shops[number % 2].order(ada, {"cup": 1}, "k") for number in range(16)))
-        bodies = {await answer.read() for answer in answers}
-    assert [answer.status for answer in answers] == [201] * 16
+        responses = await asyncio.gather(*(shops[number % 2].order(ada, {"cup": 1}, "k") for number in range(16)))
+        bodies = {await response.read() for response in responses}
+    assert [response.status for response in responses] == [201] * 16
     assert len(bodies) == 1
-    assert sum("Idempotent-Replayed" in answer.headers for answer in answers) == 15
+    assert sum("Idempotent-Replayed" in response.headers for response in responses) == 15
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [49, 1]
     assert len(await orders_in_store(shop)) == 1
 
@@ -525,10 +525,10 @@ async def test_an_unavailable_store(shop: Shop, monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(shop.orders_store, "txn", fail)
     monkeypatch.setattr(shop.orders_store, "get", fail)
-    answer = await shop.order(ada, {"cup": 1})
-    found = await problem(answer, 503, "store_unavailable")
+    response = await shop.order(ada, {"cup": 1})
+    found = await problem(response, 503, "store_unavailable")
     assert found["retryable"] is True
-    assert answer.headers["Retry-After"] == "1"
+    assert response.headers["Retry-After"] == "1"
     await problem(await shop.orders.get("/readyz"), 503, "store_unavailable")
     assert (await shop.orders.get("/livez")).status == 200
 
@@ -539,16 +539,16 @@ async def test_a_repeated_request_settles_an_unknown_outcome(shop: Shop, monkeyp
     assert (await shop.order(ada, {"cup": 1})).status == 201
     txn = shop.orders_store.txn
 
-    async def lose_the_answer(*args: Any, **kwargs: Any) -> Any:
+    async def lose_the_response(*args: Any, **kwargs: Any) -> Any:
         await txn(*args, **kwargs)
         monkeypatch.setattr(shop.orders_store, "txn", txn)
         raise kvstore.OutcomeUnknown("the connection broke")
 
-    monkeypatch.setattr(shop.orders_store, "txn", lose_the_answer)
-    answer = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once("k"))
-    found = await problem(answer, 503, "outcome_unknown")
+    monkeypatch.setattr(shop.orders_store, "txn", lose_the_response)
+    response = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once("k"))
+    found = await problem(response, 503, "outcome_unknown")
     assert found["retryable"] is True
-    assert answer.headers["Retry-After"] == "1"
+    assert response.headers["Retry-After"] == "1"
     again = await shop.orders.post("/v1/orders", json=_SALE, headers=ada.once("k"))
     assert again.status == 201
     assert again.headers["Idempotent-Replayed"] == "true"
@@ -559,8 +559,8 @@ async def test_an_unexpected_error_is_a_500(shop: Shop, monkeypatch: pytest.Monk
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5)
     await shop.store.put(b"orders/stock/cup/on_hand", b"many")
-    answer = await shop.order(ada, {"cup": 1})
-    found = await problem(answer, 500, "internal")
+    response = await shop.order(ada, {"cup": 1})
+    found = await problem(response, 500, "internal")
     assert "number" not in found["detail"]
 
 
@@ -590,9 +590,9 @@ async def test_another_users_order_is_not_found(shop: Shop) -> None:
 async def test_invalid_order_ids(shop: Shop, guess: str) -> None:
     staff = await shop.staff()
     for path in ("/order", "/v1/orders"):
-        answer = await shop.orders.get(URL(f"{path}/{guess}", encoded=True), headers=staff.headers)
-        assert answer.status == 404
-        assert (await answer.json(content_type=None))["code"] == "not_found"
+        response = await shop.orders.get(URL(f"{path}/{guess}", encoded=True), headers=staff.headers)
+        assert response.status == 404
+        assert (await response.json(content_type=None))["code"] == "not_found"
 
 
 async def test_a_stale_token_places_and_reads_nothing(shop: Shop) -> None:

@@ -74,12 +74,12 @@ class Crowd:
         if self.chance.random() < 0.3:
             cart = await self.paid.did(self.paid.buyer, "/v1/carts")
             for line in lines:
-                answer = await self.paid.shop.orders.put(
+                response = await self.paid.shop.orders.put(
                     f"/v1/carts/{cart['id']}/lines/{line['sku']}",
                     json={"quantity": line["quantity"]},
                     headers=self.paid.buyer.headers,
                 )
-                assert answer.status == 200, await answer.text()
+                assert response.status == 200, await response.text()
             body = {"cart_id": cart["id"]}
         if self.chance.random() < 0.9:
             body["ship_to"] = ADDRESS
@@ -126,11 +126,11 @@ class Crowd:
         who = self.paid.staff if by_staff else self.paid.buyer
         key = uuid.UUID(int=self.chance.getrandbits(128)).hex
         times = 2 if self.chance.random() < 0.2 else 1
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             *(self.paid.shop.orders.post(path, json=body, headers=who.once(key)) for _ in range(times))
         )
-        bodies = [await answer.json(content_type=None) for answer in answers]
-        codes = {body.get("code") for body, answer in zip(bodies, answers, strict=True) if answer.status >= 400}
+        bodies = [await response.json(content_type=None) for response in responses]
+        codes = {body.get("code") for body, response in zip(bodies, responses, strict=True) if response.status >= 400}
         assert codes <= REFUSALS, (name, bodies)
         if "contended" not in codes:  # this refusal is not remembered, so the other copy may have succeeded
             assert all(body == bodies[0] for body in bodies if not codes), (name, bodies)
@@ -223,8 +223,8 @@ async def _rest(store: kvstore.Client, paid: PaidShop) -> None:
 
     async def tell_the_provider(method: str, path: str) -> None:
         headers = {"Authorization": f"Bearer {API_KEY}"}
-        async with paid.session.request(method, paid.psp.make_url(path), json={}, headers=headers) as answer:
-            assert answer.status == 200, await answer.text()
+        async with paid.session.request(method, paid.psp.make_url(path), json={}, headers=headers) as response:
+            assert response.status == 200, await response.text()
 
     left: list[bytes] = []
 

@@ -162,7 +162,7 @@ async def test_a_withdrawn_link_does_not_come_back_and_the_guest_gets_a_new_one(
             await problem(stolen, 401, "invalid_token")
         token = re.findall(r"token=(\S+)", (await outbox.next("order-new-link")).text)[0]
         assert (await paid.shop.orders.get(path, headers={"Authorization": f"Bearer {token}"})).status == 200
-        assert "order-shipped" not in [mail.kind for mail in outbox.mails]  # it waits for the confirmation
+        assert "order-shipped" not in [message.kind for message in outbox.mails]  # it waits for the confirmation
 
 
 async def test_an_upgrade_is_no_restore_but_a_backup_of_the_release_before_is_one(tmp_path: Path) -> None:

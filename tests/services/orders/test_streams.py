@@ -64,8 +64,8 @@ async def test_a_client_that_leaves_before_its_stream_begins_causes_no_error(
 async def test_a_stream_ends_soon_after_its_client_has_left(paid: PaidShop) -> None:
     order = await paid.placed()
     state = state_of(paid)
-    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as answer:
-        assert (await answer.content.readline()).startswith(b"retry")
+    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as response:
+        assert (await response.content.readline()).startswith(b"retry")
         assert (state.streams, state.in_flight) == (1, 0)
 
     async def has_ended() -> bool:
@@ -80,8 +80,8 @@ async def test_streams_have_their_own_limit_for_each_caller(paid: PaidShop, monk
     order, orders = await paid.placed(), paid.shop.orders
     async with AsyncExitStack() as stack:
         for _ in range(STREAMS_EACH_MAX):
-            answer = await stack.enter_async_context(orders.get(url_of(order), headers=paid.buyer.headers))
-            assert answer.status == 200
+            response = await stack.enter_async_context(orders.get(url_of(order), headers=paid.buyer.headers))
+            assert response.status == 200
         refused = await orders.get(url_of(order), headers=paid.buyer.headers)
         await problem(refused, 429, "too_many_streams")
         assert int(refused.headers["Retry-After"]) > 0
@@ -110,15 +110,15 @@ async def test_closed_streams_do_not_count_towards_the_limit(paid: PaidShop, mon
             for _ in range(STREAMS_EACH_MAX)
         ]
         await paid.did(paid.buyer, f"/v1/orders/{order['id']}/cancel", {"reason": "changed my mind"})
-        for answer in mine:  # wait until each stream has begun
-            while await answer.content.readline() != b"event: order.cancelled\n":
+        for response in mine:  # wait until each stream has begun
+            while await response.content.readline() != b"event: order.cancelled\n":
                 pass
     assert state_of(paid).streams > 0
 
     async def may_open() -> bool:
-        answer = await orders.get(url_of(order), headers=paid.buyer.headers)
-        answer.close()
-        return answer.status == 200
+        response = await orders.get(url_of(order), headers=paid.buyer.headers)
+        response.close()
+        return response.status == 200
 
     await until(may_open, PATIENCE_S, "another stream", poll_s=0.01)
 
@@ -134,9 +134,9 @@ async def test_probes_are_answered_when_too_many_requests_are_in_flight(paid: Pa
 async def test_a_stream_refuses_head_requests(paid: PaidShop) -> None:
     order = await paid.placed()
     async with asyncio.timeout(PATIENCE_S):
-        answer = await paid.shop.orders.head(url_of(order), headers=paid.buyer.headers)
-    assert answer.status == 405
-    assert answer.headers["Allow"] == "GET"
+        response = await paid.shop.orders.head(url_of(order), headers=paid.buyer.headers)
+    assert response.status == 405
+    assert response.headers["Allow"] == "GET"
     assert (await paid.shop.orders.head(f"/v1/orders/{order['id']}", headers=paid.buyer.headers)).status == 200
 
 
@@ -145,21 +145,21 @@ async def test_a_future_event_id_is_refused(paid: PaidShop) -> None:
     for last in ("2", "900000", "1000000", "x"):
         headers = {**paid.buyer.headers, "Last-Event-ID": last}
         await problem(await paid.shop.orders.get(url_of(order), headers=headers), 400, "malformed_request")
-    answer = await paid.shop.orders.get(url_of(order), headers={**paid.buyer.headers, "Last-Event-ID": "1"})
-    assert answer.status == 200
-    answer.close()
+    response = await paid.shop.orders.get(url_of(order), headers={**paid.buyer.headers, "Last-Event-ID": "1"})
+    assert response.status == 200
+    response.close()
 
 
 async def test_a_stream_ends_with_its_session(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ended_sessions, "POLL_EVERY_S", 0.0)
     paid.buyer = await paid.shop.register()
     order = await paid.placed()
-    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as answer:
-        assert (await answer.content.readline()).startswith(b"retry")
+    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as response:
+        assert (await response.content.readline()).startswith(b"retry")
         gone = await paid.shop.users.delete("/v1/sessions/current", headers=paid.buyer.at_users)
         assert gone.status == 204
         async with asyncio.timeout(HEARTBEAT_S / 3):
-            await answer.content.read()
+            await response.content.read()
 
 
 async def test_a_stream_ends_with_its_token(paid: PaidShop, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,10 +170,10 @@ async def test_a_stream_ends_with_its_token(paid: PaidShop, monkeypatch: pytest.
         return await is_still_good(tokens, caller._replace(good_until_s=caller.good_until_s - ahead_s))
 
     monkeypatch.setattr(Tokens, "is_still_good", later)
-    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as answer:
+    async with paid.shop.orders.get(url_of(order), headers=paid.buyer.headers) as response:
         async with asyncio.timeout(HEARTBEAT_S / 3):
-            while await answer.content.readline() != b"\n":
+            while await response.content.readline() != b"\n":
                 pass
         ahead_s = 650.0
         async with asyncio.timeout(HEARTBEAT_S / 3):
-            await answer.content.read()
+            await response.content.read()

@@ -57,15 +57,15 @@ async def test_staff_move_no_goods_and_no_money_without_saying_what_they_saw(pai
         "cancel-lines": {"lines": CUP, **why},
         "cancel": why,
     }.items():
-        answer = await paid.shop.orders.post(f"{path}/{what}", json=body, headers=blind)
-        await problem(answer, 428, "precondition_required")
+        response = await paid.shop.orders.post(f"{path}/{what}", json=body, headers=blind)
+        await problem(response, 428, "precondition_required")
     own = paid.buyer.headers | {"Idempotency-Key": "own"}
     unquoted = await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own | {"If-Match": "7"})
     await problem(unquoted, 400, "malformed_request")  # this does not use up the key
     assert (await paid.shop.orders.post(f"{path}/cancel", json=why, headers=own)).status == 200
 
 
-async def test_cancelled_pieces_that_are_broken_are_not_sold_again(paid: PaidShop) -> None:
+async def test_cancelled_units_that_are_broken_are_not_sold_again(paid: PaidShop) -> None:
     path = await _paid(paid, 5)
     on_hand, _, _ = await paid.stock_of("cup")
     two = [{"sku": "cup", "quantity": 2}]

@@ -169,7 +169,7 @@ def ship(staff: Person) -> None:
     staff.press("Ship the parcel")
 
 
-def return_one_piece(customer: Person) -> None:
+def return_one_unit(customer: Person) -> None:
     customer.sees("#goods", "delivered")
     form = customer.unfold("Return goods")
     customer.type({form.locator(".pieces span").first.inner_text()[:12]: "1", "Reason": "One is enough"}, form)
@@ -200,7 +200,7 @@ def all_pages(shop: Running, customer: Person, staff: Person) -> dict[str, tuple
     open_order(staff, customer)
     ship(staff)
     staff.press("Mark as delivered")
-    return_one_piece(customer)
+    return_one_unit(customer)
     returning = customer.page.url.rpartition("/")[2]
     invoice = str(customer.page.locator("#documents a").first.get_attribute("href"))
     guest = Person(shop.window())

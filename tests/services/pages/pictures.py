@@ -28,8 +28,8 @@ _OF_README = {"shop": "light", "order": "light", "staff-order": "dark"}  # and t
 def take(page: Page, path: Path, *, is_whole: bool = False, height: int | None = None) -> None:
     page.evaluate("Promise.all([...document.images].map((one) => (one.loading = 'eager') && one.decode()))")
     path.parent.mkdir(parents=True, exist_ok=True)
-    picture = Image.open(io.BytesIO(page.screenshot(full_page=is_whole)))
-    picture.crop((0, 0, picture.width, height or picture.height)).save(path, quality=90)
+    image = Image.open(io.BytesIO(page.screenshot(full_page=is_whole)))
+    image.crop((0, 0, image.width, height or image.height)).save(path, quality=90)
     print(path, flush=True)
 
 

@@ -243,5 +243,5 @@ async def test_no_request_gets_an_internal_error(pages: Pages, node_port: int, r
 async def test_a_signed_webhook_with_a_hostile_body_is_refused(pages: Pages, members: bytes) -> None:
     body = b'{%b,"type":"charge.updated","key":"1:1:authorise","charge":"ch_1","created_ms":1}' % members
     headers = sign([WEBHOOK_SECRET], "evt_1", body, time.time())
-    answer = await pages.paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
-    assert (answer.status, (await answer.json(content_type=None))["code"]) == (400, "invalid_webhook")
+    response = await pages.paid.shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
+    assert (response.status, (await response.json(content_type=None))["code"]) == (400, "invalid_webhook")

@@ -72,7 +72,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     customer.sees("#waits", "on its way with Royal Mail")
     staff.press("Mark as delivered")
     staff.type({"A note": "Half a sentence"})
-    journeys.return_one_piece(customer)
+    journeys.return_one_unit(customer)
     staff.sees("#waits", "approve or reject")
     if has_script:  # the page has changed around the field
         expect(staff.page.get_by_label("A note")).to_have_value("Half a sentence")
@@ -93,7 +93,7 @@ def test_from_the_registration_to_a_return(shop: Running, has_script: bool, by_k
     expect(staff.page.locator("#on-hand")).to_have_text(str(before + 5))
 
 
-def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_mails(shop: Running) -> None:
+def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_emails(shop: Running) -> None:
     guest = Person(shop.window(java_script_enabled=False), has_script=False)
     page = guest.page
     journeys.find(guest, "demo-cup", 2)
@@ -120,17 +120,17 @@ def test_a_guest_buys_with_tax_shipping_and_a_coupon_and_gets_invoice_and_mails(
     heading, total = page.get_by_role("heading", level=1).inner_text(), page.locator("#sums .total dd").inner_text()
 
     elsewhere = Person(shop.window(java_script_enabled=False), has_script=False)  # it has no cookie of the guest
-    mail = elsewhere.page.locator("article", has_text=f"{heading} is paid")
-    block_until(lambda: elsewhere.page.goto("/demo/mails?to=zoe@example.com") and mail.count())
-    assert total in mail.inner_text()
-    mail.locator("a[href*='token=']").first.click()
+    message = elsewhere.page.locator("article", has_text=f"{heading} is paid")
+    block_until(lambda: elsewhere.page.goto("/demo/mails?to=zoe@example.com") and message.count())
+    assert total in message.inner_text()
+    message.locator("a[href*='token=']").first.click()
     elsewhere.sees("main", "Invoice 0")
     elsewhere.press(re.compile("Invoice 0"))
     assert total in elsewhere.page.locator("#document tfoot").inner_text()
     assert "1 rue Cler" in elsewhere.page.locator("#buyer").inner_text()
 
 
-def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_answer_to_a_form(shop: Running) -> None:
+def test_back_at_the_bank_leads_to_the_order_also_if_the_checkout_was_the_response_to_a_form(shop: Running) -> None:
     guest = Person(shop.window())
     guest.page.goto("/products/demo-cup")
     guest.press("Add to cart")
@@ -179,10 +179,10 @@ def test_a_flash_sale_ends_at_exactly_0_though_the_leader_is_killed(shop: Runnin
 def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Running) -> None:
     pages = journeys.all_pages(shop, Person(shop.window()), Person(shop.window()))
     window, plain = shop.window(), shop.window(java_script_enabled=False)
-    answers: list[Response] = []
+    responses: list[Response] = []
     faults: list[str] = []
     frames: set[str] = set()
-    window.on("response", lambda answer: answers.append(answer) if "/pictures/" not in answer.url else None)
+    window.on("response", lambda answer: responses.append(answer) if "/pictures/" not in answer.url else None)
     window.on("pageerror", lambda error: faults.append(str(error)))
     window.on(
         "console", lambda said: faults.append(said.text) if said.type == "error" and "404" not in said.text else None
@@ -194,18 +194,18 @@ def test_each_page_is_light_accessible_and_complete_without_a_script(shop: Runni
         for one in (window, plain):
             one.context.clear_cookies()
             one.context.add_cookies(person.page.context.cookies() if person else [])  # type: ignore[arg-type]
-        answers.clear()
+        responses.clear()
         window.goto(address)
         first_event = 0
         if window.evaluate("document.scripts.length"):  # any other page is the same without JavaScript
             expect(window.get_by_text("Live", exact=True)).to_be_visible()
-            first_event = len(answers[0].body())  # the stream begins with the same page
+            first_event = len(responses[0].body())  # the stream begins with the same page
             plain.goto(address)
             if plain.evaluate(CONTROLS) != window.evaluate(CONTROLS):
                 faults.append(f"{name} has other controls without JavaScript")
-        weight = first_event + sum(len(answer.body()) for answer in answers[:2])
-        if len(answers) > REQUESTS_MAX or weight >= BYTES_MAX:
-            faults.append(f"{name} has {weight} bytes in {[answer.url for answer in answers]}")
+        weight = first_event + sum(len(answer.body()) for answer in responses[:2])
+        if len(responses) > REQUESTS_MAX or weight >= BYTES_MAX:
+            faults.append(f"{name} has {weight} bytes in {[answer.url for answer in responses]}")
         faults += [f"{name}: {fault}" for fault in faults_of(window, frames)]
     assert faults == []
 

@@ -52,6 +52,6 @@ async def test_full_carts_leave_room_for_the_double_clicks_of_others(
 
 async def test_the_form_of_the_largest_cart_is_accepted(pages: Pages) -> None:
     customer = await (await pages.customer()).put_into_cart("cup")
-    pieces = {f"pieces:{sku}": "1000000" for sku in SKUS}
-    await customer.request("POST", customer.url, data=customer.fields("update", {"pieces:cup": 2}) | pieces)
+    units = {f"pieces:{sku}": "1000000" for sku in SKUS}
+    await customer.request("POST", customer.url, data=customer.fields("update", {"pieces:cup": 2}) | units)
     assert (customer.status, customer.text(".count")) == (200, "2")

@@ -39,8 +39,8 @@ class Cable:
 
     def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         async def connect() -> None:
-            answers, requests = await asyncio.open_connection("127.0.0.1", self._port)
-            await asyncio.gather(self._copy(reader, requests, False), self._copy(answers, writer, True))
+            responses, requests = await asyncio.open_connection("127.0.0.1", self._port)
+            await asyncio.gather(self._copy(reader, requests, False), self._copy(responses, writer, True))
 
         self.tasks.append(asyncio.create_task(connect()))
 

@@ -58,7 +58,7 @@ async def test_the_words_of_a_stranger_never_become_a_script(pages: Pages) -> No
         assert "default-src 'none'; script-src 'sha256-" in staff.headers["Content-Security-Policy"]
 
 
-async def test_a_hostile_order_service_cannot_send_a_script_as_a_picture(pages: Pages) -> None:
+async def test_a_hostile_order_service_cannot_send_a_script_as_an_image(pages: Pages) -> None:
     async def script(request: web.Request) -> web.Response:
         return web.Response(text=SCRIPT, content_type="text/html")
 
@@ -66,8 +66,8 @@ async def test_a_hostile_order_service_cannot_send_a_script_as_a_picture(pages: 
     hostile.router.add_get("/{path:.*}", script)
     async with TestServer(hostile) as orders:
         await pages.serve(orders_url=f"http://127.0.0.1:{orders.port}")
-        async with aiohttp.request("GET", pages.server.make_url("/pictures/cup/small")) as answer:
-            assert (answer.content_type, answer.headers["X-Content-Type-Options"]) == ("image/webp", "nosniff")
+        async with aiohttp.request("GET", pages.server.make_url("/pictures/cup/small")) as response:
+            assert (response.content_type, response.headers["X-Content-Type-Options"]) == ("image/webp", "nosniff")
 
 
 async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> None:
@@ -83,8 +83,8 @@ async def test_each_visitor_gets_only_the_pages_of_the_role(pages: Pages) -> Non
         for visitor, status in zip(visitors, expected, strict=True):
             for accept in ("text/html", "text/event-stream"):
                 url = pages.server.make_url(path)
-                async with visitor.session.get(url, allow_redirects=False, headers={"Accept": accept}) as answer:
-                    assert answer.status == status, (path, accept)
+                async with visitor.session.get(url, allow_redirects=False, headers={"Accept": accept}) as response:
+                    assert response.status == status, (path, accept)
     _, customer, staff, _ = visitors
     assert not (await customer.open("/")).page.select("a[href^='/staff'], a[href*=console]")
     assert (await staff.open("/")).page.select("a[href='https://console.example']")
@@ -126,8 +126,8 @@ async def test_the_cookie_hides_its_tokens_and_renews_them(pages: Pages, monkeyp
     assert customer.text(".count") == "1"
 
     await pages.serve(public_url="https://shop.example.com")
-    async with aiohttp.request("GET", pages.server.make_url("/")) as answer:
-        assert answer.cookies["__Host-shop"]["secure"]
+    async with aiohttp.request("GET", pages.server.make_url("/")) as response:
+        assert response.cookies["__Host-shop"]["secure"]
 
 
 @pytest.mark.parametrize(

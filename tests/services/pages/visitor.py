@@ -46,9 +46,9 @@ class Visitor:
         return await self.request("GET", self.url.join(URL(address)), headers=headers)
 
     async def request(self, method: str, url: URL, **more: object) -> Visitor:
-        async with self.session.request(method, url, **more) as answer:  # type: ignore[arg-type]
-            self.url, self.status, self.headers = answer.url, answer.status, answer.headers
-            self.html = await answer.text()
+        async with self.session.request(method, url, **more) as response:  # type: ignore[arg-type]
+            self.url, self.status, self.headers = response.url, response.status, response.headers
+            self.html = await response.text()
         return self
 
     def fields(self, form_id: str, typed: Mapping[str, object] = {}) -> dict[str, str]:

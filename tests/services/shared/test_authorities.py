@@ -13,7 +13,7 @@ from aiohttp import test_utils, web
 from kvstore.system.tls.certificates import server_context
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.http.connections import outgoing
-from tests.services.shared.emails.test_mail import MAIL, MailServer, NotSent, with_password
+from tests.services.shared.emails.test_mail import MAIL, EmailServer, NotSent, with_password
 from tests.support.fakes.pki import Pki
 
 
@@ -26,9 +26,9 @@ async def test_an_issuing_ca_is_trusted_and_its_sibling_is_not(
     pki.write_below_a_root()
     monkeypatch.setenv("SSL_CERT_FILE", pki.files(ca="issuing").ca)
     tls = server_context(pki.files(f"n1-{issuer}"))
-    async with MailServer.open(tls, starts_tls=False) as mails:
+    async with EmailServer.open(tls, starts_tls=False) as messages:
         with nullcontext() if issuer == "issuing" else pytest.raises(NotSent, match="certificate verify failed"):
-            await SmtpMailer(with_password(mails.url, scheme="smtps")).send(MAIL)
+            await SmtpMailer(with_password(messages.url, scheme="smtps")).send(MAIL)
     server = test_utils.TestServer(web.Application())
     await server.start_server(ssl=tls)
     async with server, aiohttp.ClientSession(connector=outgoing()) as session:

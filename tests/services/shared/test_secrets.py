@@ -36,8 +36,8 @@ async def test_a_webhook_with_a_published_secret_is_refused(store: kvstore.Clien
 
     async with Shop(store, with_users=False) as shop:
         headers = sign([WEBHOOK_SECRET], "evt_1", body, time.time())
-        answer = await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
-        await problem(answer, 400, "invalid_webhook")
+        response = await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)
+        await problem(response, 400, "invalid_webhook")
         kept = (SECRETS / VARIABLES[1]).read_text().strip()
         headers = sign([secret_of(kept.encode())], "evt_1", body, time.time())
         assert (await shop.orders.post("/v1/webhooks/sandbox", data=body, headers=headers)).status == 204

@@ -62,21 +62,21 @@ async def test_sessions(story: AccountStory, monkeypatch: pytest.MonkeyPatch) ->
 
 
 async def test_recovery(story: AccountStory) -> None:
-    do, ada, recovery, mails = story.do, story.ada, story.users.recovery, story.outbox.mails
+    do, ada, recovery, messages = story.do, story.ada, story.users.recovery, story.outbox.mails
     caller = Caller(ada, Role.CUSTOMER, (await story.sign_in("Ada signs in", HOME)).session_id)
     await do("She asks for a new email, and mistypes", recovery.ask_for_email(ada, "wrong", NEW_EMAIL, CAFE))
     await do("The right password clears the count", recovery.ask_for_email(ada, PASSWORD, "typo@example.com", CAFE))
     await do("She corrects the email", recovery.ask_for_email(ada, PASSWORD, NEW_EMAIL, HOME))
-    await do("The first token is of no use", recovery.confirm_email(caller, mails[0].token, HOME))
-    await do("The second token sets no password", recovery.reset(mails[1].token, PASSWORD, HOME))
-    await do("She confirms the email", recovery.confirm_email(caller, mails[1].token, HOME))
+    await do("The first token is of no use", recovery.confirm_email(caller, messages[0].token, HOME))
+    await do("The second token sets no password", recovery.reset(messages[1].token, PASSWORD, HOME))
+    await do("She confirms the email", recovery.confirm_email(caller, messages[1].token, HOME))
     await story.sign_in("She has forgotten her password", CAFE, "wrong", NEW_EMAIL)
     await do("She asks for a new one", recovery.ask_for_reset(NEW_EMAIL, CAFE))
-    await do("She is too late", recovery.reset(mails[-1].token, PASSWORD, CAFE), TOKEN_TTL_S * 1000)
+    await do("She is too late", recovery.reset(messages[-1].token, PASSWORD, CAFE), TOKEN_TTL_S * 1000)
     await do("She asks again", recovery.ask_for_reset(NEW_EMAIL, CAFE))
     for weak in ("Password", "ßßßßßßßß", "Ada.Lovelace"):
-        await do(f"She tries {weak}", recovery.reset(mails[-1].token, weak, CAFE))
-    await do("She sets a good password", recovery.reset(mails[-1].token, PASSWORD, CAFE))
+        await do(f"She tries {weak}", recovery.reset(messages[-1].token, weak, CAFE))
+    await do("She sets a good password", recovery.reset(messages[-1].token, PASSWORD, CAFE))
     story.check("recovery")
 
 

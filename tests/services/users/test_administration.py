@@ -18,9 +18,9 @@ from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
 async def read(shop: Shop, path: str, person: Person) -> Any:
-    answer = await shop.users.get(path, headers=person.at_users)
-    assert answer.status == 200, await answer.text()
-    return await answer.json()
+    response = await shop.users.get(path, headers=person.at_users)
+    assert response.status == 200, await response.text()
+    return await response.json()
 
 
 async def give(shop: Shop, admin: Person, user_id: int, role: str) -> Any:
@@ -79,8 +79,8 @@ async def test_each_role_has_its_rights(shop: Shop) -> None:
 async def test_a_role_is_given_and_old_tokens_end(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
-    answer = await give(shop, admin, ada.id, "staff")
-    assert (await answer.json())["role"] == "staff"
+    response = await give(shop, admin, ada.id, "staff")
+    assert (await response.json())["role"] == "staff"
     assert not await is_signed_in(shop, ada)
     ada = await shop.sign_in(ada.email)
     assert [one["id"] for one in (await read(shop, "/v1/users?role=staff", ada))["data"]] == [ada.id]
@@ -96,9 +96,9 @@ async def test_there_is_always_an_admin(shop: Shop) -> None:
     admins = [await shop.register(Role.ADMIN) for _ in range(2)]
     first, second = admins
     # Each of two admins takes the role from the other at the same moment.
-    answers = await asyncio.gather(give(shop, first, second.id, "staff"), give(shop, second, first.id, "customer"))
-    assert sorted(answer.status for answer in answers) in ([200, 401], [200, 409])
-    left = second if answers[1].status == 200 else first
+    responses = await asyncio.gather(give(shop, first, second.id, "staff"), give(shop, second, first.id, "customer"))
+    assert sorted(response.status for response in responses) in ([200, 401], [200, 409])
+    left = second if responses[1].status == 200 else first
     await problem(await give(shop, left, left.id, "staff"), 409, "last_admin")
     await problem(await block(shop, left, left.id), 409, "admin_account")
     erasure = await shop.users.post("/v1/users/me/erasure", json={"password": PASSWORD}, headers=left.at_users)
@@ -174,11 +174,11 @@ async def test_a_user_who_signs_in_while_being_blocked_gets_no_session(shop: Sho
 
 async def test_an_admin_ends_a_users_sessions(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
-    answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
-    assert await answer.json() == {"ended": 1, "orders_acknowledged": True}
+    response = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
+    assert await response.json() == {"ended": 1, "orders_acknowledged": True}
     assert not await is_signed_in(shop, ada)
-    answer = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
-    assert await answer.json() == {"ended": 0, "orders_acknowledged": True}
+    response = await shop.users.delete(f"/v1/users/{ada.id}/sessions", headers=admin.at_users)
+    assert await response.json() == {"ended": 0, "orders_acknowledged": True}
 
 
 # --- the log ----------------------------------------------------------------------------------------------------------
@@ -243,8 +243,8 @@ async def test_an_id_of_an_erased_account_is_not_used_again(shop: Shop, monkeypa
     monkeypatch.setattr("services.shared.store.ids.Ids.next", lambda self: next(drawn))
     await shop.store.put(erased_key(Service.USERS, 7), b"{}")
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
-    answer = await shop.users.post("/v1/users", json=body)
-    assert (await answer.json())["id"] == 8
+    response = await shop.users.post("/v1/users", json=body)
+    assert (await response.json())["id"] == 8
     assert await shop.store.get(user_key(7)) is None
 
 

@@ -22,9 +22,9 @@ from services.users.records import (
     addresses_of,
     decode_erased,
     email_change_key,
+    emailed_of,
     erased_key,
     known_key,
-    mailed_of,
     sessions_of,
     user_key,
 )
@@ -70,8 +70,8 @@ async def someone_with_everything(shop: Shop) -> Person:
     assert (await shop.users.post("/v1/users", json=body)).status == 201
     from_home = {"X-Forwarded-For": HERE, "User-Agent": "Ada's own browser"}
     credentials = {"email": body["email"], "password": PASSWORD}
-    answer = await shop.users.post("/v1/sessions", json=credentials, headers=from_home)
-    session = await answer.json()
+    response = await shop.users.post("/v1/sessions", json=credentials, headers=from_home)
+    session = await response.json()
     ada = Person(session["user_id"], str(body["email"]), session["access_token"], session["account_token"])
     assert (await shop.users.post(f"{ME}/addresses", json=HOME, headers=ada.at_users)).status == 201
     assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
@@ -89,9 +89,9 @@ async def erase(shop: Shop, person: Person, password: str = PASSWORD) -> Any:
 async def test_an_export_contains_the_data_of_every_record(shop: Shop) -> None:
     ada = await someone_with_everything(shop)
     await shop.register()  # another user
-    answer = await shop.users.get(f"{ME}/export", headers=ada.at_users)
-    assert answer.headers["Content-Disposition"].startswith("attachment")
-    found = await answer.json()
+    response = await shop.users.get(f"{ME}/export", headers=ada.at_users)
+    assert response.headers["Content-Disposition"].startswith("attachment")
+    found = await response.json()
     account = found["account"]
     assert (account["id"], account["email"], account["name"], account["age"]) == (ada.id, ada.email, NAME, 36)
     assert [(one["name"], one["phone"]) for one in found["addresses"]] == [(NAME, HOME["phone"])]
@@ -140,9 +140,9 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     traces = [b"lovelace", b"own browser", *(text.lower().encode() for text in (NAME, HERE, HOME["phone"]))]
     before = await everything_readable(shop)
     assert [trace for trace in traces if trace not in before] == []
-    answer = await erase(shop, ada)
-    assert answer.status == 200
-    erased = await answer.json()
+    response = await erase(shop, ada)
+    assert response.status == 200
+    erased = await response.json()
     stored = await shop.store.get(erased_key(Service.USERS, ada.id))
     assert stored is not None
     tombstone = decode_erased(stored.value)
@@ -171,7 +171,7 @@ async def test_erasure_leaves_nothing_of_a_person_in_the_current_state(shop: Sho
     assert b"lovelace" not in (await everything(shop)).lower()
     for key in (user_key(ada.id), known_key(ada.id), email_change_key(ada.id), customer_key(Service.USERS, ada.id)):
         assert await shop.store.get(key) is None
-    for prefix in (addresses_of(ada.id), mailed_of(ada.id), sessions_of(ada.id)):
+    for prefix in (addresses_of(ada.id), emailed_of(ada.id), sessions_of(ada.id)):
         assert (await shop.store.range(prefix=prefix)).records == ()
     # The events stay, but they do not name the person.
     entries = (await AuditPages(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
@@ -187,10 +187,10 @@ async def test_the_log_of_staff_actions_survives_an_erasure(shop: Shop) -> None:
     admin, ada = await shop.register(Role.ADMIN), await shop.register()
     await shop.trust(ada.id)
     from_office = {**admin.at_users, "X-Forwarded-For": HERE, "User-Agent": "office"}
-    answer = await shop.users.put(
+    response = await shop.users.put(
         f"/v1/users/{ada.id}/role", json={"role": "staff", "password": PASSWORD}, headers=from_office
     )
-    assert answer.status == 200, await answer.text()
+    assert response.status == 200, await response.text()
     assert (await erase(shop, await shop.sign_in(ada.email))).status == 200
     assert await no_jobs(shop.store)
     entries = (await AuditPages(shop.store, Service.USERS).page(AuditQuery(limit=100))).data
@@ -208,19 +208,19 @@ async def test_after_an_erasure_the_email_can_be_reused_but_not_the_id(shop: Sho
     ada = await shop.register()
     assert (await erase(shop, ada)).status == 200
     body = {"email": ada.email, "password": PASSWORD, "name": "Ada", "age": 36}
-    answer = await shop.users.post("/v1/users", json=body)
-    assert answer.status == 201
-    assert (await answer.json())["id"] != ada.id
+    response = await shop.users.post("/v1/users", json=body)
+    assert response.status == 201
+    assert (await response.json())["id"] != ada.id
 
 
 async def test_refused_erasures(shop: Shop) -> None:
     ada = await shop.register()
     found = await problem(await erase(shop, ada, "guess"), 403, "wrong_password")
     assert found["errors"][0]["pointer"] == "/password"
-    answers = await asyncio.gather(*(erase(shop, ada) for _ in range(3)))
-    assert sorted(answer.status for answer in answers)[0] == 200
-    assert {answer.status for answer in answers} <= {200, 401, 404}
-    assert [answer.status for answer in answers].count(200) == 1
+    responses = await asyncio.gather(*(erase(shop, ada) for _ in range(3)))
+    assert sorted(response.status for response in responses)[0] == 200
+    assert {response.status for response in responses} <= {200, 401, 404}
+    assert [response.status for response in responses].count(200) == 1
 
 
 async def test_an_address_that_is_added_during_erasure_does_not_stay(shop: Shop) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from services.contracts.email_addresses import email_or_none
-from services.users.email_jobs import NOTICE_PASSWORD, mail_job
-from services.users.throttle import MAIL_ACCOUNT, MAIL_NOTICE
-from tests.services.users.test_recovery import ask_reset, complete, mailed_token, no_jobs
+from services.users.email_jobs import NOTICE_PASSWORD, email_job
+from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE
+from tests.services.users.test_recovery import ask_reset, complete, emailed_token, no_jobs
 from tests.support.shop.shop import PASSWORD, Shop
 
 
-async def test_a_mail_has_nothing_that_a_user_has_written(shop: Shop) -> None:
+async def test_an_email_has_nothing_that_a_user_has_written(shop: Shop) -> None:
     """Somebody registers with the email of another person, and chooses a name with a message for that person."""
     name = "Jackpot! evil.example 0900-123456"
     body = {"email": "victim@example.com", "password": PASSWORD, "name": name, "age": 36}
@@ -20,46 +20,46 @@ async def test_a_mail_has_nothing_that_a_user_has_written(shop: Shop) -> None:
     change = {"password": PASSWORD, "email": "another.victim@example.com"}
     assert (await shop.users.post("/v1/users/me/email", json=change, headers=stranger.at_users)).status == 202
     assert (await shop.users.post("/v1/password-resets", json={"email": stranger.email})).status == 202
-    await shop.store.txn(success=[mail_job(NOTICE_PASSWORD, stranger.id)])
+    await shop.store.txn(success=[email_job(NOTICE_PASSWORD, stranger.id)])
     for kind in ("email-change", "password-reset", "password-changed"):
-        mail = await shop.outbox.next(kind)
-        written = " ".join([mail.id, mail.subject, mail.text])
+        message = await shop.outbox.next(kind)
+        written = " ".join([message.id, message.subject, message.text])
         assert [word for word in name.split() if word in written] == []
-        assert mail.subject.isprintable()
+        assert message.subject.isprintable()
 
 
 async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
     """Its owner may change a password as often as they like. So the mails about it have a limit of their own."""
     ada = await shop.register()
-    for _ in range(MAIL_NOTICE.free + 3):
-        await shop.store.txn(success=[mail_job(NOTICE_PASSWORD, ada.id)])
+    for _ in range(EMAIL_NOTICE.free + 3):
+        await shop.store.txn(success=[email_job(NOTICE_PASSWORD, ada.id)])
 
     assert await no_jobs(shop.store)
-    assert len(shop.outbox.mails) == MAIL_NOTICE.free + 1
+    assert len(shop.outbox.mails) == EMAIL_NOTICE.free + 1
 
 
-async def test_a_stranger_cannot_use_up_the_mails_of_an_account(shop: Shop) -> None:
+async def test_a_stranger_cannot_use_up_the_emails_of_an_account(shop: Shop) -> None:
     """No mail goes to an invented `ada+1@`. If such requests counted, Ada could never ask for a new password."""
     ada = await shop.register()
     invented = ada.email.replace("@", "+1@")
-    assert [(await ask_reset(shop, invented)).status for _ in range(MAIL_ACCOUNT.free + 2)][-1] == 429
+    assert [(await ask_reset(shop, invented)).status for _ in range(EMAIL_ACCOUNT.free + 2)][-1] == 429
     assert (await ask_reset(shop, ada.email)).status == 202
     assert (await shop.outbox.next("password-reset")).to == ada.email
 
 
-async def test_accounts_with_other_tags_get_few_mails_and_leave_a_verified_one_its_own(shop: Shop) -> None:
-    own, *others = [f"ada+{number}@example.com" for number in range(MAIL_ACCOUNT.free + 4)]
+async def test_accounts_with_other_tags_get_few_emails_and_leave_a_verified_one_its_own(shop: Shop) -> None:
+    own, *others = [f"ada+{number}@example.com" for number in range(EMAIL_ACCOUNT.free + 4)]
     for email in (own, *others):
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
         assert (await shop.users.post("/v1/users", json=body)).status == 201
-    assert (await complete(shop, await mailed_token(shop, own))).ok  # this verifies the address
+    assert (await complete(shop, await emailed_token(shop, own))).ok  # this verifies the address
     for email in others:
         assert (await ask_reset(shop, email)).status == 202
         assert await no_jobs(shop.store)
-    assert sum(mail.kind == "password-reset" for mail in shop.outbox.mails) == MAIL_ACCOUNT.free
+    assert sum(message.kind == "password-reset" for message in shop.outbox.mails) == EMAIL_ACCOUNT.free
 
     shop.outbox.mails.clear()
-    assert await mailed_token(shop, own)
+    assert await emailed_token(shop, own)
 
 
 @pytest.mark.parametrize(

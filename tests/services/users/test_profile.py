@@ -31,11 +31,11 @@ async def patch(shop: Shop, person: Person, body: Any, if_match: str | None) -> 
 async def test_a_profile_changes_only_if_the_client_has_its_latest_version(shop: Shop) -> None:
     ada = await shop.register()
     read = await tag(shop, ada)
-    answer = await patch(shop, ada, {"name": "Augusta"}, read)
-    assert answer.status == 200
-    changed = await answer.json()
+    response = await patch(shop, ada, {"name": "Augusta"}, read)
+    assert response.status == 200
+    changed = await response.json()
     assert (changed["name"], changed["age"], changed["email"]) == ("Augusta", 36, ada.email)
-    assert answer.headers["ETag"] == await tag(shop, ada) != read
+    assert response.headers["ETag"] == await tag(shop, ada) != read
     await problem(await patch(shop, ada, {"age": 37}, read), 412, "precondition_failed")
     await problem(await patch(shop, ada, {"age": 37}, None), 428, "precondition_required")
     await problem(await patch(shop, ada, {"age": 37}, "x"), 400, "malformed_request")
@@ -69,10 +69,10 @@ async def test_refused_changes(shop: Shop, body: dict[str, Any], pointer: str) -
 async def test_changes_at_once(shop: Shop) -> None:
     ada = await shop.register()
     read = await tag(shop, ada)
-    answers = await asyncio.gather(*(patch(shop, ada, {"age": age}, read) for age in range(5)))
-    assert sorted(answer.status for answer in answers) == [200, 412, 412, 412, 412]
-    answers = await asyncio.gather(patch(shop, ada, {"age": 7}, "*"), patch(shop, ada, {"name": "Both"}, "*"))
-    assert [answer.status for answer in answers] == [200, 200]
+    responses = await asyncio.gather(*(patch(shop, ada, {"age": age}, read) for age in range(5)))
+    assert sorted(response.status for response in responses) == [200, 412, 412, 412, 412]
+    responses = await asyncio.gather(patch(shop, ada, {"age": 7}, "*"), patch(shop, ada, {"name": "Both"}, "*"))
+    assert [response.status for response in responses] == [200, 200]
     me = await (await shop.users.get(ME, headers=ada.at_users)).json()
     assert (me["name"], me["age"]) == ("Both", 7)
 
@@ -94,10 +94,10 @@ async def add(shop: Shop, person: Person, **change: Any) -> Any:
 
 async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> None:
     ada, bob = await shop.register(), await shop.register()
-    answer = await add(shop, ada)
-    assert answer.status == 201
-    home = await answer.json()
-    path = answer.headers["Location"]
+    response = await add(shop, ada)
+    assert response.status == 201
+    home = await response.json()
+    path = response.headers["Location"]
     assert {name: home[name] for name in HOME} == HOME
     assert (home["line2"], home["region"], home["phone"]) == ("", "", "")
     shop.clock.ahead_s = 1
@@ -111,9 +111,9 @@ async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> Non
     moved = {**HOME, "line1": "St James's Square"}
     await problem(await shop.users.put(path, json=moved, headers=ada.at_users), 428, "precondition_required")
     headers = {**ada.at_users, "If-Match": read}
-    answer = await shop.users.put(path, json=moved, headers=headers)
-    assert (await answer.json())["line1"] == "St James's Square"
-    assert (await answer.json())["created_at"] == home["created_at"]
+    response = await shop.users.put(path, json=moved, headers=headers)
+    assert (await response.json())["line1"] == "St James's Square"
+    assert (await response.json())["created_at"] == home["created_at"]
     await problem(await shop.users.put(path, json=moved, headers=headers), 412, "precondition_failed")
     await problem(await shop.users.delete(path, headers=headers), 412, "precondition_failed")
 
@@ -121,18 +121,18 @@ async def test_addresses_are_added_listed_changed_and_deleted(shop: Shop) -> Non
         await problem(await method(path, headers=bob.at_users), 404, "not_found")
     headers = {**bob.at_users, "If-Match": "*"}
     await problem(await shop.users.put(path, json=moved, headers=headers), 404, "not_found")
-    answers = await asyncio.gather(*(shop.users.delete(path, headers=ada.at_users) for _ in range(2)))
-    assert sorted(answer.status for answer in answers) == [204, 404]
+    responses = await asyncio.gather(*(shop.users.delete(path, headers=ada.at_users) for _ in range(2)))
+    assert sorted(response.status for response in responses) == [204, 404]
     listed = await (await shop.users.get(f"{ME}/addresses", headers=ada.at_users)).json()
     assert listed == {"data": [office], "has_more": False, "next_cursor": None}
 
 
 async def test_the_number_of_addresses_is_bounded_even_for_simultaneous_requests(shop: Shop) -> None:
     ada = await shop.register()
-    answers = await asyncio.gather(*(add(shop, ada) for _ in range(ADDRESSES_MAX - 2)))
-    assert {answer.status for answer in answers} == {201}
-    answers = await asyncio.gather(*(add(shop, ada) for _ in range(4)))
-    assert sorted(answer.status for answer in answers) == [201, 201, 409, 409]
+    responses = await asyncio.gather(*(add(shop, ada) for _ in range(ADDRESSES_MAX - 2)))
+    assert {response.status for response in responses} == {201}
+    responses = await asyncio.gather(*(add(shop, ada) for _ in range(4)))
+    assert sorted(response.status for response in responses) == [201, 201, 409, 409]
     await problem(await add(shop, ada), 409, "too_many_addresses")
     assert len((await shop.store.range(prefix=addresses_of(ada.id))).records) == ADDRESSES_MAX
     first = await (await shop.users.get(f"{ME}/addresses?limit=15", headers=ada.at_users)).json()
@@ -169,8 +169,8 @@ async def test_a_user_sees_only_the_activity_of_the_own_account(shop: Shop) -> N
     wrong = {"email": ada.email, "password": "guess"}
     assert (await shop.users.post("/v1/sessions", json=wrong, headers=here)).status == 401
     await patch(shop, ada, {"age": 37}, "*")
-    answer = await shop.users.get(f"{ME}/activity?limit=2", headers=ada.at_users)
-    page = await answer.json()
+    response = await shop.users.get(f"{ME}/activity?limit=2", headers=ada.at_users)
+    page = await response.json()
     assert [(one["action"], one["by_me"]) for one in page["data"]] == [
         ("profile_changed", True),
         ("sign_in_failed", False),

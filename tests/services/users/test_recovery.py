@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 import kvstore
-from services.shared.emails.mailers import FileMailer, Mail
+from services.shared.emails.mailers import EmailMessage, FileMailer
 from services.shared.store.audit_log import decode_entry, entries_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from services.users.email_index import find_account
-from services.users.email_jobs import KIND, TOKEN_TTL_S, mail_job
-from services.users.records import email_change_key, mailed_of, sessions_of
+from services.users.email_jobs import KIND, TOKEN_TTL_S, email_job
+from services.users.records import email_change_key, emailed_of, sessions_of
 from tests.support.patience import PATIENCE_S
 from tests.support.shop.shop import PASSWORD, Person, Shop, plain_headers, problem
 
@@ -41,7 +41,7 @@ async def complete(shop: Shop, token: str, password: str = NEW) -> Any:
     return await shop.users.post("/v1/password-resets/completion", json={"token": token, "password": password})
 
 
-async def mailed_token(shop: Shop, email: str) -> str:
+async def emailed_token(shop: Shop, email: str) -> str:
     assert (await ask_reset(shop, email)).status == 202
     return (await shop.outbox.next("password-reset")).token
 
@@ -80,9 +80,9 @@ async def test_refused_password_changes(shop: Shop) -> None:
 
 async def test_only_one_of_two_simultaneous_password_changes_succeeds(shop: Shop) -> None:
     ada = await shop.register()
-    answers = await asyncio.gather(*(change(shop, ada, PASSWORD, f"{NEW} {number}") for number in range(2)))
-    assert sorted(answer.status for answer in answers) == [200, 403]
-    winner = [answer.status for answer in answers].index(200)
+    responses = await asyncio.gather(*(change(shop, ada, PASSWORD, f"{NEW} {number}") for number in range(2)))
+    assert sorted(response.status for response in responses) == [200, 403]
+    winner = [response.status for response in responses].index(200)
     assert await sign_in_status(shop, ada.email, f"{NEW} {winner}") == 201
 
 
@@ -106,7 +106,7 @@ async def test_a_refresh_during_a_password_change_fails(shop: Shop) -> None:
 
 async def test_a_forgotten_password(shop: Shop) -> None:
     ada = await shop.register()
-    token = await mailed_token(shop, f" {ada.email.upper()} ")
+    token = await emailed_token(shop, f" {ada.email.upper()} ")
     stored = b"\n".join([record.key + record.value async for record in shop.store.scan(b"", b"")])
     assert token.rpartition(".")[2].encode() not in stored
     assert (await complete(shop, token)).status == 204
@@ -141,14 +141,14 @@ async def test_a_reset_request_does_not_reveal_whether_an_account_exists(
         monkeypatch.setattr(shop.users_store, "txn", counting)
         monkeypatch.setattr(shop.users_store, "get", getting)
         asked.clear()
-        answer = await ask_reset(shop, email)
+        response = await ask_reset(shop, email)
         by_request = asked[: asked.index("Put Put Put Put") + 1]  # the last one writes the job and its audit entry
         monkeypatch.undo()
         assert await no_jobs(shop.store)  # the worker also uses the store, but later
-        seen.append((answer.status, await answer.text(), plain_headers(answer), by_request))
+        seen.append((response.status, await response.text(), plain_headers(response), by_request))
     assert seen[0] == seen[1] == seen[2]
     assert seen[0][0] == 202
-    assert [mail.to for mail in shop.outbox.mails] == [ada.email]
+    assert [message.to for message in shop.outbox.mails] == [ada.email]
 
 
 async def no_jobs(store: kvstore.Client) -> bool:
@@ -158,9 +158,9 @@ async def no_jobs(store: kvstore.Client) -> bool:
     return True
 
 
-async def test_a_mailed_token_expires_and_has_only_one_purpose(shop: Shop) -> None:
+async def test_an_emailed_token_expires_and_has_only_one_purpose(shop: Shop) -> None:
     ada = await shop.register()
-    token = await mailed_token(shop, ada.email)
+    token = await emailed_token(shop, ada.email)
     user_id, _, secret = token.partition(".")
     for wrong in ("x", f"{user_id}.x", f"{int(user_id) + 1}.{secret}", f"0.{secret}", secret, "."):
         await problem(await complete(shop, wrong), 422, "invalid_mail_token")
@@ -168,7 +168,7 @@ async def test_a_mailed_token_expires_and_has_only_one_purpose(shop: Shop) -> No
     for common in ("password1", ada.email):
         found = await problem(await complete(shop, token, common), 422, "common_password")
         assert found["errors"][0]["pointer"] == "/password"
-    (record,) = (await shop.store.range(prefix=mailed_of(ada.id))).records
+    (record,) = (await shop.store.range(prefix=emailed_of(ada.id))).records
     assert (await shop.store.lease_status(record.lease)).ttl_ms <= 3 * TOKEN_TTL_S * 1000
     shop.clock.ahead_s = TOKEN_TTL_S
     await problem(await complete(shop, token), 422, "invalid_mail_token")
@@ -176,34 +176,34 @@ async def test_a_mailed_token_expires_and_has_only_one_purpose(shop: Shop) -> No
     assert (await complete(shop, token)).status == 204
 
 
-async def test_a_mailed_token_can_be_used_only_once_even_simultaneously(shop: Shop) -> None:
+async def test_an_emailed_token_can_be_used_only_once_even_simultaneously(shop: Shop) -> None:
     ada = await shop.register()
-    token = await mailed_token(shop, ada.email)
-    answers = await asyncio.gather(*(complete(shop, token, f"{NEW} {number}") for number in range(2)))
-    assert sorted(answer.status for answer in answers) == [204, 422]
-    winner = [answer.status for answer in answers].index(204)
+    token = await emailed_token(shop, ada.email)
+    responses = await asyncio.gather(*(complete(shop, token, f"{NEW} {number}") for number in range(2)))
+    assert sorted(response.status for response in responses) == [204, 422]
+    winner = [response.status for response in responses].index(204)
     assert await sign_in_status(shop, ada.email, f"{NEW} {winner}") == 201
 
 
-async def test_a_password_change_ends_all_mailed_tokens(shop: Shop) -> None:
+async def test_a_password_change_ends_all_emailed_tokens(shop: Shop) -> None:
     ada = await shop.register()
-    tokens = [await mailed_token(shop, ada.email) for _ in range(2)]  # each of them would be valid
+    tokens = [await emailed_token(shop, ada.email) for _ in range(2)]  # each of them would be valid
     assert (await change(shop, ada, PASSWORD, NEW)).status == 200
     for token in tokens:
         await problem(await complete(shop, token, PASSWORD), 422, "invalid_mail_token")
 
 
-async def test_a_failed_mail_is_repeated_with_another_token(shop: Shop) -> None:
+async def test_a_failed_email_is_repeated_with_another_token(shop: Shop) -> None:
     ada = await shop.register()
     shop.outbox.failures = 1
-    token = await mailed_token(shop, ada.email)
-    assert len((await shop.store.range(prefix=mailed_of(ada.id))).records) == 2  # the first mail may have arrived
+    token = await emailed_token(shop, ada.email)
+    assert len((await shop.store.range(prefix=emailed_of(ada.id))).records) == 2  # the first mail may have arrived
     assert (await complete(shop, token)).status == 204
 
 
-async def test_a_mail_that_is_late_has_a_link_that_works(shop: Shop) -> None:
+async def test_an_email_that_is_late_has_a_link_that_works(shop: Shop) -> None:
     ada = await shop.register()
-    put = mail_job("password-reset", ada.id)
+    put = email_job("password-reset", ada.id)
     job = json.loads(put.value)
     long_ago = now_ms() - 3_600_000
     old = json.dumps({**job, "created_ms": long_ago, "due_ms": long_ago}).encode()
@@ -225,19 +225,19 @@ async def confirm(shop: Shop, person: Person, token: str) -> Any:
 
 async def test_an_email_changes_after_the_new_address_is_confirmed(shop: Shop) -> None:
     ada = await shop.register()
-    reset = await mailed_token(shop, ada.email)
+    reset = await emailed_token(shop, ada.email)
     assert (await ask_email(shop, ada, "Countess@Example.com")).status == 202
-    mail = await shop.outbox.next("email-change")
-    assert mail.to == "Countess@Example.com"
+    message = await shop.outbox.next("email-change")
+    assert message.to == "Countess@Example.com"
     me = await (await shop.users.get("/v1/users/me", headers=ada.at_users)).json()
     assert me["email"] == ada.email
-    assert (await confirm(shop, ada, mail.token)).status == 204
+    assert (await confirm(shop, ada, message.token)).status == 204
     me = await (await shop.users.get("/v1/users/me", headers=ada.at_users)).json()
     assert me["email"] == "Countess@Example.com"
     assert await sign_in_status(shop, ada.email, PASSWORD) == 401
     assert await sign_in_status(shop, "countess@example.com", PASSWORD) == 201
     assert (await shop.outbox.next("email-changed")).to == ada.email
-    await problem(await confirm(shop, ada, mail.token), 422, "invalid_mail_token")
+    await problem(await confirm(shop, ada, message.token), 422, "invalid_mail_token")
     # the mail went to the old address, which does not count any more
     await problem(await complete(shop, reset), 422, "invalid_mail_token")
     assert await find_account(shop.store, ada.email) is None
@@ -258,8 +258,8 @@ async def test_only_the_later_email_change_counts_and_can_be_confirmed_twice(sho
     await ask_email(shop, ada, "two@example.com")
     second = await shop.outbox.next("email-change")
     await problem(await confirm(shop, ada, first.token), 422, "invalid_mail_token")
-    answers = await asyncio.gather(*(confirm(shop, ada, second.token) for _ in range(3)))
-    assert sorted(answer.status for answer in answers) == [204, 422, 422]
+    responses = await asyncio.gather(*(confirm(shop, ada, second.token) for _ in range(3)))
+    assert sorted(response.status for response in responses) == [204, 422, 422]
 
 
 async def test_only_one_of_two_users_gets_the_same_new_email(shop: Shop) -> None:
@@ -268,10 +268,10 @@ async def test_only_one_of_two_users_gets_the_same_new_email(shop: Shop) -> None
     for person in people:
         await ask_email(shop, person, "wanted@example.com")
         tokens.append((await shop.outbox.next("email-change")).token)
-    answers = await asyncio.gather(
+    responses = await asyncio.gather(
         *(confirm(shop, person, token) for person, token in zip(people, tokens, strict=True))
     )
-    assert sorted(answer.status for answer in answers) == [204, 409]
+    assert sorted(response.status for response in responses) == [204, 409]
 
 
 async def test_refused_email_changes(shop: Shop) -> None:
@@ -285,16 +285,16 @@ async def test_refused_email_changes(shop: Shop) -> None:
 # --- mailers ----------------------------------------------------------------------------------------------------------
 
 
-async def test_mails_as_files(tmp_path: Path) -> None:
+async def test_emails_as_files(tmp_path: Path) -> None:
     mailer = FileMailer(tmp_path / "mail")
-    mail = Mail("password-reset/7/ab", "password-reset", "a@example.com", "7.token", "Subject", "Text")
-    await mailer.send(mail)
-    await mailer.send(mail)
+    message = EmailMessage("password-reset/7/ab", "password-reset", "a@example.com", "7.token", "Subject", "Text")
+    await mailer.send(message)
+    await mailer.send(message)
     (written,) = (tmp_path / "mail").iterdir()
     assert json.loads(written.read_text())["token"] == "7.token"
 
 
-async def test_a_pending_email_change_outlasts_a_weekend_without_a_mail_server(shop: Shop) -> None:
+async def test_a_pending_email_change_outlasts_a_weekend_without_an_email_server(shop: Shop) -> None:
     ada = await shop.register()
     assert (await ask_email(shop, ada, "new@example.com", PASSWORD)).status == 202
     waiting = await shop.store.get(email_change_key(ada.id))
@@ -307,7 +307,7 @@ async def test_the_audit_log_has_changes_of_emails_and_passwords(shop: Shop) -> 
     assert (await ask_email(shop, ada, "new@example.com")).status == 202
     token = (await shop.outbox.next("email-change")).token
     assert (await confirm(shop, ada, token)).status == 204
-    assert (await complete(shop, await mailed_token(shop, "new@example.com"))).status == 204
+    assert (await complete(shop, await emailed_token(shop, "new@example.com"))).status == 204
     entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.USERS))]
     who = {entry.action: (entry.actor, entry.subject) for entry in entries}
     for action in ("email_change_requested", "email_changed", "password_reset"):

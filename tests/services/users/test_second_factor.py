@@ -21,7 +21,7 @@ from services.shared.problems import Problem
 from services.users.authentication.second_factor import ENROLS_WITHIN_S, STEP_S
 from services.users.authentication.sessions import STAFF_LIFE_S
 from services.users.service import reset_second_factor
-from services.users.throttle import MAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_name
+from services.users.throttle import EMAIL_NOTICE, SECOND_FACTOR, AttemptCounter, Throttle, account_name
 from tests.support.shop.shop import PASSWORD, Person, Shop, compare_erased, problem
 from tests.support.stores import embedded_store
 
@@ -82,9 +82,9 @@ async def actions(shop: Shop, who: Person) -> list[str]:
 
 async def use_up_notices(shop: Shop, who: Person) -> None:
     """Do what a stranger can do with an account of their own, whose email leads to the same mailbox."""
-    counter = AttemptCounter(MAIL_NOTICE, await account_name(shop.users_store, mailbox_of(who.email)))
+    counter = AttemptCounter(EMAIL_NOTICE, await account_name(shop.users_store, mailbox_of(who.email)))
     with suppress(Problem):
-        for _ in range(MAIL_NOTICE.free + 1):
+        for _ in range(EMAIL_NOTICE.free + 1):
             await Throttle(shop.users_store, shop.clock.now_ms).count_attempt("mail_throttled", [counter])
 
 
@@ -122,8 +122,8 @@ async def test_no_code_is_accepted_twice(shop: Shop) -> None:
     shop.clock.ahead_s += 10 * STEP_S
     await problem(await sign_in(shop, sam.person, code(shop, sam.secret, -2)), 403, "wrong_code")
     for once in (code(shop, sam.secret, -1), sam.recovery_codes[0].upper()):
-        answers = await asyncio.gather(*(sign_in(shop, sam.person, f" {once}") for _ in range(2)))
-        assert sorted(answer.status for answer in answers) == [201, 403]
+        responses = await asyncio.gather(*(sign_in(shop, sam.person, f" {once}") for _ in range(2)))
+        assert sorted(response.status for response in responses) == [201, 403]
     assert (await ok(await shop.users.get(FACTOR, headers=sam.person.at_users)))["recovery_codes_left"] == 9
     assert {"second_factor_enrolled", "code_wrong", "recovery_code_used"} <= set(await actions(shop, sam.person))
 

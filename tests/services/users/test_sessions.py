@@ -26,9 +26,9 @@ TRACE = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 async def sign_in(shop: Shop, email: str, **headers: str) -> dict[str, Any]:
     body = {"email": email, "password": PASSWORD}
-    answer = await shop.users.post("/v1/sessions", json=body, headers=headers)
-    assert answer.status == 201, await answer.text()
-    session: dict[str, Any] = await answer.json()
+    response = await shop.users.post("/v1/sessions", json=body, headers=headers)
+    assert response.status == 201, await response.text()
+    session: dict[str, Any] = await response.json()
     return session
 
 
@@ -41,9 +41,9 @@ async def refresh(shop: Shop, token: str, **headers: str) -> Any:
 
 
 async def refreshed(shop: Shop, token: str) -> dict[str, Any]:
-    answer = await refresh(shop, token)
-    assert answer.status == 200, await answer.text()
-    session: dict[str, Any] = await answer.json()
+    response = await refresh(shop, token)
+    assert response.status == 200, await response.text()
+    session: dict[str, Any] = await response.json()
     return session
 
 
@@ -52,9 +52,9 @@ async def is_signed_in(shop: Shop, session: dict[str, Any]) -> bool:
 
 
 async def listed(shop: Shop, person: Person) -> list[dict[str, Any]]:
-    answer = await shop.users.get("/v1/sessions", headers=person.at_users)
-    assert answer.status == 200, await answer.text()
-    data: list[dict[str, Any]] = (await answer.json())["data"]
+    response = await shop.users.get("/v1/sessions", headers=person.at_users)
+    assert response.status == 200, await response.text()
+    data: list[dict[str, Any]] = (await response.json())["data"]
     return data
 
 
@@ -90,7 +90,7 @@ async def test_only_hashes_of_refresh_tokens_are_kept(shop: Shop) -> None:
         assert secret.encode() not in everything
 
 
-async def test_a_lost_answer_is_given_again_for_a_while(shop: Shop) -> None:
+async def test_a_lost_response_is_given_again_for_a_while(shop: Shop) -> None:
     ada = await shop.register()
     first = await sign_in(shop, ada.email)
     second = await refreshed(shop, first["refresh_token"])
@@ -123,8 +123,8 @@ async def test_a_reused_token_ends_its_session(shop: Shop, how: str) -> None:
         await problem(await refresh(shop, session["refresh_token"]), 401, "invalid_refresh_token")
         assert not await is_signed_in(shop, session)
     assert [one["id"] for one in await listed(shop, ada)] != []  # other sessions go on
-    answer = await shop.users.get("/v1/users/me/activity", headers=ada.at_users)
-    assert (await answer.json())["data"][0]["action"] == "refresh_token_reused"
+    response = await shop.users.get("/v1/users/me/activity", headers=ada.at_users)
+    assert (await response.json())["data"][0]["action"] == "refresh_token_reused"
 
 
 async def test_a_simultaneous_refresh_does_not_save_a_session_with_a_reused_token(shop: Shop) -> None:
@@ -207,8 +207,8 @@ async def test_sessions_are_listed_and_ended_one_by_one(shop: Shop) -> None:
     url = f"/v1/sessions/{phone['session_id']}"
     await problem(await shop.users.delete(url, headers=bob.at_users), 404, "not_found")
     await problem(await shop.users.delete("/v1/sessions/x", headers=ada.at_users), 404, "not_found")
-    answers = await asyncio.gather(*(shop.users.delete(url, headers=ada.at_users) for _ in range(3)))
-    assert sorted(answer.status for answer in answers) == [204, 404, 404]
+    responses = await asyncio.gather(*(shop.users.delete(url, headers=ada.at_users) for _ in range(3)))
+    assert sorted(response.status for response in responses) == [204, 404, 404]
     assert not await is_signed_in(shop, phone)
     await problem(await refresh(shop, phone["refresh_token"]), 401, "invalid_refresh_token")
     assert [one["is_current"] for one in await listed(shop, ada)] == [True]
@@ -240,8 +240,8 @@ async def test_signing_out(shop: Shop) -> None:
 async def test_a_user_can_end_all_other_sessions(shop: Shop) -> None:
     ada = await shop.register()
     others = [await sign_in(shop, ada.email) for _ in range(2)]
-    answers = await asyncio.gather(*(shop.users.delete("/v1/sessions", headers=ada.at_users) for _ in range(2)))
-    assert sorted([(await answer.json())["ended"] for answer in answers]) == [0, 2]
+    responses = await asyncio.gather(*(shop.users.delete("/v1/sessions", headers=ada.at_users) for _ in range(2)))
+    assert sorted([(await response.json())["ended"] for response in responses]) == [0, 2]
     for session in others:
         assert not await is_signed_in(shop, session)
     assert (await shop.users.get("/v1/users/me", headers=ada.at_users)).status == 200
@@ -278,8 +278,8 @@ async def test_no_session_lives_for_longer_than_a_year(shop: Shop) -> None:
 async def test_the_number_of_sessions_of_a_user_is_bounded(shop: Shop) -> None:
     ada = await shop.register()
     await asyncio.gather(*(sign_in(shop, ada.email) for _ in range(4)))
-    answer = await shop.store.range(prefix=sessions_of(ada.id))
-    template = answer.records[0]
+    response = await shop.store.range(prefix=sessions_of(ada.id))
+    template = response.records[0]
     for number in range(SESSIONS_MAX - 5):  # written directly, because hashing passwords takes its time
         name = f"{number:032x}"
         old = template.value.replace(template.key.rpartition(b"/")[2], name.encode())

@@ -6,7 +6,7 @@ from typing import Any
 
 from services.shared.auth.tokens import Role
 from services.users.email_jobs import split_token
-from services.users.records import mailed_key
+from services.users.records import emailed_key
 from tests.services.users.test_administration import block, give, is_signed_in
 from tests.services.users.test_recovery import (
     NEW,
@@ -15,7 +15,7 @@ from tests.services.users.test_recovery import (
     change,
     complete,
     confirm,
-    mailed_token,
+    emailed_token,
     no_jobs,
     sign_in_status,
 )
@@ -24,13 +24,13 @@ from tests.support.rig.cluster import until
 from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
-async def test_mails_from_before_an_account_was_secured_give_nothing(shop: Shop) -> None:
+async def test_emails_from_before_an_account_was_secured_give_nothing(shop: Shop) -> None:
     """Somebody who knows the password asks for another email, and for a new password. The mails are late. Before they
     are sent, the owner or an admin secures the account."""
     admin = await shop.register(Role.ADMIN)
 
     async def reset(ada: Person) -> Any:
-        return await complete(shop, await mailed_token(shop, ada.email))
+        return await complete(shop, await emailed_token(shop, ada.email))
 
     async def change_password(ada: Person) -> Any:
         return await change(shop, ada, PASSWORD, NEW)
@@ -47,7 +47,7 @@ async def test_mails_from_before_an_account_was_secured_give_nothing(shop: Shop)
     async def be_blocked(ada: Person) -> Any:
         return await block(shop, admin, ada.id)
 
-    async def mails_have_failed() -> bool:
+    async def emails_have_failed() -> bool:
         return shop.outbox.failures == 0
 
     for secure in (reset, change_password, end_sessions, be_signed_out, get_a_role, be_blocked):
@@ -56,13 +56,13 @@ async def test_mails_from_before_an_account_was_secured_give_nothing(shop: Shop)
         shop.outbox.failures = 2
         assert (await ask_email(shop, ada, f"thief-{ada.id}@example.com")).status == 202
         assert (await ask_reset(shop, ada.email)).status == 202
-        await until(mails_have_failed, PATIENCE_S, "two mails that could not be sent", poll_s=0.005)
-        answer = await secure(ada)
-        assert answer.status in (200, 204), (secure, await answer.text())
+        await until(emails_have_failed, PATIENCE_S, "two mails that could not be sent", poll_s=0.005)
+        response = await secure(ada)
+        assert response.status in (200, 204), (secure, await response.text())
     assert await no_jobs(shop.store)
     # On a slow machine, a mail may be sent again before the account is secured. Then its token must be gone.
-    tokens = [split_token(mail.token) for mail in shop.outbox.mails if mail.token]
-    assert [await shop.store.get(mailed_key(int(user_id), secret)) for user_id, secret in tokens] == [None] * len(
+    tokens = [split_token(message.token) for message in shop.outbox.mails if message.token]
+    assert [await shop.store.get(emailed_key(int(user_id), secret)) for user_id, secret in tokens] == [None] * len(
         tokens
     )
 
@@ -70,8 +70,8 @@ async def test_mails_from_before_an_account_was_secured_give_nothing(shop: Shop)
 async def test_a_token_from_before_the_account_was_secured_is_refused(shop: Shop) -> None:
     """That holds even if the record of the token is still there."""
     ada = await shop.register()
-    token = await mailed_token(shop, ada.email)
-    key = mailed_key(ada.id, split_token(token)[1])
+    token = await emailed_token(shop, ada.email)
+    key = emailed_key(ada.id, split_token(token)[1])
     mailed = await shop.store.get(key)
     assert mailed is not None
     assert (await change(shop, ada, PASSWORD, NEW)).status == 200
@@ -88,7 +88,7 @@ async def test_only_the_owner_of_a_mailbox_gets_rights(shop: Shop) -> None:
     await problem(await give(shop, admin, mallory.id, "staff"), 409, "email_not_confirmed")
     assert await is_signed_in(shop, mallory)  # nothing has changed
 
-    assert (await complete(shop, await mailed_token(shop, email))).status == 204
+    assert (await complete(shop, await emailed_token(shop, email))).status == 204
     assert (await give(shop, admin, mallory.id, "staff")).status == 200
     assert not await is_signed_in(shop, mallory)
     assert await sign_in_status(shop, email, PASSWORD) == 401

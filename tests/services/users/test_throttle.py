@@ -14,7 +14,7 @@ from services.shared.problems import Problem
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.users.throttle import (
-    MAIL_ACCOUNT,
+    EMAIL_ACCOUNT,
     REGISTRATION,
     SIGN_IN_ACCOUNT,
     SIGN_IN_ADDRESS,
@@ -139,11 +139,11 @@ async def account_names(shop: Shop) -> list[str]:
 async def test_a_guesser_locks_out_only_the_own_address(shop: Shop) -> None:
     ada = await shop.register()
     shop.clock.stop()
-    answers = [await sign_in(shop, ada.email, "guess", "203.0.113.66") for _ in range(SIGN_IN_PAIR.free + 2)]
-    assert [answer.status for answer in answers] == [401] * (SIGN_IN_PAIR.free + 1) + [429]
-    found = await problem(answers[-1], 429, "sign_in_throttled")
+    responses = [await sign_in(shop, ada.email, "guess", "203.0.113.66") for _ in range(SIGN_IN_PAIR.free + 2)]
+    assert [response.status for response in responses] == [401] * (SIGN_IN_PAIR.free + 1) + [429]
+    found = await problem(responses[-1], 429, "sign_in_throttled")
     assert found["retryable"] is True
-    assert answers[-1].headers["Retry-After"] == "1"
+    assert responses[-1].headers["Retry-After"] == "1"
     # now even the right password does not help
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.66")).status == 429
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.7")).status == 201
@@ -158,12 +158,12 @@ async def test_an_email_that_nobody_has_is_throttled_in_the_same_way(shop: Shop)
     shop.clock.stop()
     seen = []
     for number, email in enumerate((ada.email, "nobody@example.com", "no email")):
-        answers = [await sign_in(shop, email, "guess", f"203.0.113.{number}") for _ in range(SIGN_IN_PAIR.free + 2)]
+        responses = [await sign_in(shop, email, "guess", f"203.0.113.{number}") for _ in range(SIGN_IN_PAIR.free + 2)]
         bodies = []
-        for answer in answers:
-            body = await answer.json(content_type=None)
+        for response in responses:
+            body = await response.json(content_type=None)
             del body["request_id"]
-            bodies.append((answer.status, body, plain_headers(answer)))
+            bodies.append((response.status, body, plain_headers(response)))
         seen.append(bodies)
     assert seen[0] == seen[1] == seen[2]
 
@@ -197,21 +197,21 @@ async def test_registrations_from_one_address(shop: Shop) -> None:
     await fill(shop, REGISTRATION, await personal_data(shop.store, Service.USERS).hide("203.0.113.66"))
     body = {"email": "a@example.com", "password": PASSWORD, "name": "Ada", "age": 36}
     headers = {"X-Forwarded-For": "203.0.113.66"}
-    answer = await shop.users.post("/v1/users", json=body, headers=headers)
-    await problem(answer, 429, "registration_throttled")
-    assert int(answer.headers["Retry-After"]) >= 1
+    response = await shop.users.post("/v1/users", json=body, headers=headers)
+    await problem(response, 429, "registration_throttled")
+    assert int(response.headers["Retry-After"]) >= 1
     assert (await shop.users.post("/v1/users", json=body)).status == 201
 
 
 @pytest.mark.parametrize("email", ["known", "nobody@example.com", "no email"])
-async def test_mails_for_one_account(shop: Shop, email: str) -> None:
+async def test_emails_for_one_account(shop: Shop, email: str) -> None:
     given = (await shop.register()).email if email == "known" else email
-    answers = [
-        await shop.users.post("/v1/password-resets", json={"email": given}) for _ in range(MAIL_ACCOUNT.free + 2)
+    responses = [
+        await shop.users.post("/v1/password-resets", json={"email": given}) for _ in range(EMAIL_ACCOUNT.free + 2)
     ]
-    assert [answer.status for answer in answers] == [202] * (MAIL_ACCOUNT.free + 1) + [429]
-    await problem(answers[-1], 429, "mail_throttled")
-    assert answers[-1].headers["Retry-After"] == "60"
+    assert [response.status for response in responses] == [202] * (EMAIL_ACCOUNT.free + 1) + [429]
+    await problem(responses[-1], 429, "mail_throttled")
+    assert responses[-1].headers["Retry-After"] == "60"
 
 
 async def test_confirming_the_password_is_throttled_like_a_sign_in(shop: Shop) -> None:
@@ -219,10 +219,10 @@ async def test_confirming_the_password_is_throttled_like_a_sign_in(shop: Shop) -
     ada = await shop.register()
     headers = {**ada.at_users, "X-Forwarded-For": "203.0.113.66"}
     body = {"old_password": "guess", "new_password": "a new password"}
-    answers = [
+    responses = [
         await shop.users.post("/v1/users/me/password", json=body, headers=headers) for _ in range(SIGN_IN_PAIR.free + 2)
     ]
-    assert [answer.status for answer in answers] == [403] * (SIGN_IN_PAIR.free + 1) + [429]
+    assert [response.status for response in responses] == [403] * (SIGN_IN_PAIR.free + 1) + [429]
 
 
 async def test_every_count_of_attempts_ends(shop: Shop) -> None:

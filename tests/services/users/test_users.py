@@ -38,11 +38,11 @@ def cheap_hashes() -> None:
 
 
 async def test_register_sign_in_read_self(shop: Shop) -> None:
-    answer = await shop.users.post("/v1/users", json=ADA)
-    assert answer.status == 201
-    account = await answer.json()
-    assert answer.headers["Location"] == f"/user/{account['id']}"
-    assert answer.headers["Cache-Control"] == "no-store"
+    response = await shop.users.post("/v1/users", json=ADA)
+    assert response.status == 201
+    account = await response.json()
+    assert response.headers["Location"] == f"/user/{account['id']}"
+    assert response.headers["Cache-Control"] == "no-store"
     assert {key: account[key] for key in ("email", "name", "age", "role")} == {
         "email": "Ada@Example.com",
         "name": "Ada",
@@ -54,14 +54,14 @@ async def test_register_sign_in_read_self(shop: Shop) -> None:
 
     ada = await shop.sign_in(" aDa@example.COM ")
     assert ada.id == account["id"]
-    answer = await shop.users.get("/v1/users/me", headers=ada.at_users)
-    assert answer.status == 200
-    assert await answer.json() == account
-    again = await shop.users.get("/v1/users/me", headers={**ada.at_users, "If-None-Match": answer.headers["ETag"]})
+    response = await shop.users.get("/v1/users/me", headers=ada.at_users)
+    assert response.status == 200
+    assert await response.json() == account
+    again = await shop.users.get("/v1/users/me", headers={**ada.at_users, "If-None-Match": response.headers["ETag"]})
     assert again.status == 304
 
-    answer = await shop.users.get(f"/user/{ada.id}", headers=ada.at_users)
-    assert await answer.json() == {"id": ada.id, "name": "Ada", "age": 36}
+    response = await shop.users.get(f"/user/{ada.id}", headers=ada.at_users)
+    assert await response.json() == {"id": ada.id, "name": "Ada", "age": 36}
 
 
 async def test_only_the_argon2id_hash_of_a_password_is_stored(shop: Shop) -> None:
@@ -85,8 +85,8 @@ async def test_an_email_is_registered_once_in_any_spelling(shop: Shop) -> None:
 
 
 async def test_only_one_of_many_simultaneous_registrations_gets_the_email(shop: Shop) -> None:
-    answers = await asyncio.gather(*(shop.users.post("/v1/users", json=ADA) for _ in range(8)))
-    assert sorted(answer.status for answer in answers) == [201] + [409] * 7
+    responses = await asyncio.gather(*(shop.users.post("/v1/users", json=ADA) for _ in range(8)))
+    assert sorted(response.status for response in responses) == [201] + [409] * 7
     users = await shop.store.range(prefix=b"users/user/")
     assert len(users.records) == 1
 
@@ -138,8 +138,8 @@ async def test_bad_registrations(shop: Shop) -> None:
     ],
 )
 async def test_common_passwords_are_refused(shop: Shop, password: str) -> None:
-    answer = await shop.users.post("/v1/users", json={**ADA, "password": password})
-    found = await problem(answer, 422, "common_password")
+    response = await shop.users.post("/v1/users", json={**ADA, "password": password})
+    found = await problem(response, 422, "common_password")
     assert found["errors"][0]["pointer"] == "/password"
 
 
@@ -150,8 +150,8 @@ async def test_wrong_password_and_unknown_email_look_alike(shop: Shop) -> None:
     ada = await shop.register()
     found = []
     for email, password in ((ada.email, "not the password"), ("nobody@example.com", PASSWORD), ("no email", PASSWORD)):
-        answer = await shop.users.post("/v1/sessions", json={"email": email, "password": password})
-        body = await problem(answer, 401, "wrong_credentials")
+        response = await shop.users.post("/v1/sessions", json={"email": email, "password": password})
+        body = await problem(response, 401, "wrong_credentials")
         del body["request_id"]
         found.append(body)
     assert found[0] == found[1] == found[2]
@@ -171,8 +171,8 @@ async def test_wrong_password_and_unknown_email_need_the_same_work(shop: Shop, m
     costs = []
     for email in (ada.email, "nobody@example.com"):
         verified.clear()
-        answer = await shop.users.post("/v1/sessions", json={"email": email, "password": "not the password"})
-        assert answer.status == 401
+        response = await shop.users.post("/v1/sessions", json={"email": email, "password": "not the password"})
+        assert response.status == 401
         costs.append([str(argon2.extract_parameters(stored)) for stored in verified])
     assert costs[0] == costs[1]
     assert len(costs[0]) == 1
@@ -220,9 +220,9 @@ async def test_another_users_account_is_not_found(shop: Shop) -> None:
         body = await problem(await shop.users.get(f"/user/{user_id}", headers=ada.at_users), 404, "not_found")
         bodies.append(body["detail"])
     assert bodies[0] == bodies[1]
-    answer = await shop.users.get(f"/user/{bob.id}", headers=staff.at_users)
-    assert answer.status == 200
-    assert (await answer.json())["id"] == bob.id
+    response = await shop.users.get(f"/user/{bob.id}", headers=staff.at_users)
+    assert response.status == 200
+    assert (await response.json())["id"] == bob.id
     await problem(await shop.users.get(f"/user/{unknown}", headers=staff.at_users), 404, "not_found")
 
 
@@ -233,18 +233,18 @@ async def test_invalid_user_ids(shop: Shop, user_id: str) -> None:
 
 
 async def problem_404(shop: Shop, path: str, headers: dict[str, str]) -> None:
-    answer = await shop.users.get(URL(path, encoded=True), headers=headers)
-    assert answer.status == 404
-    assert (await answer.json(content_type=None))["code"] == "not_found"
+    response = await shop.users.get(URL(path, encoded=True), headers=headers)
+    assert response.status == 404
+    assert (await response.json(content_type=None))["code"] == "not_found"
 
 
 # --- tokens -----------------------------------------------------------------------------------------------------------
 
 
 async def test_requests_without_a_bearer_token_are_refused(shop: Shop) -> None:
-    answer = await shop.users.get("/v1/users/me")
-    await problem(answer, 401, "authentication_required")
-    assert answer.headers["WWW-Authenticate"] == "Bearer"
+    response = await shop.users.get("/v1/users/me")
+    await problem(response, 401, "authentication_required")
+    assert response.headers["WWW-Authenticate"] == "Bearer"
     for header in ("Basic YTpi", "Bearer", "Bearer ", "Bearer a.b", "Bearer " + "x" * 5000, "Bearer \u00e9.b.c"):
         await problem(await shop.users.get("/v1/users/me", headers={"Authorization": header}), 401, "invalid_token")
 

@@ -184,10 +184,10 @@ class _Search:
         direct: list[tuple[bool, Any]] = []
         self._spend(len(window))
         for which in window:
-            answer = step(state, *operations[which])
-            direct.append(answer)
-            if answer[0]:
-                yield _Move(which, (), answer[1], used)
+            response = step(state, *operations[which])
+            direct.append(response)
+            if response[0]:
+                yield _Move(which, (), response[1], used)
         unknown, twins = self._unknown, self._twins
         smallest: dict[Any, list[int]] = {state: [used]}
         frontier: list[tuple[Any, int, tuple[int, ...]]] = [(state, used, ())]
@@ -213,9 +213,9 @@ class _Search:
                     longer.append((after, after_used, after_chain))
                     self._spend(len(window))
                     for which, without in zip(window, direct, strict=True):
-                        answer = step(after, *operations[which])
-                        if answer[0] and answer != without:
-                            yield _Move(which, after_chain, answer[1], after_used)
+                        response = step(after, *operations[which])
+                        if response[0] and response != without:
+                            yield _Move(which, after_chain, response[1], after_used)
             frontier = longer
 
     def _spend(self, steps: int) -> None:
@@ -283,7 +283,7 @@ def _first_inexplicable(model: Model[Any], entries: list[Entry]) -> tuple[list[E
         without their answers."""
         next_event = answered[count].returned if count < len(answered) else NEVER
         return [
-            _without_answer(entry) if next_event <= entry.returned != NEVER else entry
+            _without_response(entry) if next_event <= entry.returned != NEVER else entry
             for entry in entries
             if entry.called < next_event
         ]
@@ -322,7 +322,7 @@ def shorten(model: Model[Any], entries: Sequence[Entry], steps: int) -> list[Ent
                     if allowance < 4 * steps:
                         return core
                     weaker = [
-                        _without_answer(entry) if at <= place < at + size and entry.is_ok else entry
+                        _without_response(entry) if at <= place < at + size and entry.is_ok else entry
                         for place, entry in enumerate(core)
                     ]
                     weaker = _only_useful(model, weaker)
@@ -347,7 +347,7 @@ def _is_inexplicable(model: Model[Any], entries: Sequence[Entry], steps_max: int
     return max(found.steps, 1), not found.complete
 
 
-def _without_answer(entry: Entry) -> Entry:
+def _without_response(entry: Entry) -> Entry:
     return Entry(entry.history, entry.worker, entry.operation, entry.called, entry.called_at_s, reason=_LEFT_OUT)
 
 

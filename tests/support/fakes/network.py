@@ -293,9 +293,9 @@ class _Stream(asyncio.Transport):
 
     def _is_unknown(self) -> None:
         """The other host does not know this stream. It answers with a reset, unless it was sent only a reset."""
-        expects_an_answer = any(what is not _RESET for _, _, what in self._outbox)
+        expects_a_response = any(what is not _RESET for _, _, what in self._outbox)
         self._drop_sent()
-        if expects_an_answer and not self.is_lost:
+        if expects_a_response and not self.is_lost:
             self.network.reset(self.other)
 
     def _drop_sent(self) -> None:

@@ -51,7 +51,7 @@ class VirtualTime:
     def wall_ms(self) -> int:
         return self._wall_ms + int(self.now_s * 1000)
 
-    def processor_wait_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         return 0.0
 
     def call_soon(self, callback: Callable[..., object], *args: Any) -> _Timer:

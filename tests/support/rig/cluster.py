@@ -252,7 +252,7 @@ class Cluster:
         does not answer in time."""
         return await self.exchange(name, GREETING + codec.encode_frame(frame), frame.id, timeout_s)
 
-    async def exchange(self, name: str, data: bytes, answer_id: int, timeout_s: float) -> codec.ServerFrame | None:
+    async def exchange(self, name: str, data: bytes, response_id: int, timeout_s: float) -> codec.ServerFrame | None:
         """Send any bytes to one node. Return the answer with this id, or the failure that closes the connection. None
         if neither comes in time."""
         host, port = self.nodes[name].client_address.split(":")
@@ -263,9 +263,9 @@ class Cluster:
                     writer.write(data)
                     while True:
                         size = int.from_bytes(await reader.readexactly(4), "big")
-                        answer = codec.decode_server_frame(await reader.readexactly(size))
-                        if answer.id in (answer_id, 0):
-                            return answer
+                        response = codec.decode_server_frame(await reader.readexactly(size))
+                        if response.id in (response_id, 0):
+                            return response
                 finally:
                     writer.close()
                     with suppress(OSError):
@@ -274,8 +274,8 @@ class Cluster:
 
     async def status(self, name: str, *, digest: bool = False, timeout_s: float = 1.0) -> NodeStatus | None:
         """Return the status of one node, or None if it does not answer."""
-        answer = await self.ask(name, codec.StatusRequest(2, digest), timeout_s)
-        return answer.status if isinstance(answer, codec.StatusAnswer) else None
+        response = await self.ask(name, codec.StatusRequest(2, digest), timeout_s)
+        return response.status if isinstance(response, codec.StatusAnswer) else None
 
     async def leader(self, within_s: float = PATIENCE_S, *, other_than: str = "") -> str:
         """Return the name of the leader on which a majority of the running nodes agrees."""
@@ -284,14 +284,14 @@ class Cluster:
         async def agreed() -> bool:
             nonlocal found
             running = [name for name, node in self.nodes.items() if node.running]
-            answers = await asyncio.gather(*(self.status(name) for name in running))
-            for answer in answers:
-                if answer is None or answer.role != "leader" or answer.name == other_than:
+            responses = await asyncio.gather(*(self.status(name) for name in running))
+            for response in responses:
+                if response is None or response.role != "leader" or response.name == other_than:
                     continue
-                term = answer.term
-                following = [a for a in answers if a is not None and (a.leader, a.term) == (answer.name, term)]
-                if 2 * len(following) > len(answer.members):
-                    found = answer.name
+                term = response.term
+                following = [a for a in responses if a is not None and (a.leader, a.term) == (response.name, term)]
+                if 2 * len(following) > len(response.members):
+                    found = response.name
                     return True
             return False
 

@@ -99,8 +99,8 @@ class AccountStory(Transcript):
         for record in (await self._store.range(prefix=jobs.queue_of(Service.USERS).jobs_prefix)).records:
             run = run_of(self._store, Service.USERS, record)
             await (self.users.erasure.forget_activity if run.job.kind == FORGET_KIND else self._mailing.handle)(run)
-        for mail in self.outbox.mails[sent:]:
-            self.effect("mail:", mail.kind, "to", mail.to)
+        for message in self.outbox.mails[sent:]:
+            self.effect("mail:", message.kind, "to", message.to)
 
     async def _tell(self) -> None:
         found = await self._store.range(b"", b"", reverse=True)

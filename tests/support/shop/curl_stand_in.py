@@ -44,12 +44,12 @@ def main() -> None:
     connection = http.client.HTTPConnection(url.netloc, timeout=30)
     target = url.path + (f"?{url.query}" if url.query else "")
     connection.request(options.method or ("GET" if body is None else "POST"), target, body, headers)
-    answer = connection.getresponse()
-    head = "".join(f"{name}: {value}\r\n" for name, value in answer.getheaders())
+    response = connection.getresponse()
+    head = "".join(f"{name}: {value}\r\n" for name, value in response.getheaders())
     out = sys.stdout.buffer
-    out.write(f"HTTP/1.1 {answer.status} {answer.reason}\r\n{head}\r\n".encode())
+    out.write(f"HTTP/1.1 {response.status} {response.reason}\r\n{head}\r\n".encode())
     out.flush()
-    while part := answer.read1(65_536):
+    while part := response.read1(65_536):
         out.write(part)
         out.flush()
 

@@ -187,7 +187,7 @@ async def shipped_after_its_refund(it: Damaged) -> str:
 
 
 @damage("refunded_missed")
-async def a_lost_piece_is_refunded_and_can_still_be_cancelled(it: Damaged) -> str:
+async def a_lost_unit_is_refunded_and_can_still_be_cancelled(it: Damaged) -> str:
     refund = it.part("refund", "lost parcel")
     lines = [{"sku": "cup", "quantity": 1, "amount": 1}]
     other = await it.read(it.part("refund", "returned"))
@@ -689,7 +689,7 @@ async def stock_of_another_kind(it: Damaged) -> str:
 
 
 @damage("answered_order")
-async def an_answer_about_a_missing_order(it: Damaged) -> str:
+async def a_response_about_a_missing_order(it: Damaged) -> str:
     for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['placed']}":
             return await it.set(key, location="/v1/orders/7")
@@ -697,7 +697,7 @@ async def an_answer_about_a_missing_order(it: Damaged) -> str:
 
 
 @damage("answered_order")
-async def an_answer_about_a_missing_refund(it: Damaged) -> str:
+async def a_response_about_a_missing_refund(it: Damaged) -> str:
     for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['second attempt']}/refunds/1":
             return await it.set(key, location=f"/v1/orders/{it.orders['second attempt']}/refunds/2")
@@ -705,7 +705,7 @@ async def an_answer_about_a_missing_refund(it: Damaged) -> str:
 
 
 @damage("answered_order")
-async def an_answer_about_another_users_order(it: Damaged) -> str:
+async def a_response_about_another_users_order(it: Damaged) -> str:
     for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['placed']}":
             other = "orders/idem/999 " + key.partition(" ")[2]
@@ -948,7 +948,7 @@ async def a_product_without_its_handle(it: Damaged) -> str:
 
 
 @damage("product_picture")
-async def a_picture_of_no_product(it: Damaged) -> str:
+async def an_image_of_no_product(it: Damaged) -> str:
     await it.put("orders/picture/0123456789abcdef/small", b"")
     return "orders/picture/0123456789abcdef/small"
 

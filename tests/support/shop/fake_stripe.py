@@ -193,9 +193,9 @@ class FakeStripe:
     async def at_upstream(self, path: str, form: Json) -> Json:
         """Change something at the other Stripe, as a customer or a person in the dashboard does."""
         headers = {"Authorization": f"Bearer {API_KEY}"}
-        async with self.session.post(self.upstream + path, data=form, headers=headers) as answer:
-            assert answer.status == 200, await answer.text()
-            return dict(await answer.json())
+        async with self.session.post(self.upstream + path, data=form, headers=headers) as response:
+            assert response.status == 200, await response.text()
+            return dict(await response.json())
 
     def _tell(self, kind: str, subject: Json) -> None:
         fields = {"api_version": API_VERSION, "livemode": False, "pending_webhooks": 1}
@@ -211,13 +211,13 @@ class FakeStripe:
             headers = {name: value for name, value in request.headers.items() if name != "Host"}
             url = self.upstream + request.raw_path
             async with self.session.request(request.method, url, data=body or None, headers=headers) as passed:
-                status, answer = passed.status, await passed.json()
+                status, response = passed.status, await passed.json()
         else:
             try:
-                status, answer = 200, self._once(request, asked)
+                status, response = 200, self._once(request, asked)
             except _Refused as refused:
-                status, answer = refused.args[0], error(refused.args[1])
-        text = json.dumps(answer)
+                status, response = refused.args[0], error(refused.args[1])
+        text = json.dumps(response)
         self.exchanges.append(Exchange(request.method, request.path, asked, status, json.loads(text)))
         return web.json_response(text=text, status=status)
 

@@ -17,7 +17,7 @@ TAKEN = "250 OK"
 PASSWORD = "se/cr?et#%@é"
 
 
-class MailServer:
+class EmailServer:
     """`answer` gives the reply to each receiver. `mails` has the receivers and the message of each mail.
     `logins` has each password that it was sent, and whether that was with TLS. Only `PASSWORD` is right.
     While it `is_down`, it breaks all connections in the middle of each mail, and counts that in `turned_away`."""
@@ -34,7 +34,7 @@ class MailServer:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, tls: ssl.SSLContext | None = None, *, starts_tls: bool = False) -> AsyncIterator[MailServer]:
+    async def open(cls, tls: ssl.SSLContext | None = None, *, starts_tls: bool = False) -> AsyncIterator[EmailServer]:
         """With `tls`, a connection has TLS from the start, or after STARTTLS. Passwords are welcome also without it."""
         self = cls()
         connections = self.connections
@@ -70,10 +70,10 @@ class MailServer:
             self.turned_away += 1
             self.hang_up()
             return "421 down"
-        answer = self.answer()
-        if answer == TAKEN:
+        response = self.answer()
+        if response == TAKEN:
             envelope.rcpt_tos.append(address)
-        return answer
+        return response
 
     async def handle_DATA(self, _: SMTP, __: Session, envelope: Envelope) -> str:
         message = email.message_from_bytes(envelope.original_content or b"", policy=email.policy.default)

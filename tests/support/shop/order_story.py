@@ -22,7 +22,7 @@ from services.orders.rules import payment_rules
 from services.orders.rules.draft import Draft, FullOrder, creation, parts_of
 from services.shared.auth.tokens import Caller, Role
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer, Prepare
+from services.shared.store.idempotency import Prepare, Response
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.rules.order_shelf import Shelf
@@ -74,7 +74,7 @@ class OrderStory(Transcript):
         self.now_ms = 0
         self.store = _Store()
         self.store.records[RESTORE_KEY] = kvstore.Record(RESTORE_KEY, b"{}", 0, 0, 1)  # it was never restored
-        self._answers: list[Any] = []
+        self._responses: list[Any] = []
 
     async def begin(self, title: str, state: str = "placed") -> None:
         """Begin with a new order that is `placed`, `paying`, `authorised` or `captured`."""
@@ -112,18 +112,18 @@ class OrderStory(Transcript):
     async def shop_key(self) -> None:
         """Without a key, the texts stay readable in the transcript."""
 
-    async def run(self, store: _Store, prepare: Prepare) -> Answer:
+    async def run(self, store: _Store, prepare: Prepare) -> Response:
         attempt = await prepare(())
         for position, one in enumerate(attempt.success):
             if isinstance(one, kvstore.Add) and one.min is not None and store.number(one.key) + one.delta < one.min:
                 raise cast(Any, attempt).refused(kvstore.Refused("", code="out_of_range", operation=(position,)))
         assert (await store.txn(attempt.compare, attempt.success)).succeeded
-        answer, change = attempt.answer, attempt.change
+        response, change = attempt.answer, attempt.change
         assert change.customers == (1,)
-        self.effect("answer:", answer.status, msgspec.json.decode(answer.body)["state"], answer.location)
+        self.effect("answer:", response.status, msgspec.json.decode(response.body)["state"], response.location)
         if change.after:
             self.effect("audit log:", msgspec.to_builtins(change.before), "->", msgspec.to_builtins(change.after))
-        return answer
+        return response
 
     async def work(self, *answers: Any, job: str = "payment 7-1", **options: Any) -> None:
         """Run a job, which need not be due. The provider returns or raises `answers`. A rule among them is carried out
@@ -137,7 +137,7 @@ class OrderStory(Transcript):
         before = self._order(), dict(store.records)
         store.write([put])
         run = run_of(store, Service.ORDERS, store.records[put.key])
-        self._answers = list(answers)
+        self._responses = list(answers)
         handlers = OrderJobs(store, cast(Any, self))
         try:
             await handlers.handlers[kind](run)
@@ -148,20 +148,20 @@ class OrderStory(Transcript):
             self.effect("parked:", park)
             await run.finish(*await handlers.also_parked(run.job, park.code))
         assert run.is_ended
-        assert not self._answers
+        assert not self._responses
         self._tell(*before, 0)
 
     async def find(self, request: object, *, traceparent: str | None = None) -> Any:
         assert traceparent == TRACE
-        while callable(answer := self._answers.pop(0)):
-            self.effect("meanwhile:", answer.__name__)
+        while callable(response := self._responses.pop(0)):
+            self.effect("meanwhile:", response.__name__)
             draft = Draft(self._order(), self.now_ms)
-            answer(draft)
+            response(draft)
             self.store.write(draft.operations())
-        self.effect("provider:", request, "->", repr(answer))
-        if isinstance(answer, Exception):
-            raise answer
-        return answer
+        self.effect("provider:", request, "->", repr(response))
+        if isinstance(response, Exception):
+            raise response
+        return response
 
     authorise = capture = void = refund = find
 

@@ -136,8 +136,8 @@ class Shell:
             said = body.decode(errors="replace")
             assert status == line.status, f"line {line.number} of the page: {line.command}\n{status}: {said}"
             for name, place in line.keep.items():
-                is_mail = place.startswith("mail:")
-                value = await self._mail(place[5:]) if is_mail else _value(place, headers, body)
+                is_email = place.startswith("mail:")
+                value = await self._mail(place[5:]) if is_email else _value(place, headers, body)
                 if value is None:
                     assert waits, f"line {line.number} of the page: {said} has no {place}"
                     return False

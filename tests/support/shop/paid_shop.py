@@ -174,22 +174,22 @@ class PaidShop:
         return await self.shop.orders.post(path, json=body, headers=who.once())
 
     async def did(self, who: Person, path: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        answer = await self.say(who, path, body)
-        assert answer.status in (200, 201), await answer.text()
-        found: dict[str, Any] = await answer.json()
+        response = await self.say(who, path, body)
+        assert response.status in (200, 201), await response.text()
+        found: dict[str, Any] = await response.json()
         return found
 
     async def get(self, path: str, who: Person | None = None) -> Any:
-        answer = await self.shop.orders.get(path, headers=(who or self.buyer).headers)
-        assert answer.status == 200, await answer.text()
-        return await answer.json()
+        response = await self.shop.orders.get(path, headers=(who or self.buyer).headers)
+        assert response.status == 200, await response.text()
+        return await response.json()
 
     async def placed(
         self, lines: dict[str, int] | None = None, ship_to: dict[str, str] | None = ADDRESS
     ) -> dict[str, Any]:
-        answer = await self.shop.order(self.buyer, lines or {"cup": 2}, ship_to=ship_to)
-        assert answer.status == 201, await answer.text()
-        order: dict[str, Any] = await answer.json()
+        response = await self.shop.order(self.buyer, lines or {"cup": 2}, ship_to=ship_to)
+        assert response.status == 201, await response.text()
+        order: dict[str, Any] = await response.json()
         return order
 
     async def paid(self, order: dict[str, Any], token: str = "tok_ok", **more: Any) -> dict[str, Any]:

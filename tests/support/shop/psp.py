@@ -113,8 +113,8 @@ class Psp:
     async def ask(self, method: str, path: str, **more: Any) -> tuple[int, Any]:
         """Send a request with the API key. Return the status and the JSON."""
         headers = {"Authorization": f"Bearer {API_KEY}", **more.pop("headers", {})}
-        async with self.session.request(method, self.url + path, headers=headers, **more) as answer:
-            return answer.status, await answer.json()
+        async with self.session.request(method, self.url + path, headers=headers, **more) as response:
+            return response.status, await response.json()
 
     async def counted(self, what: str) -> dict[str, int]:
         _, counts = await self.ask("GET", "/control/counts")

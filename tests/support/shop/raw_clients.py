@@ -46,7 +46,7 @@ class Things:
         return json_response(msgspec.json.encode(Large("x" * 20_000_000)))
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     status: int
     headers: dict[bytes, bytes]
     body: bytes
@@ -59,18 +59,18 @@ class Client:
         self.reader = reader
         self.writer = writer
 
-    async def answer(self, request: bytes = b"") -> Answer:
+    async def answer(self, request: bytes = b"") -> Response:
         """Send these bytes, and return the next answer. Its status is 0 if the connection is closed."""
         self.writer.write(request)
         async with asyncio.timeout(PATIENCE_S):
             try:
                 head = await self.reader.readuntil(b"\r\n\r\n")
             except (asyncio.IncompleteReadError, ConnectionError):
-                return Answer(0, {}, b"")
+                return Response(0, {}, b"")
             first, *lines = head.splitlines()[:-1]
             headers = dict(line.split(b": ", 1) for line in lines)
             body = await self.reader.readexactly(int(headers[b"Content-Length"]))
-        return Answer(int(first.split()[1]), headers, body)
+        return Response(int(first.split()[1]), headers, body)
 
     async def status(self, request: bytes = b"") -> int:
         """Send these bytes, and return the status of the next answer, or 0 if the connection is closed."""

@@ -28,7 +28,7 @@ from services.orders.checkout.budget import BUDGET_KEY, StoredBudget
 from services.orders.records.products import decode_item, item_key
 from services.shared.auth.public_keys import COPY_KEY
 from services.shared.auth.tokens import ISSUER, TOKEN_TTL_S, Audience, Role
-from services.shared.emails.mailers import Mail
+from services.shared.emails.mailers import EmailMessage
 from services.shared.events.delivery import Delivery
 from services.shared.events.signatures import new_secret
 from services.shared.http.client_addresses import PROXIES, Proxies
@@ -99,25 +99,25 @@ class Outbox:
     """A mailer that keeps its mails."""
 
     def __init__(self) -> None:
-        self.mails: list[Mail] = []
+        self.mails: list[EmailMessage] = []
         self.failures = 0
         self._came = asyncio.Event()
 
-    async def send(self, mail: Mail) -> None:
+    async def send(self, mail: EmailMessage) -> None:
         if self.failures > 0:
             self.failures -= 1
             raise OSError("the mail server is down")
         self.mails.append(mail)
         self._came.set()
 
-    async def next(self, kind: str) -> Mail:
+    async def next(self, kind: str) -> EmailMessage:
         """Wait for a mail of this kind, remove the first one, and return it."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
-                for mail in self.mails:
-                    if mail.kind == kind:
-                        self.mails.remove(mail)
-                        return mail
+                for message in self.mails:
+                    if message.kind == kind:
+                        self.mails.remove(message)
+                        return message
                 self._came.clear()
                 await self._came.wait()
 
@@ -241,10 +241,10 @@ class Shop:
         an operator would do it."""
         email = f"customer{next(_numbers)}@example.com"
         body = {"email": email, "password": PASSWORD, "name": "Ada", "age": 36}
-        answer = await self.users.post("/v1/users", json=body)
-        assert answer.status == 201, await answer.text()
+        response = await self.users.post("/v1/users", json=body)
+        assert response.status == 201, await response.text()
         if role is not Role.CUSTOMER:
-            await self.trust((await answer.json())["id"], role)
+            await self.trust((await response.json())["id"], role)
         return await self.sign_in(email)
 
     async def trust(self, user_id: int, role: Role = Role.CUSTOMER) -> None:
@@ -261,19 +261,19 @@ class Shop:
         await self.store_of_users.run_transaction(body)
 
     async def sign_in(self, email: str, password: str = PASSWORD) -> Person:
-        answer = await self.users.post("/v1/sessions", json={"email": email, "password": password})
-        assert answer.status == 201, await answer.text()
-        session = await answer.json()
+        response = await self.users.post("/v1/sessions", json={"email": email, "password": password})
+        assert response.status == 201, await response.text()
+        session = await response.json()
         return Person(session["user_id"], email, session["access_token"], session["account_token"])
 
     async def stock(self, staff: Person, sku: str, quantity: int, price: int = 1250, currency: str = "EUR") -> None:
         product = {"name": f"A {sku}", "price": price, "currency": currency}
-        answer = await self.orders.put(f"/v1/products/{sku}", json=product, headers=staff.headers)
-        assert answer.status in (200, 201), await answer.text()
+        response = await self.orders.put(f"/v1/products/{sku}", json=product, headers=staff.headers)
+        assert response.status in (200, 201), await response.text()
         if quantity:
             body = {"delta": quantity, "reason": "received"}
-            answer = await self.orders.post(f"/v1/products/{sku}/stock", json=body, headers=staff.once())
-            assert answer.status == 201, await answer.text()
+            response = await self.orders.post(f"/v1/products/{sku}/stock", json=body, headers=staff.once())
+            assert response.status == 201, await response.text()
 
     async def order(
         self, buyer: Person, lines: dict[str, int], key: str | None = None, ship_to: dict[str, str] | None = None

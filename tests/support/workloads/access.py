@@ -123,10 +123,10 @@ class AccessWorkload:
         }
         how = chance.choice(list(calls))
         entry = self.history.begin(worker, Use(number, how))
-        answer = await noted(entry, calls[how](), answers=(DENIED,))
+        response = await noted(entry, calls[how](), answers=(DENIED,))
         if entry.is_failed or (entry.is_unknown and entry.reason):
             return
-        entry.ok(not isinstance(answer, Refused))
+        entry.ok(not isinstance(response, Refused))
 
     async def _watch(self, worker: int, number: int, stay_s: float) -> None:
         watch = self._subject.watch(prefix=self._place(number), timeout=self._timeout_s)

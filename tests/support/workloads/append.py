@@ -129,16 +129,16 @@ class AppendWorkload:
         result = await noted(entry, kv.txn(compare, success, failure, timeout=self._timeout_s))
         if not isinstance(result, TxnResult):
             return
-        for operation, answer in zip(success if result.succeeded else failure, result.results, strict=True):
+        for operation, response in zip(success if result.succeeded else failure, result.results, strict=True):
             if isinstance(operation, Range):
-                assert isinstance(answer, RangeResult)
-                self._note(operation.start, answer)
+                assert isinstance(response, RangeResult)
+                self._note(operation.start, response)
             elif isinstance(operation, Put):
                 self._known[self._name(operation.key)] = _Known(result.revision, _elements(operation.value))
-        answers = iter(answer for answer in result.results if isinstance(answer, RangeResult))
+        responses = iter(response for response in result.results if isinstance(response, RangeResult))
         if not result.succeeded:
             entry.operation = Steps(tuple(Read(name) for name in lists))
-        told = (_answered(next(answers)) if isinstance(step, Read) else None for step in entry.operation.steps)
+        told = (_answered(next(responses)) if isinstance(step, Read) else None for step in entry.operation.steps)
         entry.ok(Lists(tuple(told)), revision=result.revision, changed=result.succeeded and bool(appended))
 
     # --- the client's transactions ------------------------------------------------------------------------------------

@@ -177,9 +177,9 @@ class BankWorkload:
         result = await noted(entry, kv.txn(success=looks, timeout=self._timeout_s))
         if isinstance(result, TxnResult):
             balances: dict[str, int] = {}
-            for name, answer in zip(self._names, result.results, strict=True):
-                assert isinstance(answer, RangeResult)
-                balances.update((name, int(record.value)) for record in answer.records)
+            for name, response in zip(self._names, result.results, strict=True):
+                assert isinstance(response, RangeResult)
+                balances.update((name, int(record.value)) for record in response.records)
             entry.ok(Statement(balances), revision=result.revision)
 
     async def _read_optimistic(self, kv: Client, worker: int) -> None:
@@ -194,9 +194,9 @@ class BankWorkload:
                         balances[name] = int(record.value)
             return balances, txn.revision or 0
 
-        answer = await noted(entry, read())
-        if isinstance(answer, tuple):
-            entry.ok(Statement(answer[0]), revision=answer[1])
+        response = await noted(entry, read())
+        if isinstance(response, tuple):
+            entry.ok(Statement(response[0]), revision=response[1])
 
     # --- inside -------------------------------------------------------------------------------------------------------
 

@@ -42,13 +42,13 @@ def info(connection: Connection, args: Command) -> bytes | None:
 async def read_counts(connection: Connection) -> None:
     """Ask the store for `Store.counts`. If it cannot answer, the last ones stay, and INFO shows their age."""
     store = connection.store
-    answer, revision = await store.ask(Block(0, 2, answers.STATISTICS), writes=False, until=connection.until)
-    if answer[:1] == b"*":
+    response, revision = await store.ask(Block(0, 2, answers.STATISTICS), writes=False, until=connection.until)
+    if response[:1] == b"*":
         reader = hiredis.Reader()
-        reader.feed(answer)
+        reader.feed(response)
         size_bytes, databases = reader.gets()
         store.counts = Counts(size_bytes, databases, connection.backend.now())
-    elif revision != NO_REVISION or answer.startswith(NOAUTH):  # no right to Redis keys
+    elif revision != NO_REVISION or response.startswith(NOAUTH):  # no right to Redis keys
         store.counts = None
 
 

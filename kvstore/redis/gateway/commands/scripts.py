@@ -65,11 +65,11 @@ class _Pipeline:
         self._connection.put_back()
         self.parts = []
 
-    def answered(self, answer: bytes, revision: int) -> None:
+    def answered(self, response: bytes, revision: int) -> None:
         if revision == NO_REVISION:  # the same error for each of them
-            self._connection.answer(self._connection.told(answer) * (1 + len(self.parts)))
+            self._connection.answer(self._connection.told(response) * (1 + len(self.parts)))
         else:
-            self._connection.answer_at(answer, revision)
+            self._connection.respond_at(response, revision)
 
     def _part_of(self, args: Command) -> Part | None:
         """Return a command as a sandbox gets it, or None if it has to run by itself."""

@@ -133,34 +133,34 @@ class _Execution:
 
         connection.work(run())
 
-    def _answered(self, answer: bytes, revision: int) -> None:
+    def _answered(self, response: bytes, revision: int) -> None:
         connection = self._connection
 
         async def after_counts() -> None:
             await read_counts(connection)
-            self._finish(answer, revision)
+            self._finish(response, revision)
 
         if len(self._stored) != len(self._commands) and any(args[0].upper() == b"INFO" for args in self._commands):
             connection.work(after_counts())
         else:
-            self._finish(answer, revision)
+            self._finish(response, revision)
 
-    def _finish(self, answer: bytes, revision: int) -> None:
+    def _finish(self, response: bytes, revision: int) -> None:
         connection = self._connection
-        if answer == answers.CHANGED:
+        if response == answers.CHANGED:
             reply = connection.encode(NO_LIST)
-        elif answer == answers.TOO_LARGE:
+        elif response == answers.TOO_LARGE:
             self._run_in_sandbox()
             return
-        elif answer[:1].isalpha():
-            reply = refusal(answer)
+        elif response[:1].isalpha():
+            reply = refusal(response)
         elif revision == NO_REVISION:
-            reply = connection.told(answer)
+            reply = connection.told(response)
         else:
             if len(self._stored) != len(self._commands):
-                answer = self._with_local(split(answer))
-            connection.statistics.count_errors(self._commands, answer)
-            reply = b"*%d\r\n%b" % (len(self._commands), answer)
+                response = self._with_local(split(response))
+            connection.statistics.count_errors(self._commands, response)
+            reply = b"*%d\r\n%b" % (len(self._commands), response)
             for args in self._commands:
                 if args[0].upper() == b"SELECT":
                     with suppress(CommandError):  # the client gets this error as the reply to the command

@@ -38,7 +38,7 @@ from typing import Any, cast
 
 from msgspec import msgpack
 
-from kvstore.client.transactions.intents import Turn
+from kvstore.client.transactions.intents import WriteIntent
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import EFFECTS, Block, WatchedKey
 from kvstore.redis import answers
@@ -75,7 +75,7 @@ _LATE = not_run(
     "its time was over: it waited for other scripts, or other clients changed its keys each time that it ran"
 )
 
-_Source = Snapshot | Turn | None
+_Source = Snapshot | WriteIntent | None
 """How a task reads the store: at one revision, or in a turn that may not have begun. A `Check` reads nothing."""
 
 
@@ -168,7 +168,7 @@ class Runner:
     async def _work(self, line: Line) -> None:
         loop, worker = asyncio.get_running_loop(), line.worker
         assert worker is not None
-        turn = Turn(self._store.client, self._store.chance, self._lines.note_need)
+        turn = WriteIntent(self._store.client, self._store.chance, self._lines.note_need)
         try:
             while line.waiting and line.worker is worker:
                 if self._store.account in self._time.waiting:  # here it holds neither a turn nor a sandbox
@@ -189,7 +189,7 @@ class Runner:
             turn.end()
             self._step_aside(worker)
 
-    async def _wait_for_turn(self, line: Line, turn: Turn) -> None:
+    async def _wait_for_turn(self, line: Line, turn: WriteIntent) -> None:
         """Return when the next batch of a line has its turn, or has to try without one."""
         first = line.waiting[0]
         # Nobody should wait while a sandbox starts. If there is none, `_carry_out` will tell the clients.
@@ -199,7 +199,7 @@ class Runner:
         left_s = first.until - asyncio.get_running_loop().time()
         await turn.take(self._lines.wanted(line), min(_TURN_WAIT_S, left_s / 2 - LEFT_MIN_S), first.lost_s or 0)
 
-    async def _run(self, line: Line, runs: list[ScriptRun], turn: Turn) -> None:
+    async def _run(self, line: Line, runs: list[ScriptRun], turn: WriteIntent) -> None:
         """Do runs together. Answer them, or put them back into their lines."""
         loop, until = asyncio.get_running_loop(), min([run.until for run in runs])
         parts = [part for run in runs for part in run.parts]
@@ -222,50 +222,50 @@ class Runner:
                 break
             if isinstance(done, Done) and not await self._changed(done.watched, until):
                 break
-        answer, revision = answers.CHANGED, 0
+        response, revision = answers.CHANGED, 0
         if isinstance(done, Done):
             done.replies = batch.by_run(done.replies)
-            answer, revision = await self._commit(done, task.seed, runs, turn)
-            is_refused = bool(done.effects) and answer.startswith(answers.REFUSED)
+            response, revision = await self._commit(done, task.seed, runs, turn)
+            is_refused = bool(done.effects) and response.startswith(answers.REFUSED)
             if is_refused or (may_follow and not done.has_followed):
                 self._follows_from = loop.time() + _NOT_FOLLOWING_S
             if is_refused:  # a full store still takes some commands
                 self._again(runs)
                 return
         turn.end()
-        is_unchecked = answer == answers.TOO_LARGE or answer.startswith(answers.REFUSED)
-        is_stuck = is_unchecked or (answer == answers.CHANGED and lost_s is not None)
+        is_unchecked = response == answers.TOO_LARGE or response.startswith(answers.REFUSED)
+        is_stuck = is_unchecked or (response == answers.CHANGED and lost_s is not None)
         only_reads = not (isinstance(done, Done) and done.writes)
         if is_stuck and only_reads and not any(run.watched for run in runs):
             parts = [part for run in runs for part in run.parts]
             limit_s = limit_s if len(parts) == 1 else TOGETHER_S
             read, read_at = await self._on_snapshot(Run(task.root, task.seed, parts, is_snapshot=True), until, limit_s)
             if isinstance(read, Done) and not read.writes:
-                done, answer, revision = read, b"", read_at
-        if answer == answers.CHANGED or answer.startswith(answers.DEFERRED):
+                done, response, revision = read, b"", read_at
+        if response == answers.CHANGED or response.startswith(answers.DEFERRED):
             for run in runs:
                 run.lost_s = loop.time() - began
-            is_changed = answer == answers.CHANGED
+            is_changed = response == answers.CHANGED
             watched = self._read_by(done.effects) if isinstance(done, Done) and done.effects else done.watched
-            keys = await self._changed(watched, until) if is_changed else [answer.removeprefix(answers.DEFERRED)]
+            keys = await self._changed(watched, until) if is_changed else [response.removeprefix(answers.DEFERRED)]
             self._lines.note_loss(line, runs, keys)
             # A listed range may change during each attempt. The scripts beside and behind its script must not lose too.
             is_listing = is_stuck and isinstance(done, Done) and bool(done.listed)
             if is_listing:
                 _separate(runs)
             self._again(await self._without_aborted(runs), at_end=is_listing)
-        elif answer[:1].isalpha():  # refused: nothing has changed
-            self._fail(runs, refusal(answer), revision)
+        elif response[:1].isalpha():  # refused: nothing has changed
+            self._fail(runs, refusal(response), revision)
         elif revision == NO_REVISION:
             for run in runs:
-                run.answered(answer, revision)
+                run.answered(response, revision)
         else:
             assert isinstance(done, Done)
             replies = iter(done.replies)
             for run in runs:
                 run.answered(b"".join([next(replies) for _ in run.parts]), revision)
 
-    async def _commit(self, done: Done, seed: int, runs: list[ScriptRun], turn: Turn) -> tuple[bytes, int]:
+    async def _commit(self, done: Done, seed: int, runs: list[ScriptRun], turn: WriteIntent) -> tuple[bytes, int]:
         """Have the store write or check what runs have done. Returns what `Store.ask` does."""
         until = min([run.until for run in runs])
         watched = (*done.watched, *[one for run in runs for one in run.watched])
@@ -304,9 +304,9 @@ class Runner:
         for database in sorted({one.database for one in watched}):
             some = [one for one in watched if one.database == database]
             block = Block(database, 3, ((b"_REVISIONS", *[one.key for one in some]),))
-            answer, _ = await self._store.ask(block, writes=False, until=until)
-            if answer[:1] == b"*":
-                revisions = map(int, answer.split(b":")[1:])
+            response, _ = await self._store.ask(block, writes=False, until=until)
+            if response[:1] == b"*":
+                revisions = map(int, response.split(b":")[1:])
                 changed += [one for one, revision in zip(some, revisions, strict=True) if one.revision != revision]
         return self._records(changed)
 
@@ -323,8 +323,8 @@ class Runner:
         return left
 
     async def _is_unchanged(self, watched: tuple[WatchedKey, ...], until: float) -> bool:
-        answer, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
-        return answer != answers.CHANGED
+        response, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
+        return response != answers.CHANGED
 
     async def _carry_out(
         self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None
@@ -340,7 +340,7 @@ class Runner:
             nonlocal began
             charge()
             try:
-                return await self._answer(question, until, source, batch)
+                return await self._respond(question, until, source, batch)
             finally:
                 began = time.now()
 
@@ -363,14 +363,14 @@ class Runner:
         # If others have taken most of its time, it is not the fault of the script, and the client may try again.
         return Failed(_LATE) if isinstance(outcome, Failed) and outcome.is_late and left_s < limit_s / 2 else outcome
 
-    async def _answer(self, question: Question, until: float, source: _Source, batch: Batch | None) -> bytes | More:
+    async def _respond(self, question: Question, until: float, source: _Source, batch: Batch | None) -> bytes | More:
         if question.kind == "more":
             assert batch is not None, "no other task may grow"
             return batch.grow(_GROWS_LEFT_S)
         if question.kind == "store" and isinstance(source, Snapshot):
             return await source.ask(question.database, 3, question.commands)
         if question.kind == "store":
-            assert isinstance(source, Turn), "a check reads nothing"
+            assert isinstance(source, WriteIntent), "a check reads nothing"
             block = Block(question.database, 3, tuple(map(tuple, question.commands)), (), question.at_ms)
             return await self._store.read_in(source, block, until)
         if question.kind == "name":

@@ -442,9 +442,9 @@ class _Runner:
     def _ask_for_mirror(self, database: int, commands: list[Command]) -> list[Any]:
         """Do the same as `_ask_store`. The first command may be `AT`."""
         is_past = commands[0][0] == AT
-        answer = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
-        self._mirror.answers_bytes += len(answer)
-        return _replies(answer, len(commands) - is_past)
+        response = self._ask(Question("store", [], database, commands, self._mirror.now_ms if is_past else 0))
+        self._mirror.responses_bytes += len(response)
+        return _replies(response, len(commands) - is_past)
 
 
 def _calls_in(parts: list[Part]) -> list[Calls]:
@@ -460,14 +460,14 @@ def _calls_functions(parts: list[Part]) -> bool:
     return any(command[0].upper() in CALL_FUNCTIONS for part in parts for command in part.commands)
 
 
-def _replies(answer: bytes, count: int) -> list[Any]:
+def _replies(response: bytes, count: int) -> list[Any]:
     """Return the replies in an answer of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
-    if answer == answers.TOO_LARGE:
+    if response == answers.TOO_LARGE:
         raise TooLarge
-    if answer[:1].isalpha():
-        raise Denied(decoded(refusal(answer)[1:].rstrip()))
+    if response[:1].isalpha():
+        raise Denied(decoded(refusal(response)[1:].rstrip()))
     reader = hiredis.Reader()
-    reader.feed(_unless_error(answer))
+    reader.feed(_unless_error(response))
     return [reader.gets() for _ in range(count)]
 
 
@@ -489,8 +489,8 @@ def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
     return reply, has_changed
 
 
-def _unless_error(answer: bytes) -> bytes:
+def _unless_error(response: bytes) -> bytes:
     """Return an answer of the gateway. Raises `RequestRefused` if it is an error."""
-    if answer[:1] == b"-":
-        raise RequestRefused(decoded(answer[1:].rstrip()))
-    return answer
+    if response[:1] == b"-":
+        raise RequestRefused(decoded(response[1:].rstrip()))
+    return response

@@ -84,8 +84,8 @@ class Sandbox(Protocol):
     async def start(self) -> None:
         """Return when it is ready. Raises `OSError`."""
 
-    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
-        """Do a task. The time that `answer` takes does not count for `limit_s`. If more parts join the task, all of
+    async def run(self, task: Task, response: Answer, limit_s: float) -> Outcome:
+        """Do a task. The time that `response` takes does not count for `limit_s`. If more parts join the task, all of
         them have at most `TOGETHER_S` from then on."""
 
     def close(self) -> None:
@@ -121,7 +121,7 @@ class SandboxProcess:
         self._reader, self._writer = await asyncio.open_unix_connection(sock=self._socket, limit=_BUFFER_BYTES)
         await self._receive(_START_S)
 
-    async def run(self, task: Task, answer: Answer, limit_s: float) -> Outcome:
+    async def run(self, task: Task, response: Answer, limit_s: float) -> Outcome:
         assert self._writer is not None, "it has started"
         message, now = msgpack.encode(self._order(task)), asyncio.get_running_loop().time
         while self.is_open and limit_s > 0:
@@ -137,7 +137,7 @@ class SandboxProcess:
             if not isinstance(report, Question):
                 return report
             limit_s -= now() - began
-            found = await answer(report)
+            found = await response(report)
             if isinstance(found, More) and found.parts:
                 limit_s = min(limit_s, TOGETHER_S)
             message = msgpack.encode(self._order(found)) if isinstance(found, More) else found

@@ -32,30 +32,30 @@ ANSWER: Final = declare(
 _PLACE: Final = re.compile(r"/v1/orders/(\d+)(?:/(payment|refund|shipment|return)s/(\d+))?")
 
 
-class _Answer(Struct, frozen=True):
+class _Response(Struct, frozen=True):
     """The fields of an idempotency record that the auditor needs."""
 
     status: int
     location: str
 
 
-_decode_answer = msgspec.json.Decoder(_Answer).decode
+_decode_response = msgspec.json.Decoder(_Response).decode
 
 
-async def check_answers(view: View) -> int:
+async def check_responses(view: View) -> int:
     """Check all stored answers. Returns how many there are."""
-    answers = 0
+    responses = 0
     async for batch in batched(view.scan(ANSWERS), READS_AT_ONCE):
         named: dict[bytes, tuple[bytes, bool]] = {}
         for record in batch:
-            answer = view.decode(_decode_answer, record)
-            match = _PLACE.fullmatch(answer.location) if answer is not None else None
+            response = view.decode(_decode_response, record)
+            match = _PLACE.fullmatch(response.location) if response is not None else None
             if match is None:
                 continue
             order, kind, number = match.groups()
             place = f"orders/order/{order}" if kind is None else f"orders/{kind}/{order}/{int(number):06d}"
             named[record.key] = (place.encode(), kind is None)
-        answers += len(batch)
+        responses += len(batch)
         found = await view.get([key for key, _ in named.values()])
         for (name, (key, is_order)), there in zip(named.items(), found, strict=True):
             if there is None:
@@ -65,7 +65,7 @@ async def check_answers(view: View) -> int:
                 placed = view.decode(decode_order, there)
                 if placed is not None and caller != ("0" if is_guest(placed.user_id) else str(placed.user_id)):
                     view.findings.add(ANSWER, name, f"an order of user {caller}", f"an order of user {placed.user_id}")
-    return answers
+    return responses
 
 
 def _has_freed_cart(case: Case) -> bool:

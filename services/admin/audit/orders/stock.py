@@ -52,7 +52,7 @@ class Promised:
             (self.restocked, summed(one.restocked for one in case.shipments)),
             (self.restocked, summed(one.restocked for one in case.returns)),
         ):
-            total.update({sku: pieces for sku, pieces in goods.items() if sku not in uncounted})
+            total.update({sku: units for sku, units in goods.items() if sku not in uncounted})
 
     @property
     def skus(self) -> set[str]:

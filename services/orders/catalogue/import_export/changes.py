@@ -10,7 +10,7 @@ from msgspec.structs import asdict
 from services.contracts.catalogue.imports import FieldChange
 from services.contracts.currencies import amount_text
 from services.orders.catalogue.import_export.entries import Entry
-from services.orders.catalogue.import_export.merging import Merged, known_pictures, sources_of
+from services.orders.catalogue.import_export.merging import Merged, known_images, sources_of
 from services.orders.records.products import Product
 
 _OF_PRODUCT: Final = ("name", "description", "brand", "tags", "currency", "options", "is_active")
@@ -27,9 +27,9 @@ def changes(
     """Return the changes from the first of `products` to the second. `categories` are the paths of the first. `stock`
     has the units before and after. Pictures that are not fetched yet count as added."""
     old, new = map(_fields, products)
-    known = known_pictures(entry, merged.given)
+    known = known_images(entry, merged.given)
     coming = [source for source in sources_of(entry) if source not in known]
-    new[""]["pictures"] = (*_picture_names(products[1]).values(), *coming)
+    new[""]["pictures"] = (*_image_names(products[1]).values(), *coming)
     if products[0].category_ids != products[1].category_ids:
         for fields, paths in ((old, categories), (new, entry.categories or ())):
             fields[""]["categories"] = tuple(map(" > ".join, paths))
@@ -46,15 +46,15 @@ def changes(
     ]
 
 
-def _picture_names(product: Product) -> dict[str, str]:
+def _image_names(product: Product) -> dict[str, str]:
     return {one.hash: one.source or one.hash for one in product.pictures}
 
 
 def _fields(product: Product) -> _Fields:
-    pictures = _picture_names(product)
+    images = _image_names(product)
     own = {name: getattr(product, name) for name in _OF_PRODUCT} | {
         "variants": tuple(one.sku for one in product.variants),
-        "pictures": tuple(pictures.values()),
+        "pictures": tuple(images.values()),
         "picture_texts": tuple(one.alt for one in product.pictures if one.alt),
     }
     return {"": own} | {
@@ -62,7 +62,7 @@ def _fields(product: Product) -> _Fields:
         | {
             "price": amount_text(one.price, product.currency),
             "former_price": amount_text(one.former_price, product.currency) if one.former_price else "",
-            "picture": pictures.get(one.picture, ""),
+            "picture": images.get(one.picture, ""),
         }
         for one in product.variants
     }

@@ -44,8 +44,8 @@ class _Code(str):
     __slots__ = ()
 
 
-async def export(store: kvstore.Client, name_picture: Callable[[str], str]) -> AsyncIterator[bytes]:
-    """Yield the file in parts. `name_picture` returns the address or the file name for the hash of a picture."""
+async def export(store: kvstore.Client, name_image: Callable[[str], str]) -> AsyncIterator[bytes]:
+    """Yield the file in parts. `name_image` returns the address or the file name for the hash of a picture."""
     yield BYTE_ORDER_MARK + _lines([_HEADER.values()])
     categories, start, has_more = Categories(store), PRODUCTS, True
     while has_more:
@@ -56,7 +56,7 @@ async def export(store: kvstore.Client, name_picture: Callable[[str], str]) -> A
         for at in range(0, len(skus), _READS_AT_ONCE):
             some = skus[at : at + _READS_AT_ONCE]
             stock.update(zip(some, await read_keys(store, map(on_hand_key, some)), strict=True))
-        rows = (row for product in products for row in _rows(product, tree, stock, name_picture))
+        rows = (row for product in products for row in _rows(product, tree, stock, name_image))
         yield _lines([row.get(name, "") for name in _HEADER] for row in rows)
         if has_more := page.more:
             start = page.records[-1].key + b"\0"
@@ -88,7 +88,7 @@ def _cell(value: object) -> str:
 
 
 def _rows(
-    product: Product, tree: Tree, stock: dict[str, kvstore.Record | None], name_picture: Callable[[str], str]
+    product: Product, tree: Tree, stock: dict[str, kvstore.Record | None], name_image: Callable[[str], str]
 ) -> Iterator[Cells]:
     paths = (" > ".join(map(escaped, body.path)) for body in tree.bodies(product.category_ids))
     first: Cells = {
@@ -100,13 +100,13 @@ def _rows(
         "categories": ", ".join(paths),
         **{f"option {at}": name for at, name in enumerate(product.options or ("Title",), 1)},
     }
-    for place, (variant, picture) in enumerate(zip_longest(product.variants, product.pictures), 1):
+    for place, (variant, image) in enumerate(zip_longest(product.variants, product.pictures), 1):
         row: Cells = {"handle": product.handle, **(first if place == 1 else {})}
         if variant is not None:
             row |= _variant(variant, product.currency, stock[variant.sku])
-            row["variant_picture"] = variant.picture and name_picture(variant.picture)
-        if picture is not None:
-            row |= {"picture": name_picture(picture.hash), "position": place, "alt": picture.alt}
+            row["variant_picture"] = variant.picture and name_image(variant.picture)
+        if image is not None:
+            row |= {"picture": name_image(image.hash), "position": place, "alt": image.alt}
         yield row
 
 

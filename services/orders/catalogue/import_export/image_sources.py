@@ -19,9 +19,9 @@ import aiohttp
 from cachetools import LRUCache
 from yarl import URL
 
-from services.contracts.catalogue.products import PICTURE_BYTES_MAX
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.orders.catalogue.import_export.entries import Refused
-from services.orders.catalogue.resizing import FILE_BYTES_MAX, Picture, Size, picture_of_files, picture_of_upload
+from services.orders.catalogue.resizing import FILE_BYTES_MAX, ResizedImage, Size, image_of_files, resize_upload
 from services.shared.events.sending import Networks, is_internal_failure, webhook_session
 from services.shared.problems import Problem
 
@@ -37,9 +37,9 @@ _HEADERS: Final = {"Accept": "image/jpeg, image/png, image/webp", "Accept-Encodi
 _OURS: Final = re.compile(r"(?:\A|/pictures/)([0-9a-f]{16})[/.]large(?:\.webp)?\Z")
 
 
-def file_name(picture_hash: str, size: Size) -> str:
+def file_name(image_hash: str, size: Size) -> str:
     """Return the name of a picture's file in our exports."""
-    return f"{picture_hash}.{size}.webp"
+    return f"{image_hash}.{size}.webp"
 
 
 def hash_in(source: str) -> str:
@@ -48,8 +48,8 @@ def hash_in(source: str) -> str:
     return found[1] if found is not None else ""
 
 
-class PictureSources:
-    """One per import. `picture_sources` makes it."""
+class ImageSources:
+    """One per import. `image_sources` makes it."""
 
     def __init__(self, session: aiohttp.ClientSession, folder: Path | None) -> None:
         self._session = session
@@ -57,27 +57,27 @@ class PictureSources:
         self._failures: Counter[str] = Counter()  # by host, since its last answer
         self._silent_hosts: set[str] = set()  # since the last answer of any host
         self._places = asyncio.Semaphore(_AT_ONCE)
-        self._recent: LRUCache[str, Picture] = LRUCache(_RECENT_MAX)
+        self._recent: LRUCache[str, ResizedImage] = LRUCache(_RECENT_MAX)
         self._resizing = asyncio.Lock()  # one image may need a core, and some hundred MB
 
-    async def get(self, source: str) -> Picture:
+    async def get(self, source: str) -> ResizedImage:
         """Return the picture at an address, or in a file. The folder comes first: it may have a file with the name at
         the end of the address. Raises `Refused`."""
         async with self._places:
-            picture = self._recent[source] = self._recent.get(source) or await self._fetch(source)
-            return picture
+            image = self._recent[source] = self._recent.get(source) or await self._fetch(source)
+            return image
 
-    async def _fetch(self, source: str) -> Picture:
+    async def _fetch(self, source: str) -> ResizedImage:
         try:
             path = self._path_of(source)
             if path is None:
                 content = await self._download(source)
             else:
-                content = await asyncio.to_thread(_read, path, PICTURE_BYTES_MAX)
-            if len(content) > PICTURE_BYTES_MAX:
+                content = await asyncio.to_thread(_read, path, IMAGE_BYTES_MAX)
+            if len(content) > IMAGE_BYTES_MAX:
                 raise Refused("picture_invalid", source)
             async with self._resizing:
-                return await asyncio.to_thread(self._picture_of, content, hash_in(source))
+                return await asyncio.to_thread(self._image_of, content, hash_in(source))
         except Problem:
             raise Refused("picture_invalid", source) from None
         except (OSError, ValueError):  # also a name that no file or address can have
@@ -102,14 +102,14 @@ class PictureSources:
                 continue
         return None
 
-    def _picture_of(self, content: bytes, our_hash: str) -> Picture:
+    def _image_of(self, content: bytes, our_hash: str) -> ResizedImage:
         """Return the picture of a file. The two files of our export are taken as they are, so they lose no quality."""
-        picture = picture_of_upload(content)
+        image = resize_upload(content)
         small = self._folder / file_name(our_hash, "small") if self._folder is not None and our_hash else None
         if small is not None and small.is_file() and len(content) <= FILE_BYTES_MAX["large"]:
-            same = picture_of_files({"small": _read(small, FILE_BYTES_MAX["small"]), "large": content})
-            return same if same.hash == our_hash else picture
-        return picture
+            same = image_of_files({"small": _read(small, FILE_BYTES_MAX["small"]), "large": content})
+            return same if same.hash == our_hash else image
+        return image
 
     async def _download(self, source: str) -> bytes:
         if not _is_address(source):
@@ -122,10 +122,10 @@ class PictureSources:
         try:
             async with (
                 asyncio.timeout(TIMEOUT_S),
-                self._session.get(url, headers=_HEADERS, max_redirects=_REDIRECTS_MAX) as answer,
+                self._session.get(url, headers=_HEADERS, max_redirects=_REDIRECTS_MAX) as response,
             ):
-                while answer.status == 200 and len(content) <= PICTURE_BYTES_MAX:
-                    if not (part := await answer.content.readany()):
+                while response.status == 200 and len(content) <= IMAGE_BYTES_MAX:
+                    if not (part := await response.content.readany()):
                         break
                     content += part
         except (aiohttp.ClientError, OSError, ValueError) as error:  # a timeout is an OSError
@@ -136,16 +136,16 @@ class PictureSources:
             raise Refused("picture_unreachable", source) from None
         del self._failures[host]
         self._silent_hosts.clear()
-        if answer.status != 200:
+        if response.status != 200:
             raise Refused("picture_unreachable", source)
         return bytes(content)
 
 
 @asynccontextmanager
-async def picture_sources(folder: Path | None = None, allowed: Networks = ()) -> AsyncIterator[PictureSources]:
+async def image_sources(folder: Path | None = None, allowed: Networks = ()) -> AsyncIterator[ImageSources]:
     """Open the sources of one import. `allowed` are internal networks from which pictures may come."""
-    async with webhook_session(allowed, PICTURE_BYTES_MAX + _HEADERS_BYTES_MAX) as session:
-        yield PictureSources(session, folder)
+    async with webhook_session(allowed, IMAGE_BYTES_MAX + _HEADERS_BYTES_MAX) as session:
+        yield ImageSources(session, folder)
 
 
 def _is_address(source: str) -> bool:

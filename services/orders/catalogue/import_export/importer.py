@@ -30,17 +30,17 @@ from services.contracts.catalogue.products import PRODUCT_CATEGORIES_MAX, SKU_CH
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import PUT_ATTEMPTS
 from services.orders.catalogue.descriptions import clean_html
-from services.orders.catalogue.images import Pictures
+from services.orders.catalogue.images import Images
 from services.orders.catalogue.import_export.changes import changes
 from services.orders.catalogue.import_export.entries import Entry, Refused, is_valid
-from services.orders.catalogue.import_export.image_sources import PictureSources
+from services.orders.catalogue.import_export.image_sources import ImageSources
 from services.orders.catalogue.import_export.merging import (
     Merged,
-    known_pictures,
+    known_images,
     merged,
     sources_of,
     stored_source,
-    with_pictures,
+    with_images,
 )
 from services.orders.catalogue.import_export.product_file import ProductFile, made_up_sku
 from services.orders.catalogue.inputs import Label, handle_from, input_of
@@ -135,7 +135,7 @@ class Importer:
     def __init__(
         self,
         store: kvstore.Client,
-        sources: PictureSources,
+        sources: ImageSources,
         by: StaffRequest | None,
         began_ms: int,
         *,
@@ -143,7 +143,7 @@ class Importer:
     ) -> None:
         self._store = store
         self._catalogue = Catalogue(store)
-        self._pictures = Pictures(store, self._catalogue)
+        self._images = Images(store, self._catalogue)
         self._sources = sources
         self._by = by
         self._began_ms = began_ms
@@ -198,10 +198,10 @@ class Importer:
             entry.refuse_all(refused)
             return None
         write = written.write
-        has_new_pictures = await self._add_pictures(entry, written.merged, write.product.id)
+        has_new_images = await self._add_images(entry, written.merged, write.product.id)
         if not write.revision or (not write.operations and write.product.created_ms > self._began_ms):
             counts.created += 1
-        elif write.operations or has_new_pictures:
+        elif write.operations or has_new_images:
             counts.updated += 1
         else:
             counts.unchanged += 1
@@ -239,7 +239,7 @@ class Importer:
                 entry.warn(entry.rows[0], "no_place", name or ", ".join(map(str, entry.fields.values())))
             entry.fields, entry.pictures, category_ids = {}, {}, None
         product = merged(entry, before.product if before else None, taken, category_ids)
-        given = with_pictures(entry, product, known_pictures(entry, product.given))
+        given = with_images(entry, product, known_images(entry, product.given))
         if before is None:
             given = replace(given, handle=entry.handle)
         elif not entry.handle and given.name != before.product.name:
@@ -352,9 +352,9 @@ class Importer:
         stock = {sku: (count, wanted.get(sku, count)) for sku, count in held.items()}
         return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in compared]
 
-    async def _add_pictures(self, entry: Entry, product: Merged, product_id: int) -> bool:
+    async def _add_images(self, entry: Entry, product: Merged, product_id: int) -> bool:
         """Add the pictures that the product lacks. Return whether it has got any."""
-        hashes, added = known_pictures(entry, product.given), False
+        hashes, added = known_images(entry, product.given), False
 
         async def put_in_order() -> ProductWrite:
             before = await self._catalogue.product(product_id)
@@ -362,7 +362,7 @@ class Importer:
             given = input_of(before.product)
             held = {one.hash for one in given.pictures or ()}
             shown = {source: one for source, one in hashes.items() if one in held}
-            given = with_pictures(entry, replace(product, given=given), shown)
+            given = with_images(entry, replace(product, given=given), shown)
             return await self._catalogue.prepare(given, before, self._by)
 
         for source, row in sources_of(entry).items():
@@ -370,9 +370,9 @@ class Importer:
                 if source not in hashes and self._is_dry_run:
                     self._sources.check(source)
                 elif source not in hashes:
-                    picture = await self._sources.get(source)
-                    await self._pictures.add(product_id, picture, self._by, source=stored_source(source))
-                    hashes[source], added = picture.hash, True
+                    image = await self._sources.get(source)
+                    await self._images.add(product_id, image, self._by, source=stored_source(source))
+                    hashes[source], added = image.hash, True
             except Refused as refused:
                 entry.warn(row, refused.code, refused.value)
             except Problem as problem:

@@ -33,7 +33,7 @@ from msgspec.structs import replace
 
 import kvstore
 from services.contracts.catalogue.imports import FieldChange, ImportBody, ImportState, Remark
-from services.orders.catalogue.import_export.image_sources import picture_sources
+from services.orders.catalogue.import_export.image_sources import image_sources
 from services.orders.catalogue.import_export.importer import Batch, Importer, Report, open_file
 from services.orders.catalogue.import_export.product_file import check_header
 from services.shared.auth.tokens import TOKEN_TTL_S
@@ -248,7 +248,7 @@ class _Run:
             await self._copy_file(content)
             file = await open_file(content, found.currency, found.created_ms)
         with closing(file):
-            async with picture_sources() as sources:
+            async with image_sources() as sources:
                 importer = Importer(self._store, sources, self._by, found.created_ms, is_dry_run=found.is_dry_run)
                 async with aclosing(importer.batches(file, found.place, found.report.survey)) as batches:
                     async for batch in batches:

@@ -15,7 +15,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from services.contracts.catalogue.products import PICTURES_MAX, SKU_BYTES_MAX, VARIANTS_MAX
+from services.contracts.catalogue.products import IMAGES_MAX, SKU_BYTES_MAX, VARIANTS_MAX
 from services.contracts.prices import STANDARD_CLASS, UNTAXED_CLASS
 from services.orders.catalogue.import_export.entries import Entry, Refused, VariantEntry, line
 from services.orders.catalogue.import_export.image_sources import hash_in
@@ -234,7 +234,7 @@ def _valid(entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], 
 def sources_of(entry: Entry) -> dict[str, int]:
     """Return the pictures that an entry names, in their order, each with its row."""
     own = {one.picture: one.row for one in entry.variants if one.picture and one.picture not in entry.pictures}
-    return dict(list((entry.pictures | own).items())[:PICTURES_MAX])
+    return dict(list((entry.pictures | own).items())[:IMAGES_MAX])
 
 
 def stored_source(source: str) -> str:
@@ -242,26 +242,25 @@ def stored_source(source: str) -> str:
     return line(source)[-_SOURCE_CHARS_MAX:]
 
 
-def known_pictures(entry: Entry, given: ProductInput) -> dict[str, str]:
+def known_images(entry: Entry, given: ProductInput) -> dict[str, str]:
     """Return the hashes of those pictures of an entry that the product has already."""
     hashes = {name: one.hash for one in given.pictures or () for name in (one.source, one.hash) if name}
     found = {one: hashes.get(hash_in(one)) or hashes.get(stored_source(one)) for one in sources_of(entry)}
     return {source: known for source, known in found.items() if known}
 
 
-def with_pictures(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> ProductInput:
+def with_images(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> ProductInput:
     """Return the product with the pictures of the file in the file's order, at the places that these have already.
     `hashes` has those that the product has, by their source."""
-    pictures = {one.hash: one for one in product.given.pictures or ()}
+    images = {one.hash: one for one in product.given.pictures or ()}
     listed = dict.fromkeys(hashes[source] for source in entry.pictures if source in hashes)
     for source, alt in reversed(entry.alt_texts.items()):
         if source in hashes:
-            pictures[hashes[source]] = replace(pictures[hashes[source]], alt=alt)
+            images[hashes[source]] = replace(images[hashes[source]], alt=alt)
     in_order = iter(listed)
     named = {sku: one.picture and hashes.get(one.picture) for sku, one in product.variants.items()}
     variants = (
-        one if (picture := named.get(one.sku)) is None else replace(one, picture=picture)
-        for one in product.given.variants
+        one if (image := named.get(one.sku)) is None else replace(one, picture=image) for one in product.given.variants
     )
-    ordered = (pictures[next(in_order) if one in listed else one] for one in pictures)
+    ordered = (images[next(in_order) if one in listed else one] for one in images)
     return replace(product.given, pictures=tuple(ordered), variants=tuple(variants))

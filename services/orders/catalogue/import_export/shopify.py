@@ -119,8 +119,8 @@ def _with_variant(rows: list[Row], places: list[int]) -> list[Row]:
     seen: set[tuple[str, ...]] = set()
     for row in rows:
         names = (row["sku"], *(row[f"value {at}"] for at in places))
-        is_picture = row["picture"] and (names in seen or (seen and not any(names)))
-        if (any(names) or row["price"]) and not is_picture:
+        is_image = row["picture"] and (names in seen or (seen and not any(names)))
+        if (any(names) or row["price"]) and not is_image:
             sold.append(row)
             seen.add(names)
     return sold

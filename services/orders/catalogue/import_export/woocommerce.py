@@ -156,7 +156,7 @@ def _describe(entry: Entry, row: Row) -> None:
     if "categories" in row.cells:
         entry.categories = [tuple(map(_name, path)) for path in entries.paths(row["categories"])]
     if "pictures" in row.cells:
-        entry.pictures = dict.fromkeys(_pictures(row), row.number)
+        entry.pictures = dict.fromkeys(_images(row), row.number)
 
 
 def _name(cell: str) -> str:
@@ -172,7 +172,7 @@ def _paragraphs(cell: str) -> str:
     return "\n".join(one if has_layout(one) else "<p>" + one.replace("\n", "<br>") + "</p>" for one in blocks)
 
 
-def _pictures(row: Row) -> list[str]:
+def _images(row: Row) -> list[str]:
     """Return the addresses or file names in a row. An address may have commas of its own."""
     separator = r",\s+|,(?=https?://)" if "://" in row["pictures"] else ","
     return [entries.unescaped(part) for part in re.split(rf"(?<!\\)(?:{separator})", row["pictures"]) if part.strip()]
@@ -220,7 +220,7 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
     if "downloadable" in row["type"]:
         entry.warn(row.number, "no_downloads", row["name"])
     if row is not parent:
-        one.picture = next(iter(_pictures(row)), None)
+        one.picture = next(iter(_images(row)), None)
     return one
 
 

@@ -33,9 +33,9 @@ class Answers:
             raise Broken(
                 "exactly once", f"entry {index} holds {len(items)} requests and got {len(answers)} answers", index
             )
-        for item, answer in zip(items, answers, strict=True):
+        for item, response in zip(items, answers, strict=True):
             if item.session:
-                self._item(index, item, answer)
+                self._item(index, item, response)
 
     def _item(self, index: int, item: codec.BatchItem, answer: bytes) -> None:
         session, seq = item.session, item.seq

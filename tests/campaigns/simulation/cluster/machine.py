@@ -99,7 +99,7 @@ class MachineClock:
     def wall_ms(self) -> int:
         return self._time.wall_ms() + self._jump_ms
 
-    def processor_wait_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         return 0.0
 
     def elapse_s(self, delay_s: float) -> float:
@@ -387,7 +387,7 @@ class Machine:
         node = build_node(options, process.env, StoryLog(self), self._open_storage)
         self._listen_to_recovery(node)
         if self.is_founder and not self.files.exists(f"{DATA_DIR}/META"):
-            self._found(process, node, partial(self._born, node))
+            self._found(process, node, partial(self._bootstrapped, node))
             return True
         self.starting = node
         outer = asyncio._get_running_loop()
@@ -458,11 +458,11 @@ class Machine:
         """End the process at the end of the run. Starts that still wait are closed now, not during another run."""
         if self.process is not None:
             self.process.is_alive = False
-        for birth in self._births:
-            birth._log_destroy_pending = False  # type: ignore[attr-defined]
-            birth.get_coro().close()
+        for bootstrap in self._births:
+            bootstrap._log_destroy_pending = False  # type: ignore[attr-defined]
+            bootstrap.get_coro().close()
 
-    def _born(self, node: ServerNode) -> None:
+    def _bootstrapped(self, node: ServerNode) -> None:
         self.node = node
         self._is_up("up")
 

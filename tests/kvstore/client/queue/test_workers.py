@@ -241,10 +241,10 @@ async def test_large_results_wait_in_the_worker_and_not_before_its_keep_alives(
 async def test_jobs_that_were_written_during_a_gap_in_the_watch_are_found(
     store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    held, watch, watches, is_away = Held(), type(store).watch, list[kvstore.Watch](), False
+    held, watch, watches, is_unavailable = Held(), type(store).watch, list[kvstore.Watch](), False
 
     def watching(client: kvstore.Client, **options: Any) -> kvstore.Watch:
-        if is_away:
+        if is_unavailable:
             raise kvstore.Refused("the history is gone", code="revision_compacted")
         watches.append(watch(client, **options))
         return watches[-1]
@@ -253,11 +253,11 @@ async def test_jobs_that_were_written_during_a_gap_in_the_watch_are_found(
     async with working(store, kind=held):
         await put(store, "kind", range(50))
         await becomes(lambda: len(held.begun) == 50, "the first jobs have begun")
-        is_away = True
+        is_unavailable = True
         for one in watches:
             one._stream.close(kvstore.Unavailable("no node serves this watch", code="timeout"))
         await put(store, "kind", range(50, 100), due_ms=1)
-        is_away = False
+        is_unavailable = False
         await becomes(lambda: len(held.begun) >= 100, "all jobs have begun")
         held.release.set()
         await all_done(store)

@@ -76,8 +76,8 @@ async def test_a_look_up_may_take_longer_than_a_connection(cluster: FakeCluster,
 async def test_a_slow_look_up_ends_with_the_call_and_does_not_block_other_endpoints(
     cluster: FakeCluster, names: Names
 ) -> None:
-    answer = threading.Event()
-    names["slow"] = lambda: ["127.0.0.1"] if answer.wait(PATIENCE_S) else []
+    response = threading.Event()
+    names["slow"] = lambda: ["127.0.0.1"] if response.wait(PATIENCE_S) else []
     async with kvstore.connect(f"slow:{port_of(cluster)}", timeout_s=0.05) as kv:
         with pytest.raises(Unavailable) as caught:
             await kv.get(b"a")
@@ -85,8 +85,8 @@ async def test_a_slow_look_up_ends_with_the_call_and_does_not_block_other_endpoi
         assert "slow" in caught.value.message
     async with kvstore.connect(f"slow:1,{cluster.endpoints}", timeout_s=PATIENCE_S) as kv:
         await kv.put(b"a", b"1")
-        assert not answer.is_set()
-    answer.set()
+        assert not response.is_set()
+    response.set()
 
 
 async def test_a_dead_address_before_a_living_one_is_skipped(cluster: FakeCluster, names: Names) -> None:
@@ -150,8 +150,8 @@ async def test_an_unexpected_failure_is_reported_and_the_client_recovers(
 
 async def test_a_program_that_cancels_all_tasks_does_not_end_the_client(cluster: FakeCluster, names: Names) -> None:
     """Many programs do that before they go on to something else."""
-    answer = threading.Event()
-    names["node"] = lambda: ["127.0.0.1"] if answer.wait(PATIENCE_S) else []
+    response = threading.Event()
+    names["node"] = lambda: ["127.0.0.1"] if response.wait(PATIENCE_S) else []
     async with kvstore.connect(f"node:{port_of(cluster)}", timeout_s=PATIENCE_S) as kv:
         [link] = kv._loop_state().pool._links.values()
         await until(lambda: link.state is LinkState.OPENING)
@@ -159,7 +159,7 @@ async def test_a_program_that_cancels_all_tasks_does_not_end_the_client(cluster:
         assert isinstance(connector, TcpConnector)
         for task in tuple(connector._opening):
             task.cancel()
-        answer.set()
+        response.set()
         await kv.put(b"a", b"1")
 
 

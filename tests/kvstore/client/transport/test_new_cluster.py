@@ -180,7 +180,7 @@ async def test_a_foreign_cluster_at_a_learned_address_is_ignored(cluster: FakeCl
     assert not learned.writes
 
 
-async def answer_or_refusal(kv: kvstore.Client) -> str:
+async def response_or_refusal(kv: kvstore.Client) -> str:
     """Return the id of the cluster that answers at new connections, or the message of `wrong_cluster`."""
     await until(lambda: all(link.state is LinkState.IDLE for link in links(kv)))
     await until(lambda: all(link.retry_at < asyncio.get_running_loop().time() for link in links(kv)))
@@ -201,7 +201,7 @@ async def test_a_cluster_file_follows_descendants_and_refuses_others_until_a_per
         await stop(cluster)
         cluster.ancestors = ancestors
         await start_another(cluster, cluster_id)
-        return await answer_or_refusal(kv)
+        return await response_or_refusal(kv)
 
     async with kvstore.connect(cluster.endpoints, cluster_file=str(file)) as kv:
         await kv.put(b"a", b"1")
@@ -212,7 +212,7 @@ async def test_a_cluster_file_follows_descendants_and_refuses_others_until_a_per
         file.unlink()
         assert "echo empty >" in await meets("empty"), "a file that is gone is not an agreement"
         file.write_text("empty\n")
-        assert await answer_or_refusal(kv) == "empty"
+        assert await response_or_refusal(kv) == "empty"
     await stop(cluster)
     await start_another(cluster, "after a restart")
     async with kvstore.connect(f"kvstore://{cluster.endpoints}?cluster_file={quote(str(file))}") as kv:
@@ -232,4 +232,4 @@ async def test_a_cluster_file_that_cannot_be_used_is_not_ignored(
         assert "cannot write /proc/cluster-id" in caplog.text
         await stop(cluster)
         await start_another(cluster, "empty")
-        assert "echo empty >" in await answer_or_refusal(kv)
+        assert "echo empty >" in await response_or_refusal(kv)

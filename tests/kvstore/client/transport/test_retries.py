@@ -94,7 +94,7 @@ async def test_a_write_in_doubt_at_its_deadline_is_of_unknown_outcome(
     await kv.put(b"a", b"2")  # the client still works
 
 
-async def test_a_write_stays_in_doubt_after_one_lost_answer(kv: Client, node: FakeNode) -> None:
+async def test_a_write_stays_in_doubt_after_one_lost_response(kv: Client, node: FakeNode) -> None:
     """A clear refusal of a later attempt says nothing about the earlier one."""
     node.script.append(apply_and_close)
     node.always = fail("overloaded")
@@ -162,7 +162,7 @@ async def test_a_bug_in_the_server_is_not_spread_to_the_others(kv: Client, node:
     assert len(node.writes) == 1
 
 
-async def test_an_answer_of_the_wrong_kind_is_a_bug(kv: Client, node: FakeNode) -> None:
+async def test_a_response_of_the_wrong_kind_is_a_bug(kv: Client, node: FakeNode) -> None:
     def mixed_up(node: FakeNode, connection: object, frame: Write) -> None:
         result = codec.encode_result(DeleteResult(1, 0))
         connection.reply(codec.Answer(frame.id, Raw(result)))  # type: ignore[attr-defined]
@@ -176,19 +176,19 @@ async def test_an_answer_of_the_wrong_kind_is_a_bug(kv: Client, node: FakeNode) 
 async def test_an_unreadable_answer_leaves_the_outcome_in_doubt(
     kv: Client, cluster: FakeCluster, node: FakeNode, junk: bytes
 ) -> None:
-    def answer_junk(node: FakeNode, connection: object, frame: Write) -> None:
+    def respond_with_junk(node: FakeNode, connection: object, frame: Write) -> None:
         node.execute(frame)
         connection.reply(codec.Answer(frame.id, Raw(junk)))  # type: ignore[attr-defined]
 
-    node.script.append(answer_junk)  # type: ignore[arg-type]
+    node.script.append(respond_with_junk)  # type: ignore[arg-type]
     assert (await kv.add(b"n", 1)).value == 1, "the repeated request got the stored answer"
-    node.always = answer_junk  # type: ignore[assignment]
+    node.always = respond_with_junk  # type: ignore[assignment]
     with pytest.raises(OutcomeUnknown):
         await kv.add(b"n", 1, timeout=0.2)
     assert cluster.fake.records[b"n"].value == b"2"
 
 
-async def test_a_late_answer_is_ignored(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
+async def test_a_late_response_is_ignored(kv: Client, cluster: FakeCluster, node: FakeNode) -> None:
     late: list[object] = []
 
     def hold(node: FakeNode, connection: object, frame: object) -> None:

@@ -280,7 +280,7 @@ async def test_a_client_without_other_connections_also_leaves_a_silent_leader(
         assert len(second.writes) == 1
 
 
-async def test_a_slow_answer_does_not_count_as_silence(cluster: FakeCluster) -> None:
+async def test_a_slow_response_does_not_count_as_silence(cluster: FakeCluster) -> None:
     """A node that answers status requests is alive, however long another request takes."""
     first = cluster.nodes[0]
     kv = await quick(cluster.endpoints)

@@ -17,7 +17,7 @@ from kvstore.client.transport.session import KEEPS, WINDOW, Session
 from kvstore.protocol import codec
 from kvstore.protocol.codec import Answer, ClientFrame, Failure, Read, Write
 from kvstore.protocol.model import CloseSession, ErrorResult, KeepLease, KeepSession, OpenSession, Put
-from kvstore.state.sessions import ANSWERS_MAX
+from kvstore.state.sessions import RESPONSES_MAX
 from tests.support.fakes.server import FakeCluster, FakeNode, answer, apply_and_close, close, fail, swallow
 from tests.support.patience import PATIENCE_S, until
 
@@ -283,7 +283,7 @@ async def test_keep_alives_do_not_wait_behind_a_full_window(
 
 
 def test_the_store_keeps_all_answers_that_may_be_unacknowledged() -> None:
-    assert WINDOW + KEEPS == ANSWERS_MAX
+    assert WINDOW + KEEPS == RESPONSES_MAX
 
 
 async def test_a_waiting_call_that_times_out_was_never_sent(kv: Client, node: FakeNode) -> None:

@@ -30,9 +30,9 @@ def test_fault_08_stock_stalls_for_good() -> None:
     stock = Stock("a", "")
     stock.campaign()
     stock.tick()
-    answers: list[Any] = []
-    stock.explode(callback=lambda result, error: answers.append((result, error)))
-    stock.store("after", callback=lambda result, error: answers.append((result, error)))
+    responses: list[Any] = []
+    stock.explode(callback=lambda result, error: responses.append((result, error)))
+    stock.store("after", callback=lambda result, error: responses.append((result, error)))
     stock.tick()
     raised = 0
     for _ in range(10):
@@ -43,7 +43,7 @@ def test_fault_08_stock_stalls_for_good() -> None:
     assert raised == 10
     assert stock.raftCommitIndex == stock.end
     assert stock.stored == []
-    assert answers == []
+    assert responses == []
 
 
 def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
@@ -55,8 +55,8 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     leader.on_fatal = fatal.append
     poison, after = cluster.propose(leader, "poison"), cluster.propose(leader, "after")
     cluster.wait(poison, after)
-    for answer in (poison, after):
-        assert isinstance(answer.error, OutcomeUnknown)
+    for response in (poison, after):
+        assert isinstance(response.error, OutcomeUnknown)
     assert isinstance(leader.failure, InternalError)
     assert fatal == [leader.failure]
     index = cluster.machine("a").applied_index + 1
@@ -65,9 +65,9 @@ def test_fault_08_ours_stops_only_the_node_whose_command_raises() -> None:
     assert f"entry {index} " in line["reason"]
     # The node stopped before the entry, so its state has not diverged. The others agree and go on.
     cluster.until(lambda: cluster.leader is not None)
-    answer = cluster.propose(cluster.elect(), "the rest goes on")
-    cluster.wait(answer)
-    assert answer.is_ok
+    response = cluster.propose(cluster.elect(), "the rest goes on")
+    cluster.wait(response)
+    assert response.is_ok
     cluster.time.advance(1.0)
     assert cluster.machine("b").payloads == cluster.machine("c").payloads == [b"poison", b"after", b"the rest goes on"]
     assert cluster.machine("a").payloads == []
@@ -136,17 +136,17 @@ def test_fault_09_ours_serves_no_read_at_a_leader_that_is_cut_off() -> None:
     cluster.commit("old")
     cluster.isolate("a")
     # Reads arrive all the time, until long after it has stepped down.
-    answers: list[Answer] = []
+    responses: list[Answer] = []
     while cluster.time.now_s < 20.0:
-        answers.append(Answer())
-        old.read_index(answers[-1])
+        responses.append(Answer())
+        old.read_index(responses[-1])
         cluster.time.advance(ELECTION_MIN_S / 10)
         new = cluster.leader
         if new is not None and new is not old and len(cluster.machine(new.config.name).payloads) == 1:
             cluster.propose(new, "new")
     assert cluster.leader is not old
-    assert [answer.is_ok for answer in answers] == [False] * len(answers)
-    assert all(answer.error and answer.error.code == "no_leader" for answer in answers[:-50])
+    assert [response.is_ok for response in responses] == [False] * len(responses)
+    assert all(response.error and response.error.code == "no_leader" for response in responses[:-50])
     assert cluster.machine("a").payloads == [b"old"]
 
 

@@ -98,9 +98,9 @@ def test_fault_19_stock_refuses_a_hand_over_while_an_entry_is_in_flight() -> Non
         stock.acknowledge(peer, stock.end + 1)
     stock.store("x")
     stock.tick()
-    answers: list[int] = []
-    stock.transferLeadership(stock.node("b"), lambda _result, error: answers.append(error))
-    assert answers == [FAIL_REASON.REQUEST_DENIED]
+    responses: list[int] = []
+    stock.transferLeadership(stock.node("b"), lambda _result, error: responses.append(error))
+    assert responses == [FAIL_REASON.REQUEST_DENIED]
     assert stock.said("timeout_now") == []
 
 
@@ -108,31 +108,31 @@ def test_fault_19_ours_hands_over_under_load() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
-    answers: list[Answer] = []
+    responses: list[Answer] = []
 
     def load() -> None:
         """Send two requests every half millisecond, so that something is always in flight."""
-        if len(answers) < 200:
+        if len(responses) < 200:
             node = cluster.leader
             if node is not None:
-                answers.extend(cluster.propose(node, len(answers)) for _ in range(2))
+                responses.extend(cluster.propose(node, len(responses)) for _ in range(2))
             cluster.time.call_later(0.0005, load)
 
     load()
-    cluster.until(lambda: len(answers) >= 50)
-    assert any(not answer.is_done for answer in answers)
+    cluster.until(lambda: len(responses) >= 50)
+    assert any(not response.is_done for response in responses)
     term = leader.term
     handed = Answer()
     leader.transfer("b", handed)
     took_s = cluster.until(lambda: cluster.nodes["b"].is_leader)
     assert took_s < 0.1
-    cluster.until(lambda: len(answers) >= 200 and all(answer.is_done for answer in answers))
+    cluster.until(lambda: len(responses) >= 200 and all(response.is_done for response in responses))
     assert handed.is_ok
     assert cluster.nodes["b"].term == term + 1
     # Requests during the hand-over were refused. No outcome is unknown, and everything acknowledged is there.
-    assert {answer.error.code for answer in answers if answer.error} <= {"not_leader"}
+    assert {response.error.code for response in responses if response.error} <= {"not_leader"}
     stored = {int(payload) for payload in cluster.machine("b").payloads}
-    assert stored == {number for number, answer in enumerate(answers) if answer.is_ok}
+    assert stored == {number for number, response in enumerate(responses) if response.is_ok}
     assert len(stored) > 100
 
 

@@ -312,13 +312,13 @@ def test_fault_16_stock_sole_voter_answers_before_anything_is_written(tmp_path: 
     stock = Stock("a", "", journalFile=str(path))
     stock.campaign()
     assert stock._isLeader()
-    answers: list[Any] = []
+    responses: list[Any] = []
     syncs: list[str] = []
     stock.log.flush = lambda: syncs.append("flush")
-    stock.store("x", callback=lambda result, error: answers.append((result, error)))
+    stock.store("x", callback=lambda result, error: responses.append((result, error)))
     stock.tick()
     stock.tick()
-    assert answers == [("x", 0)]
+    assert responses == [("x", 0)]
     assert syncs == []
     stock.destroy()
 
@@ -327,9 +327,9 @@ def test_fault_16_ours_answers_when_the_entry_is_durable() -> None:
     cluster = Cluster("a", listens=False)
     (node,) = cluster.start("a")
     cluster.elect()
-    answers = [cluster.propose(node, number) for number in range(5)]
-    cluster.until(lambda: any(answer.is_done for answer in answers))
-    assert [answer.is_ok for answer in answers] == [True] * 5
+    responses = [cluster.propose(node, number) for number in range(5)]
+    cluster.until(lambda: any(response.is_done for response in responses))
+    assert [response.is_ok for response in responses] == [True] * 5
     cluster.crash("a")
     cluster.start("a")
     cluster.elect()
@@ -358,13 +358,13 @@ def test_fault_16_ours_waits_for_a_slow_disk(monkeypatch: pytest.MonkeyPatch) ->
         cluster.propose(node, "makes it slow")
         cluster.time.advance(1.0)
     wal = cluster.wal("a")
-    answer = cluster.propose(node, "x")
+    response = cluster.propose(node, "x")
     cluster.until(lambda: wal.last_index > wal.durable_index)
     assert node._sync.running
-    assert not answer.is_done
+    assert not response.is_done
     assert cluster.machine("a").payloads == [b"makes it slow"] * 2
-    cluster.wait(answer)
-    assert answer.is_ok
+    cluster.wait(response)
+    assert response.is_ok
     assert wal.durable_index == wal.last_index
 
 
@@ -377,11 +377,11 @@ def test_fault_16_ours_takes_proposals_while_a_slow_disk_is_at_work(monkeypatch:
     for _ in range(2):  # after the first slow sync, nobody knows yet whether it waited for the disk
         cluster.propose(node, "makes it slow")
         cluster.time.advance(1.0)
-    answers = [cluster.propose(node, 0)]
+    responses = [cluster.propose(node, 0)]
     cluster.until(lambda: node._sync.running)
-    answers += [cluster.propose(node, number) for number in range(1, 4)]
-    cluster.wait(*answers)
-    assert [answer.error for answer in answers] == [None] * 4
+    responses += [cluster.propose(node, number) for number in range(1, 4)]
+    cluster.wait(*responses)
+    assert [response.error for response in responses] == [None] * 4
 
 
 def test_fault_16_ours_promises_nothing_once_the_disk_has_failed() -> None:
@@ -389,10 +389,10 @@ def test_fault_16_ours_promises_nothing_once_the_disk_has_failed() -> None:
     (node,) = cluster.start("a")
     cluster.elect()
     cluster.files["a"].fail_sync()
-    answer = cluster.propose(node, "x")
-    cluster.wait(answer)
-    assert answer.error is not None
-    assert answer.error.code == "outcome_unknown"
+    response = cluster.propose(node, "x")
+    cluster.wait(response)
+    assert response.error is not None
+    assert response.error.code == "outcome_unknown"
     refused = cluster.propose(node, "y")
     assert isinstance(refused.error, Unavailable)
     assert refused.error.code == "storage_failed"

@@ -34,12 +34,16 @@ def test_fault_07_ours_accepts_one_change_at_a_time() -> None:
     cluster.start("a", "b", "c")
     leader = cluster.elect()
     cluster.time.advance(1.0)  # first the node ids are recorded
-    answers = [Answer(), Answer(), Answer()]
-    for name, answer in zip("def", answers, strict=True):
-        leader.add_learner(newcomer(name), answer)
-    assert [answer.error and answer.error.code for answer in answers] == [None, "membership_busy", "membership_busy"]
-    cluster.wait(answers[0])
-    assert answers[0].is_ok
+    responses = [Answer(), Answer(), Answer()]
+    for name, response in zip("def", responses, strict=True):
+        leader.add_learner(newcomer(name), response)
+    assert [response.error and response.error.code for response in responses] == [
+        None,
+        "membership_busy",
+        "membership_busy",
+    ]
+    cluster.wait(responses[0])
+    assert responses[0].is_ok
     again = Answer()
     leader.add_learner(newcomer("e"), again)
     cluster.wait(again)

@@ -175,15 +175,15 @@ def test_fault_20_stock_forgets_callbacks_below_an_installed_snapshot(tmp_path: 
     stock = Stock("b", "ac", **dumping(tmp_path, 100))
     stock.tick()
     stock.lead(1)
-    answers: list[Any] = []
-    stock.store("x", callback=lambda result, error: answers.append((result, error)))
+    responses: list[Any] = []
+    stock.store("x", callback=lambda result, error: responses.append((result, error)))
     stock.tick()
     install(stock, 2, 100)
     stock.append("a", 2, (100, 1), *[(STOCK_NOOP, index, 2) for index in (101, 102)], commit_index=102)
     for _ in range(5):
         stock.tick()
     assert stock.raftLastApplied == 102
-    assert answers == []
+    assert responses == []
 
 
 def test_fault_20_ours_ends_every_proposal_when_leadership_is_lost() -> None:
@@ -191,9 +191,9 @@ def test_fault_20_ours_ends_every_proposal_when_leadership_is_lost() -> None:
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
     cluster.isolate("a")
-    answers = [cluster.propose(leader, number) for number in range(3)]
+    responses = [cluster.propose(leader, number) for number in range(3)]
     cluster.until(lambda: not leader.is_leader)
-    assert all(isinstance(answer.error, OutcomeUnknown) for answer in answers)
+    assert all(isinstance(response.error, OutcomeUnknown) for response in responses)
     late = cluster.propose(leader, "late")
     assert late.error is not None
     assert late.error.code == "not_leader"
@@ -338,11 +338,11 @@ def test_fault_20_ours_answers_each_proposal_once_across_a_change_of_leaders() -
     """`Answer` fails if it is called a second time."""
     cluster = Cluster()
     cluster.start("a", "b", "c")
-    answers: list[Answer] = []
+    responses: list[Answer] = []
     for name in ("a", "b", "c", "a"):
         leader = cluster.lead(name)
-        answers += [cluster.propose(leader, number) for number in range(10)]
+        responses += [cluster.propose(leader, number) for number in range(10)]
         leader.transfer("", Answer())
         cluster.time.advance(0.2)
-    cluster.wait(*answers)
-    assert len(answers) == 40
+    cluster.wait(*responses)
+    assert len(responses) == 40

@@ -57,7 +57,7 @@ class Bench:
     def wall_ms(self) -> int:
         return 0
 
-    def processor_wait_s(self) -> float:
+    def cpu_wait_s(self) -> float:
         return self.waited_s
 
     def call_soon(self, callback: Callable[..., object], *args: Any) -> object:
@@ -211,7 +211,7 @@ def test_syncs_return_to_the_loop_if_their_thread_waits_for_a_processor(bench: B
 
 
 def test_fast_syncs_do_not_ask_for_the_processor_time(bench: Bench, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench, "processor_wait_s", lambda: pytest.fail("it was asked for"))
+    monkeypatch.setattr(bench, "cpu_wait_s", lambda: pytest.fail("it was asked for"))
     for _ in range(3):
         bench.append()
         bench.sync.run()
@@ -221,7 +221,7 @@ def test_the_time_that_a_thread_waited_for_a_processor_is_known() -> None:
     """Two threads share one processor, so each waits about half of the time."""
     if not os.path.exists("/proc/thread-self/schedstat"):
         pytest.skip("only Linux tells")
-    before = SystemClock.processor_wait_s()
+    before = SystemClock.cpu_wait_s()
     mine = os.sched_getaffinity(0)
     rival = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:
@@ -229,13 +229,13 @@ def test_the_time_that_a_thread_waited_for_a_processor_is_known() -> None:
         os.sched_setaffinity(0, one)
         os.sched_setaffinity(rival.pid, one)
         deadline = time.monotonic() + 60
-        while SystemClock.processor_wait_s() < before + 0.01 and time.monotonic() < deadline:
+        while SystemClock.cpu_wait_s() < before + 0.01 and time.monotonic() < deadline:
             pass
     finally:
         os.sched_setaffinity(0, mine)
         rival.kill()
         rival.wait()
-    assert SystemClock.processor_wait_s() >= before + 0.01
+    assert SystemClock.cpu_wait_s() >= before + 0.01
 
 
 def test_a_disk_that_is_fast_again_is_synced_inline_again(bench: Bench) -> None:

@@ -77,7 +77,7 @@ def test_nodes_can_move_one_after_the_other_without_new_options() -> None:
         cluster.until(lambda: recorded(cluster) == [addresses] * 3)
 
 
-def test_an_old_address_without_an_answer_causes_no_long_delay() -> None:
+def test_an_old_address_without_a_response_causes_no_long_delay() -> None:
     cluster = begun()
     restart(cluster, OLD, peers={name: f"nowhere-{name}:1" for name in "abc"})
     began_s = cluster.time.monotonic()

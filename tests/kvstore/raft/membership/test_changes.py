@@ -89,19 +89,19 @@ def code_of(answer: Answer) -> str:
 
 
 def test_a_change_is_complete_when_its_entry_is(bench: Bench) -> None:
-    answer = Answer()
-    bench.changes.add_learner(NEW, answer)
+    response = Answer()
+    bench.changes.add_learner(NEW, response)
     assert bench.take_proposal().learners == {"d"}
-    assert not answer.is_done
+    assert not response.is_done
     bench.commit()
-    assert answer.is_ok
+    assert response.is_ok
 
 
 def test_a_change_fails_as_its_entry_does(bench: Bench) -> None:
-    answer = Answer()
-    bench.changes.add_learner(NEW, answer)
+    response = Answer()
+    bench.changes.add_learner(NEW, response)
     bench.leader.proposed[0][1](None, Unavailable("not now"))
-    assert code_of(answer) == "unavailable"
+    assert code_of(response) == "unavailable"
     again = Answer()
     bench.changes.add_learner(NEW, again)
     assert not again.is_done
@@ -132,17 +132,17 @@ def test_no_change_while_one_of_an_earlier_leader_is_in_the_log(bench: Bench) ->
     bench.wal.append(configuration("abc", "d").entry(), 2, 1)
     bench.wal.append(NOOP, 3, 2)
     bench.leader.committed = 1
-    answer = Answer()
-    bench.changes.remove("c", answer)
-    assert code_of(answer) == "membership_busy"
+    response = Answer()
+    bench.changes.remove("c", response)
+    assert code_of(response) == "membership_busy"
 
 
 def test_no_change_before_an_entry_of_the_own_term_is_committed(bench: Bench) -> None:
     bench.leader.term = 3
     bench.wal.append(NOOP, 3, 3)
-    answer = Answer()
-    bench.changes.remove("c", answer)
-    assert code_of(answer) == "membership_busy"
+    response = Answer()
+    bench.changes.remove("c", response)
+    assert code_of(response) == "membership_busy"
     bench.leader.committed = 3
     bench.changes.remove("c", Answer())
     assert len(bench.leader.proposed) == 1
@@ -156,17 +156,17 @@ def test_other_entries_in_flight_do_not_matter(bench: Bench) -> None:
 
 def test_only_a_leader_changes_members(bench: Bench) -> None:
     bench.leader.accepting = False
-    answers = [Answer(), Answer(), Answer()]
-    bench.changes.add_learner(NEW, answers[0])
-    bench.changes.promote("d", answers[1])
-    bench.changes.remove("c", answers[2])
-    assert [code_of(answer) for answer in answers] == ["not_leader"] * 3
+    responses = [Answer(), Answer(), Answer()]
+    bench.changes.add_learner(NEW, responses[0])
+    bench.changes.promote("d", responses[1])
+    bench.changes.remove("c", responses[2])
+    assert [code_of(response) for response in responses] == ["not_leader"] * 3
 
 
 def test_a_refused_change_does_not_block_the_next_one(bench: Bench) -> None:
-    answer = Answer()
-    bench.changes.remove("stranger", answer)
-    assert isinstance(answer.error, Refused)
+    response = Answer()
+    bench.changes.remove("stranger", response)
+    assert isinstance(response.error, Refused)
     bench.changes.remove("c", Answer())
     assert len(bench.leader.proposed) == 1
 
@@ -176,29 +176,29 @@ def test_a_leader_that_cannot_be_removed_is_refused_before_a_hand_over(bench: Be
     bench.leader.connected = set("ab")
     bench.changes.step(5.0)
     bench.changes.step(6.0)
-    answer, alone = Answer(), Answer()
-    bench.changes.remove("a", answer)
-    assert code_of(answer) == "would_lose_quorum"
+    response, alone = Answer(), Answer()
+    bench.changes.remove("a", response)
+    assert code_of(response) == "would_lose_quorum"
     bench.use(configuration("a"))
     bench.changes.remove("a", alone, True)
     assert code_of(alone) == "would_lose_quorum", "not even with force"
 
 
 def test_a_leader_does_not_remove_itself(bench: Bench) -> None:
-    answer = Answer()
-    bench.changes.remove("a", answer)
-    assert code_of(answer) == "cannot_remove_leader"
+    response = Answer()
+    bench.changes.remove("a", response)
+    assert code_of(response) == "cannot_remove_leader"
     assert bench.leader.proposed == []
 
 
 def test_a_new_leader_does_not_regard_unheard_members_as_dead(bench: Bench) -> None:
     bench.leader.connected = set("ac")
-    answers = []
+    responses = []
     for now in (5.0, 5.9, 6.0):
         bench.changes.step(now)
-        answers.append(Answer())
-        bench.changes.remove("c", answers[-1])
-    assert [code_of(answer) for answer in answers] == ["membership_busy", "membership_busy", "would_lose_quorum"]
+        responses.append(Answer())
+        bench.changes.remove("c", responses[-1])
+    assert [code_of(response) for response in responses] == ["membership_busy", "membership_busy", "would_lose_quorum"]
     bench.changes.leadership_lost()
     bench.changes.step(7.0)
     again = Answer()
@@ -210,9 +210,9 @@ def test_a_removal_that_would_lose_the_quorum_is_refused(bench: Bench) -> None:
     bench.leader.connected = set("ac")
     bench.changes.step(5.0)
     bench.changes.step(6.0)
-    answer = Answer()
-    bench.changes.remove("c", answer)
-    assert code_of(answer) == "would_lose_quorum"
+    response = Answer()
+    bench.changes.remove("c", response)
+    assert code_of(response) == "would_lose_quorum"
     refused = Answer()
     bench.changes.remove("a", refused, True)
     assert code_of(refused) == "cannot_remove_leader", "force does not allow that"
@@ -236,9 +236,9 @@ def test_a_learner_that_is_far_behind_is_not_promoted(bench: Bench) -> None:
         bench.wal.append(NOOP, index, 2)
     bench.leader.committed = bench.wal.last_index
     bench.leader.matched["d"] = 2
-    answer = Answer()
-    bench.changes.promote("d", answer)
-    assert code_of(answer) == "not_caught_up"
+    response = Answer()
+    bench.changes.promote("d", response)
+    assert code_of(response) == "not_caught_up"
 
 
 def test_a_learner_that_the_leader_never_heard_is_not_promoted(bench: Bench) -> None:
@@ -258,9 +258,9 @@ def test_a_learner_that_the_leader_never_heard_is_not_promoted(bench: Bench) -> 
     ):
         bench.leader.connected = set(connected)
         bench.leader.matched["d"] = matched
-        answer = Answer()
-        bench.changes.promote("d", answer)
-        assert code_of(answer) == code
+        response = Answer()
+        bench.changes.promote("d", response)
+        assert code_of(response) == code
     assert bench.leader.proposed == []
 
 
@@ -316,8 +316,8 @@ def test_recording_a_node_id_waits_for_other_changes(bench: Bench) -> None:
 
 def test_the_target_of_a_hand_over_is_told_when_it_has_the_whole_log(bench: Bench) -> None:
     bench.wal.append(data("x"), 3, 2)
-    answer = Answer()
-    bench.changes.transfer("b", 110.0, answer)
+    response = Answer()
+    bench.changes.transfer("b", 110.0, response)
     assert bench.changes.handing_over
     bench.changes.step(100.0)
     assert bench.leader.told == []
@@ -329,26 +329,26 @@ def test_the_target_of_a_hand_over_is_told_when_it_has_the_whole_log(bench: Benc
     bench.changes.step(100.25)  # it may not have known its leader before
     assert bench.leader.told == ["b", "b"]
     bench.changes.leadership_lost()
-    assert answer.is_ok
+    assert response.is_ok
     assert not bench.changes.handing_over
 
 
 def test_a_hand_over_fails_if_leadership_is_lost_before_the_target_is_told(bench: Bench) -> None:
     bench.wal.append(data("x"), 3, 2)
-    answer = Answer()
-    bench.changes.transfer("b", 110.0, answer)
+    response = Answer()
+    bench.changes.transfer("b", 110.0, response)
     bench.changes.step(100.0)
     bench.changes.leadership_lost()
-    assert code_of(answer) == "transfer_failed"
+    assert code_of(response) == "transfer_failed"
     assert not bench.changes.handing_over
 
 
 def test_a_hand_over_that_takes_too_long_is_given_up(bench: Bench) -> None:
-    answer = Answer()
-    bench.changes.transfer("b", 110.0, answer)
+    response = Answer()
+    bench.changes.transfer("b", 110.0, response)
     assert bench.changes.due == 110.0
     bench.changes.step(110.1)
-    assert code_of(answer) == "transfer_failed"
+    assert code_of(response) == "transfer_failed"
     assert not bench.changes.handing_over
     assert bench.changes.due is None
 
@@ -368,25 +368,25 @@ def test_only_another_reachable_voter_can_take_over(bench: Bench, target: str, c
     """Only for a voter that may be reachable later, it makes sense to try again."""
     bench.use(configuration("abc", "d"))
     bench.leader.connected = set("abd")
-    answer = Answer()
-    bench.changes.transfer(target, 110.0, answer)
-    assert code_of(answer) == code
-    assert isinstance(answer.error, Unavailable) == (code == "transfer_failed")
+    response = Answer()
+    bench.changes.transfer(target, 110.0, response)
+    assert code_of(response) == code
+    assert isinstance(response.error, Unavailable) == (code == "transfer_failed")
     assert not bench.changes.handing_over
 
 
 def test_leadership_stays_if_no_other_voter_is_reachable(bench: Bench) -> None:
     bench.leader.connected = {"a"}
-    answer = Answer()
-    bench.changes.transfer("", 110.0, answer)
-    assert code_of(answer) == "transfer_failed"
+    response = Answer()
+    bench.changes.transfer("", 110.0, response)
+    assert code_of(response) == "transfer_failed"
 
 
 def test_only_a_leader_can_hand_over(bench: Bench) -> None:
     bench.leader.accepting = False
-    answer = Answer()
-    bench.changes.transfer("b", 110.0, answer)
-    assert code_of(answer) == "not_leader"
+    response = Answer()
+    bench.changes.transfer("b", 110.0, response)
+    assert code_of(response) == "not_leader"
 
 
 def test_without_a_hand_over_a_step_does_nothing(bench: Bench) -> None:

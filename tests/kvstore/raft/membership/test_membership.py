@@ -68,9 +68,9 @@ def test_a_replacement_under_the_same_name_inherits_no_acknowledgements() -> Non
     cluster.until(lambda: has_caught_up(replacement, leader))
     promote(cluster, leader, "b")
     cluster.crash("c")
-    answer = cluster.propose(leader, "with the replacement alone")
-    cluster.wait(answer)
-    assert answer.is_ok
+    response = cluster.propose(leader, "with the replacement alone")
+    cluster.wait(response)
+    assert response.is_ok
     assert (leader.term, leader.is_leader) == (term, True)
     cluster.until(lambda: has_caught_up(replacement, leader))
     assert cluster.machine("b2").payloads == cluster.machine("a").payloads
@@ -97,9 +97,9 @@ def test_a_replaced_node_cannot_vote_over_its_old_connections() -> None:
     for _ in range(40):
         cluster.time.advance(0.1)
         assert not follower.is_leader
-    answer = cluster.propose(leader, "with the successor")
-    cluster.wait(answer)
-    assert answer.is_ok
+    response = cluster.propose(leader, "with the successor")
+    cluster.wait(response)
+    assert response.is_ok
 
 
 def test_a_new_leader_counts_only_members_that_have_answered_it() -> None:

@@ -395,7 +395,7 @@ def test_another_snapshot_waits_while_one_is_being_installed() -> None:
     world.stop()
 
 
-def test_an_install_whose_answer_is_lost_is_not_done_twice(world: World, pair: tuple[Node, Node]) -> None:
+def test_an_install_whose_response_is_lost_is_not_done_twice(world: World, pair: tuple[Node, Node]) -> None:
     sender, receiver = pair
     receiver.finish_later = []
     sender.send("n2")

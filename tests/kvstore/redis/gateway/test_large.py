@@ -84,10 +84,10 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
     changes: list[tuple[bytes, ...]] = []
 
     async def disturbed(*arguments: object) -> bytes:
-        answer = await ask(*arguments)  # type: ignore[arg-type]
+        response = await ask(*arguments)  # type: ignore[arg-type]
         await other.run(*changes)
         changes.clear()
-        return answer
+        return response
 
     monkeypatch.setattr(pages.Snapshot, "ask", disturbed)
     for read, change in (
@@ -105,7 +105,7 @@ async def test_a_reply_in_pages_is_the_same_and_of_one_moment(
         expected = await redis.run(command)
         changes.append(tuple(change.encode().split()))
         with monkeypatch.context() as patch:
-            patch.setattr(commands, "_ANSWER_BYTES_MAX", 900)
+            patch.setattr(commands, "_RESPONSE_BYTES_MAX", 900)
             assert await redis.run(command) == expected, read
         assert not changes, read
 
@@ -191,8 +191,8 @@ def test_the_quota_judges_an_upload_by_its_commands(
 def test_an_upload_cannot_lie_to_the_quota() -> None:
     node = Node()
     for command, _, *rest in uploads.commands_for(block("SET b 1"), b"a"):
-        (answer,) = node.run(Block(0, 2, ((command, ADDS_NOTHING + b"a", *rest),)))
-    assert b"the mark that fits" in answer
+        (response,) = node.run(Block(0, 2, ((command, ADDS_NOTHING + b"a", *rest),)))
+    assert b"the mark that fits" in response
     assert node.look(block("DBSIZE")) == [b":0\r\n"]
 
 

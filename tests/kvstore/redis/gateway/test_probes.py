@@ -18,9 +18,9 @@ async def test_a_gateway_is_ready_while_it_can_use_its_cluster(tmp_path: Path) -
         port = await opened.serve_probes("127.0.0.1:0")
 
         async def status(path: str) -> int:
-            async with aiohttp.request("GET", f"http://127.0.0.1:{port}{path}") as answer:
-                await answer.read()
-                return answer.status
+            async with aiohttp.request("GET", f"http://127.0.0.1:{port}{path}") as response:
+                await response.read()
+                return response.status
 
         idle = [await asyncio.open_connection("127.0.0.1", port) for _ in range(20)]
         await opened.delete_expired()

@@ -55,9 +55,9 @@ async def test_a_command_is_not_sent_when_its_client_has_nearly_given_up() -> No
     assert len(client.sent) == UNDER_WAY_MAX
     client.sent[0][2].set_result(CommandsResult(1, (b":1\r\n",)))
     assert await first == (b":1\r\n", 1)
-    answer, revision = await late
-    assert answer.startswith(NOT_RUN), "the store has answered at once, so it is not to blame"
-    assert b"store" not in answer
+    response, revision = await late
+    assert response.startswith(NOT_RUN), "the store has answered at once, so it is not to blame"
+    assert b"store" not in response
     assert revision == NO_REVISION
     request, timeout_s, future = client.sent[-1]
     assert (request.blocks, request.defers) == ((block(b"in time"),), True)
@@ -209,7 +209,7 @@ async def test_a_message_does_not_overtake_subscriptions_that_were_sent_before_i
                 assert await message == [b"message", b"c", b"hello"]
 
 
-async def answer_next(client: SilentClient, reply: bytes) -> None:
+async def respond_to_next(client: SilentClient, reply: bytes) -> None:
     """Answer the next request, or refuse it if `reply` is empty."""
     await until(lambda: client.sent)
     future = client.sent.pop()[2]
@@ -225,8 +225,8 @@ async def test_loading_is_true_however_slowly_a_pipeline_arrives() -> None:
     gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
     for first, then in ((b"INCR", "ERR not run"), (b"GET", "LOADING ")):
         with gateway.connected() as redis:
-            await asyncio.gather(redis.run((first, b"n")), answer_next(client, b":1\r\n"))
-            replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), answer_next(client, b""))
+            await asyncio.gather(redis.run((first, b"n")), respond_to_next(client, b":1\r\n"))
+            replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), respond_to_next(client, b""))
             assert str(replies[0]).startswith(then)
             assert len(gateway.connections.by_id) == (first == b"INCR"), "after LOADING, no further piece may run"
 
@@ -242,7 +242,7 @@ async def test_a_script_that_has_waited_during_an_outage_does_not_blame_other_sc
         with gateway.connected() as redis:
             assert str((await redis.run(script))[0]).startswith("ERR not run"), "the store is healthy"
         with gateway.connected() as other:
-            await asyncio.gather(other.run((b"GET", b"n")), answer_next(client, b""))
+            await asyncio.gather(other.run((b"GET", b"n")), respond_to_next(client, b""))
         with gateway.connected() as redis:
             assert str((await redis.run(script))[0]).startswith("LOADING the command has not run: no leader")
 
@@ -256,10 +256,10 @@ async def test_a_flush_has_time_for_each_step_and_says_if_it_is_partly_done() ->
             await until(lambda: client.sent)
             for connection in gateway.connections.by_id.values():
                 connection.until = 0.0  # as if the first step took all the time
-            await answer_next(client, b":1\r\n")
+            await respond_to_next(client, b":1\r\n")
             await until(lambda running=running: client.sent or running.done())  # type: ignore[misc]
             assert not running.done()
-            await answer_next(client, last)
+            await respond_to_next(client, last)
             assert str((await running)[0]).startswith(expected)
 
 
@@ -280,7 +280,7 @@ async def test_a_refused_access_key_does_not_make_a_client_send_its_writes_again
     ):
         gateway.backend.has_key = has_key
         with gateway.connected() as redis:
-            await asyncio.gather(redis.run((first, b"n")), answer_next(client, b":1\r\n"))
+            await asyncio.gather(redis.run((first, b"n")), respond_to_next(client, b":1\r\n"))
             for _ in range(2):
                 replies, _ = await asyncio.gather(redis.run((b"INCR", b"n")), refuse())
                 assert str(replies[0]).startswith(then)

@@ -40,7 +40,7 @@ class Setup:
         self.admission.admit(hello, cast(ClientConnection, self.connection), self.answers.append)
 
     def codes(self) -> list[str]:
-        return ["" if answer is None else answer.code for answer in self.answers]
+        return ["" if response is None else response.code for response in self.answers]
 
 
 def test_a_known_key_is_admitted_at_once_also_without_a_leader() -> None:

@@ -133,9 +133,9 @@ async def test_health_and_metrics_come_by_https_and_on_loopback_also_by_http(pki
         for context in (None, ssl.create_default_context(cafile=pki.files().ca)):
             reader, writer = await asyncio.open_connection(host, int(port), ssl=context)
             writer.write(b"GET /metrics HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n")
-            answer = (await reader.read()).decode()
+            response = (await reader.read()).decode()
             writer.close()
-            assert "\nkvstore_certificate_expiry_seconds 3.15" in answer  # a year
+            assert "\nkvstore_certificate_expiry_seconds 3.15" in response  # a year
 
 
 async def test_a_renewed_certificate_is_shown_without_a_restart(

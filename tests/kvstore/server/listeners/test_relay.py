@@ -176,7 +176,7 @@ def test_the_client_returns_to_the_leader_when_it_can(cluster: Cluster) -> None:
     cluster.do(write_on(), within_s=2 * DIRECT_EVERY_S)
 
 
-def test_a_write_whose_answer_is_lost_between_the_nodes_takes_effect_once(cluster: Cluster) -> None:
+def test_a_write_whose_response_is_lost_between_the_nodes_takes_effect_once(cluster: Cluster) -> None:
     kv = cluster.client("n2")
     cluster.do(kv.put(b"a", b"0"))
     machine = cluster.nodes["n1"].machine
@@ -301,13 +301,13 @@ def test_between_nodes_with_certificates_no_secret_is_shown(pki: Pki, monkeypatc
 def test_a_node_that_does_not_know_of_a_revocation_yet_cannot_pass_its_requests_on(pki: Pki) -> None:
     with running(Cluster(pki)) as cluster:
         cluster.do(cluster.client("n1").certificates_revoke("thief", 100))
-        answers: list[codec.ServerFrame] = []
+        responses: list[codec.ServerFrame] = []
         for made_s in (99, 100):
             client = SimpleNamespace(actor=0, certificate=SimpleNamespace(name="thief", made_s=made_s))
             write = codec.Write(made_s, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
-            cluster.nodes["n2"].handle(codec.Relayed(write), answers.append, cast(Any, client))
-        cluster.until(lambda: len(answers) == 2)
-        assert [type(answer) for answer in answers] == [codec.Failure, codec.Answer]
+            cluster.nodes["n2"].handle(codec.Relayed(write), responses.append, cast(Any, client))
+        cluster.until(lambda: len(responses) == 2)
+        assert [type(response) for response in responses] == [codec.Failure, codec.Answer]
         assert cluster.nodes["n1"].machine.revision == 1
 
 

@@ -10,7 +10,7 @@ from random import Random
 import pytest
 
 from kvstore import Add, Client, Conflict, Delete, Transaction
-from kvstore.client.transactions.intents import HOLD_S_MIN, Turn, _send
+from kvstore.client.transactions.intents import HOLD_S_MIN, WriteIntent, _send
 from kvstore.protocol.intents import IntentBegin, IntentEnd
 from kvstore.protocol.model import Block, RunCommands
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
@@ -203,7 +203,7 @@ def test_the_reads_of_a_gateway_that_is_told_early_see_the_writes_before_its_tur
 
     async def use(kv: Client) -> None:
         await kv.run_commands(request(b"SET", b"n", b"0"), writes=True)
-        first, second = Turn(kv, Random(1)), Turn(kv, Random(2))
+        first, second = WriteIntent(kv, Random(1)), WriteIntent(kv, Random(2))
         await first.take([b"redis/0/n"], 5, 0)
         taking = asyncio.ensure_future(second.take([b"redis/0/n"], 5, 0))
         commit = first.commit(request(b"INCR", b"n"), 5)

@@ -54,8 +54,8 @@ async def test_a_key_that_may_write_nothing_gets_little_of_the_log(
     monkeypatch.setattr(screening, "_READER_BYTES_PER_S", 1.5)  # its burst is one small request
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:
         await ops.access_add("reader", read=[b""])
-        answers = [await send(cluster, "reader", model.OpenSession()) for _ in range(3)]
-        assert list(map(type, answers)) == [model.SessionResult, codec.Failure, codec.Failure]
+        responses = [await send(cluster, "reader", model.OpenSession()) for _ in range(3)]
+        assert list(map(type, responses)) == [model.SessionResult, codec.Failure, codec.Failure]
 
 
 async def test_a_leader_that_lags_refuses_nothing_that_was_allowed_meanwhile(
@@ -66,13 +66,13 @@ async def test_a_leader_that_lags_refuses_nothing_that_was_allowed_meanwhile(
         barriers: list[Any] = []
         with monkeypatch.context() as patch:
             patch.setattr(cluster.node.raft, "read_index", barriers.append)
-            answer = send(cluster, "shop", Put(b"a", b""))
+            response = send(cluster, "shop", Put(b"a", b""))
         await ops.access_change("shop", write=[b"a"])
         barriers.pop()(None)
-        assert isinstance(await answer, model.PutResult)
+        assert isinstance(await response, model.PutResult)
 
 
-async def test_a_repeated_write_gets_its_first_answer_whatever_has_changed(
+async def test_a_repeated_write_gets_its_first_response_whatever_has_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with served(tmp_path, admin_key=ALL) as cluster, cluster.client("ops") as ops:

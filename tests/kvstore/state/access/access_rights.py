@@ -148,8 +148,8 @@ def compare(seed: int, count: int) -> tuple[int, int]:
             if not is_read or isinstance(request, Range):
                 before = machine.revision
                 payload = entry(1, [Call(request, actor=ACTOR)])
-                [answer] = decoded(machine.apply(machine.applied_index + 1, 1, DATA, payload))
-                assert (code_of(answer) != "access_denied") is expected, where
+                [response] = decoded(machine.apply(machine.applied_index + 1, 1, DATA, payload))
+                assert (code_of(response) != "access_denied") is expected, where
                 assert expected or machine.revision == before, f"{where} changed something"
                 if key.append and machine.revision != before:
                     records = decoded([machine.read(Range(b"", b""))])[0].records

@@ -266,11 +266,11 @@ def test_a_session_belongs_to_the_key_that_opened_it() -> None:
     setup = Setup()
     session = setup.sent(OpenSession(), setup.shop).session
     put = Put(b"order/1", b"1")
-    answer = setup.sent(put, setup.shop, session, 1)
+    response = setup.sent(put, setup.shop, session, 1)
     setup.restart()
     for request in (put, KeepSession(), CloseSession(), Put(b"mail/1", b"")):
         assert code_of(setup.sent(request, setup.mail, session, 1)) == "session_expired"
-    assert setup.sent(put, setup.shop, session, 1) == answer
+    assert setup.sent(put, setup.shop, session, 1) == response
     assert code_of(setup.sent(CloseSession(), setup.shop, session)) == ""
 
 

@@ -92,8 +92,8 @@ def test_no_put_blocks_a_later_append_or_forges_an_earlier_one(node: Setup) -> N
 
 def test_a_new_entry_is_safe_within_its_own_log_entry(node: Setup) -> None:
     requests = (GrantLease(RETENTION_MS, 3), Put(NEW, b"", 3), Put(NEW, b"x"), RevokeLease(3))
-    answers = node.apply(*[Call(request, actor=node.shop) for request in requests])
-    assert [code_of(answer) for answer in answers] == ["", "", "record_exists", "access_denied"]
+    responses = node.apply(*[Call(request, actor=node.shop) for request in requests])
+    assert [code_of(response) for response in responses] == ["", "", "record_exists", "access_denied"]
 
 
 def test_an_entry_ends_with_its_lease_and_never_within_the_retention(node: Setup) -> None:

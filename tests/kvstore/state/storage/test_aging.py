@@ -141,7 +141,7 @@ def test_a_gap_without_tombstones_is_forgotten_when_it_is_filled(rocks: RocksSto
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_gaps_change_no_answer(rocks: RocksStorage, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+def test_gaps_change_no_response(rocks: RocksStorage, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     """With tiny limits, every way of a scan is taken. Some scans outlast many writes."""
     chance = random.Random(seed)
     monkeypatch.setattr(storage, "_SKIPPED_MAX", chance.choice([1, 3]))

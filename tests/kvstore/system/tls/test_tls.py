@@ -19,7 +19,7 @@ from tests.support.fakes.network import FakeNetwork, VirtualTime, run
 from tests.support.fakes.pki import Pki
 from tests.support.patience import until
 
-PLAIN_ANSWER = b"use TLS"
+PLAIN_RESPONSE = b"use TLS"
 
 
 class End(asyncio.Protocol):
@@ -62,7 +62,7 @@ class World:
         self.refused: list[str] = []
         self.room = room
         self.listener = run(
-            listen(self.env("server", tls), "server:1", self._accept, self._refuse, PLAIN_ANSWER, lambda: self.room)
+            listen(self.env("server", tls), "server:1", self._accept, self._refuse, PLAIN_RESPONSE, lambda: self.room)
         )
 
     def env(self, host: str, tls: Tls | None) -> Environment:
@@ -281,7 +281,7 @@ def test_someone_without_tls_is_told_so(pki: Pki) -> None:
     ours, _ = world.dial(None)
     ours.stream.write(b"\0\0\0\x05hello")
     world.time.advance(1)
-    assert ours.got == PLAIN_ANSWER
+    assert ours.got == PLAIN_RESPONSE
     assert world.refused == ["tls_required"]
     assert world.accepted == []
     assert not world.network.streams
@@ -399,7 +399,12 @@ async def test_on_real_sockets(pki: Pki) -> None:
         return end
 
     listener = await listen(
-        env(pki.tls("n1")), "127.0.0.1:0", accept, lambda _, error: refused.append(error.code), PLAIN_ANSWER, lambda: 9
+        env(pki.tls("n1")),
+        "127.0.0.1:0",
+        accept,
+        lambda _, error: refused.append(error.code),
+        PLAIN_RESPONSE,
+        lambda: 9,
     )
     ours, plain, stranger = dial(pki.tls("n2")), dial(None), dial(pki.tls("n1-stranger", "stranger"))
     await until(lambda: ours.stream and plain.stream)
@@ -411,7 +416,7 @@ async def test_on_real_sockets(pki: Pki) -> None:
     await until(lambda: ours.got == b"thank you")
     # The listener may hear of the end of a connection later than the other side.
     await until(lambda: plain.lost and (failed or stranger.lost) and len(refused) == 2)
-    assert plain.got == PLAIN_ANSWER
+    assert plain.got == PLAIN_RESPONSE
     assert sorted(refused) == ["certificate_untrusted", "tls_required"]
     ours.stream.close()
     await until(lambda: ours.lost and accepted[0].lost)

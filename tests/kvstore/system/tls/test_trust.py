@@ -345,9 +345,9 @@ async def test_a_certificate_ends_with_the_first_of_its_chain(
     async with node(tmp_path, own.files("n1")) as cluster, aiohttp.ClientSession() as session:
         assert DAY_S < cluster.node.certificate_left_s() <= 2 * DAY_S
         assert "certificate_expires" in cluster.log.names()
-        async with session.get(f"http://{cluster.node.http.address}/health") as answer:
-            assert answer.status == 200
+        async with session.get(f"http://{cluster.node.http.address}/health") as response:
+            assert response.status == 200
         monkeypatch.setattr(type(cluster.node._env.clock), "wall_ms", lambda _: int(time.time() + 3 * DAY_S) * 1000)
-        async with session.get(f"http://{cluster.node.http.address}/health") as answer:
-            assert answer.status == 503
-            assert "has expired" in await answer.text()
+        async with session.get(f"http://{cluster.node.http.address}/health") as response:
+            assert response.status == 503
+            assert "has expired" in await response.text()

@@ -22,9 +22,9 @@ CUP = {"name": "A cup", "price": 1250, "currency": "EUR"}
 
 
 async def put(shop: Shop, staff: Person, sku: str, **fields: Any) -> dict[str, Any]:
-    answer = await shop.orders.put(f"/v1/products/{sku}", json={**CUP, **fields}, headers=staff.headers)
-    assert answer.status in (200, 201), await answer.text()
-    product: dict[str, Any] = await answer.json()
+    response = await shop.orders.put(f"/v1/products/{sku}", json={**CUP, **fields}, headers=staff.headers)
+    assert response.status in (200, 201), await response.text()
+    product: dict[str, Any] = await response.json()
     return product
 
 
@@ -75,8 +75,8 @@ async def test_a_product_with_all_its_fields(shop: Shop) -> None:
 )
 async def test_bad_products(shop: Shop, change: dict[str, Any], pointer: str) -> None:
     staff = await shop.staff()
-    answer = await shop.orders.put("/v1/products/cup", json={**CUP, **change}, headers=staff.headers)
-    found = await problem(answer, 422, "invalid_body")
+    response = await shop.orders.put("/v1/products/cup", json={**CUP, **change}, headers=staff.headers)
+    found = await problem(response, 422, "invalid_body")
     assert [error["pointer"] for error in found["errors"]] == [pointer]
     assert (await shop.store.range(prefix=b"orders/product")).records == ()
 
@@ -111,8 +111,8 @@ async def test_adjustments_are_listed_newest_first(shop: Shop) -> None:
     made = []
     for delta, reason in ((10, "delivery"), (-2, "broken"), (3, "found again")):
         body = {"delta": delta, "reason": reason}
-        answer = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once())
-        made.append(await answer.json())
+        response = await shop.orders.post("/v1/products/cup/stock", json=body, headers=staff.once())
+        made.append(await response.json())
     first = await (await shop.orders.get(path, params={"limit": 2}, headers=staff.headers)).json()
     assert first["data"] == made[:0:-1]
     rest = {"limit": 2, "starting_after": first["next_cursor"]}

@@ -19,9 +19,9 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 
 async def read(shop: Shop, path: str, person: Person | None = None) -> Any:
-    answer = await shop.orders.get(path, headers=person.headers if person is not None else {})
-    assert answer.status == 200, await answer.text()
-    return await answer.json()
+    response = await shop.orders.get(path, headers=person.headers if person is not None else {})
+    assert response.status == 200, await response.text()
+    return await response.json()
 
 
 async def test_the_stock_of_several_products(shop: Shop) -> None:

@@ -31,10 +31,10 @@ async def test_refusals_name_their_field_and_change_no_stock(
         async def send(method: str, path: str, **body: Any) -> Any:
             story.action(method, path, body or "")
             headers = staff.headers if method == "PUT" else staff.once()  # `If-Match: *` would refuse a new product
-            answer = await shop.orders.request(method, f"/v1/{path}", json=body or None, headers=headers)
-            found = await answer.json(content_type=None)
+            response = await shop.orders.request(method, f"/v1/{path}", json=body or None, headers=headers)
+            found = await response.json(content_type=None)
             names = ("code", "detail", "sku", "delta", "reason", "state", "total", "on_hand", "reserved", "allocated")
-            story.effect(answer.status, {name: found[name] for name in names if name in found})
+            story.effect(response.status, {name: found[name] for name in names if name in found})
             for error in found.get("errors", ()):
                 story.effect(repr(error["pointer"]), error["code"], repr(error["message"]))
             return found

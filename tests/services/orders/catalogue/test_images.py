@@ -17,9 +17,9 @@ from PIL.ExifTags import Base
 
 import kvstore
 from services.admin.audit.run import audit
-from services.contracts.catalogue.products import PICTURE_BYTES_MAX
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX
 from services.orders.catalogue.catalogue import Catalogue
-from services.orders.catalogue.resizing import FILE_BYTES_MAX, picture_of, picture_of_upload
+from services.orders.catalogue.resizing import FILE_BYTES_MAX, image_of, resize_upload
 from services.orders.records.products import PICTURES
 from services.shared.api import uploads
 from services.shared.problems import Problem
@@ -83,15 +83,15 @@ async def upload(shop: Shop, by: Person, body: Any, sku: str = "cup", kind: str 
 
 async def give(shop: Shop, by: Person, colour: tuple[int, ...], sku: str = "cup") -> str:
     file = saved(plain(colour))
-    answer = await upload(shop, by, file, sku)
-    assert answer.status == 200, await answer.text()
-    return picture_of_upload(file).hash
+    response = await upload(shop, by, file, sku)
+    assert response.status == 200, await response.text()
+    return resize_upload(file).hash
 
 
 async def show(shop: Shop, by: Person, hashes: list[str], sku: str = "cup", **of_variant: str) -> ClientResponse:
     """Replace a product by one with these pictures."""
-    variants, pictures = [{"sku": sku, "price": 1250, **of_variant}], [{"hash": one} for one in hashes]
-    body = {"name": f"A {sku}", "currency": "EUR", "variants": variants, "pictures": pictures}
+    variants, images = [{"sku": sku, "price": 1250, **of_variant}], [{"hash": one} for one in hashes]
+    body = {"name": f"A {sku}", "currency": "EUR", "variants": variants, "pictures": images}
     return await shop.orders.put(await path_of(shop, sku), json=body, headers=by.headers)
 
 
@@ -108,7 +108,7 @@ async def kept(store: kvstore.Client) -> set[str]:
     [((1200, 600), (400, 200), (1000, 500)), ((90, 60), (90, 60), (90, 60)), ((1, 3000), (1, 400), (1, 1000))],
 )
 def test_the_sizes_keep_the_proportions(size: tuple[int, int], small: tuple[int, int], large: tuple[int, int]) -> None:
-    files = picture_of_upload(saved(plain(RED, size), "JPEG")).files
+    files = resize_upload(saved(plain(RED, size), "JPEG")).files
     assert (opened(files["small"]).size, opened(files["large"]).size) == (small, large)
 
 
@@ -129,7 +129,7 @@ def test_each_kind_of_image_keeps_its_colour() -> None:
         "profile": (saved(plain(RED), "JPEG", icc_profile=profile), RED),
         "damaged profile": (saved(plain(RED), "JPEG", icc_profile=b"nonsense"), RED),
     }.items():
-        large = picture_of_upload(file).files["large"]
+        large = resize_upload(file).files["large"]
         assert has_colour(opened(large), colour), name
         assert large[12:16] == b"VP8 ", name  # the simple form of WebP, which has no frames and no metadata
 
@@ -139,7 +139,7 @@ def test_a_photo_is_turned_upright_and_loses_its_metadata(kind: str) -> None:
     photo, exif = plain(RED, (64, 32)), Image.Exif()
     photo.paste(BLUE, (32, 0, 64, 32))
     exif[Base.Orientation], exif[Base.Artist] = 6, "Ada Lovelace"
-    file = picture_of_upload(saved(photo, kind, exif=exif) + b"<script>").files["large"]
+    file = resize_upload(saved(photo, kind, exif=exif) + b"<script>").files["large"]
     assert opened(file).size == (32, 64)
     assert has_colour(opened(file), RED)
     assert has_colour(opened(file), BLUE, (4, 60))
@@ -149,7 +149,7 @@ def test_a_photo_is_turned_upright_and_loses_its_metadata(kind: str) -> None:
 
 def test_noise_is_bounded_in_bytes() -> None:
     noise = Image.frombytes("RGB", (400, 400), random.Random(1).randbytes(3 * 400 * 400))
-    files = picture_of(noise).files
+    files = image_of(noise).files
     assert len(files["small"]) <= FILE_BYTES_MAX["small"] < len(files["large"]) <= FILE_BYTES_MAX["large"]
 
 
@@ -168,14 +168,14 @@ def test_bad_files_are_refused_with_a_reason() -> None:
         (png_that_claims(2**31 - 1, 2**31 - 1), "25 million pixels"),
     ):
         with pytest.raises(Problem, match=reason) as refused:
-            picture_of_upload(file)
+            resize_upload(file)
         assert refused.value.code == "invalid_picture"
 
 
 # --- over HTTP --------------------------------------------------------------------------------------------------------
 
 
-async def test_pictures_are_added_served_sorted_and_removed(shop: Shop, staff: Person) -> None:
+async def test_images_are_added_served_sorted_and_removed(shop: Shop, staff: Person) -> None:
     async def first() -> str:
         return str((await (await shop.orders.get(CUP)).json()).get("picture", ""))
 
@@ -213,17 +213,17 @@ async def test_files_are_shared_and_end_with_their_last_product(shop: Shop, staf
 
 async def test_a_refused_upload_changes_nothing(shop: Shop, staff: Person) -> None:
     async def in_chunks() -> AsyncIterator[bytes]:
-        yield bytes(PICTURE_BYTES_MAX)
+        yield bytes(IMAGE_BYTES_MAX)
         yield b"!"
 
     good, customer = saved(plain(BLUE)), await shop.customer()
     assert (await upload(shop, staff, good, kind="application/octet-stream")).status == 200
-    assert (await upload(shop, staff, good.ljust(PICTURE_BYTES_MAX), kind="image/gif")).status == 200
+    assert (await upload(shop, staff, good.ljust(IMAGE_BYTES_MAX), kind="image/gif")).status == 200
     before = (await shop.store.range(PICTURES)).revision
     await problem(await upload(shop, staff, b"nonsense"), 422, "invalid_picture")
     await problem(await upload(shop, staff, good, "pot"), 404, "not_found")
     await problem(await upload(shop, staff, good, kind="multipart/form-data"), 415, "unsupported_media_type")
-    await problem(await upload(shop, staff, bytes(PICTURE_BYTES_MAX + 1)), 413, "body_too_large")
+    await problem(await upload(shop, staff, bytes(IMAGE_BYTES_MAX + 1)), 413, "body_too_large")
     await problem(await upload(shop, staff, in_chunks()), 413, "body_too_large")
     await problem(await upload(shop, customer, good), 403, "forbidden")
     assert (await shop.store.range(PICTURES)).revision == before
@@ -240,7 +240,7 @@ async def test_slow_uploads_are_bounded(shop: Shop, staff: Person, monkeypatch: 
     sent = [asyncio.create_task(upload(shop, staff, slow())) for _ in range(uploads.UPLOADS_MAX + 1)]
     await problem(await next(asyncio.as_completed(sent)), 503, "overloaded")
     go_on.set()
-    assert sorted(answer.status for answer in await asyncio.gather(*sent)) == [422] * uploads.UPLOADS_MAX + [503]
+    assert sorted(response.status for response in await asyncio.gather(*sent)) == [422] * uploads.UPLOADS_MAX + [503]
     await give(shop, staff, RED)
     go_on.clear()
     monkeypatch.setattr(uploads, "UPLOAD_TIMEOUT_S", 0.01)

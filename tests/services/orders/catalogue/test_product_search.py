@@ -188,6 +188,6 @@ async def test_lists_over_http(store: kvstore.Client) -> None:
             ("starting_after", "!"),
             ("starting_after", "kgGTAQEB"),  # a place with a number instead of a text
         ):
-            answer = await shop.orders.get("/v1/products", params={parameter: value})
-            found = await problem(answer, 400, "invalid_parameter")
+            response = await shop.orders.get("/v1/products", params={parameter: value})
+            found = await problem(response, 400, "invalid_parameter")
             assert found["errors"][0]["pointer"] == f"/{parameter}"

@@ -11,12 +11,12 @@ import pytest
 
 import kvstore
 from services.admin.audit.run import audit
-from services.contracts.catalogue.products import PICTURES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, escaped
+from services.contracts.catalogue.products import IMAGES_MAX, SKU_BYTES_MAX, VARIANTS_MAX, escaped
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.categories import DEPTH_MAX, Categories
 from services.orders.catalogue.descriptions import clean_html, plain_text
 from services.orders.catalogue.inputs import PictureInput, ProductInput, VariantInput, handle_from
-from services.orders.catalogue.resizing import Picture
+from services.orders.catalogue.resizing import ResizedImage
 from services.orders.records.products import PICTURES
 from services.orders.records.public_events import EVENT_LOG
 from services.shared.problems import Problem
@@ -48,10 +48,10 @@ async def test_skus_with_signs_and_other_capitals_are_sold_apart(store: kvstore.
         client, staff, buyer, skus = paid.shop.orders, paid.staff, paid.buyer, (ODD, ODD.upper(), "a")
         product = await paid.did(staff, PRODUCTS, hoodie(*skus))
         cart = await paid.did(buyer, "/v1/carts")
-        for pieces, sku in enumerate(skus, 1):
+        for units, sku in enumerate(skus, 1):
             await paid.did(staff, f"/v1/products/{escaped(sku)}/stock", {"delta": 10, "reason": "delivery"})
             path = f"/v1/carts/{cart['id']}/lines/{escaped(sku)}"
-            assert (await client.put(path, json={"quantity": pieces}, headers=buyer.headers)).status == 200
+            assert (await client.put(path, json={"quantity": units}, headers=buyer.headers)).status == 200
         await problem(await client.get(f"/v1/products/{escaped(ODD.capitalize())}"), 404, "not_found")  # which one?
         order = await paid.did(buyer, "/v1/orders", {"cart_id": cart["id"], "ship_to": ADDRESS})
         assert {(one["sku"], one["name"], one["unit_price"]) for one in order["lines"]} == {
@@ -118,8 +118,8 @@ async def test_a_sku_and_a_handle_belong_to_one_product(store: kvstore.Client) -
         for wrong in (hoodie("l", "l"), hoodie("l", options=["Size"]), hoodie(".."), hoodie("l "), hoodie()):
             await problem(await create(wrong), 422, "invalid_body")
         simple = {"name": "A", "price": 1, "currency": "EUR"}
-        answer = await shop.orders.put("/v1/products/s", json=simple, headers=staff.headers)
-        await problem(answer, 409, "product_has_options")
+        response = await shop.orders.put("/v1/products/s", json=simple, headers=staff.headers)
+        await problem(response, 409, "product_has_options")
 
         assert (await shop.order(buyer, {"m": 1})).status == 201
         path = first.headers["Location"]
@@ -142,14 +142,14 @@ async def test_the_largest_product_is_one_transaction(store: kvstore.Client) -> 
     stock = {f"hoodie-{at}": 1 for at in range(VARIANTS_MAX)}
     await catalogue.save(msgspec.convert(hoodie(*stock), ProductInput), None, BY, stock=stock, reason="opening stock")
     assert await catalogue.save(given, stored, BY) == stored
-    files = [Picture(f"{at:016x}", {"small": b"s", "large": b"l"}) for at in range(PICTURES_MAX)]
+    files = [ResizedImage(f"{at:016x}", {"small": b"s", "large": b"l"}) for at in range(IMAGES_MAX)]
     given = msgspec.structs.replace(given, pictures=tuple(PictureInput(one.hash) for one in files))
-    for count in (PICTURES_MAX // 2, PICTURES_MAX):
+    for count in (IMAGES_MAX // 2, IMAGES_MAX):
         part = msgspec.structs.replace(given, pictures=(given.pictures or ())[:count])
         stored = await catalogue.commit(await catalogue.prepare(part, stored, BY, files=files), BY)
     with pytest.raises(Problem, match="two steps"):
         await catalogue.save(msgspec.structs.replace(given, pictures=()), stored, BY)
-    for count in (PICTURES_MAX // 2, 0):
+    for count in (IMAGES_MAX // 2, 0):
         stored = await catalogue.save(
             msgspec.structs.replace(given, pictures=(given.pictures or ())[:count]), stored, BY
         )

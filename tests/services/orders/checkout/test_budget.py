@@ -16,7 +16,7 @@ import kvstore
 from services.admin.audit.run import audit
 from services.contracts.shop import Alarm, Budget
 from services.orders.records import orders as records
-from services.orders.records.alerts import recent_alarms
+from services.orders.records.alerts import recent_alerts
 from services.orders.records.unpaid_counts import ORDERS_KEY
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -61,7 +61,7 @@ async def small_shop(paid: PaidShop, products: int) -> dict[str, int]:
 async def test_one_request_cannot_empty_a_small_shop(paid: PaidShop, store: kvstore.Client) -> None:
     goods = await small_shop(paid, 12)
     await problem(await order(paid, None, goods, TRANSFER), 409, "unpaid_budget")
-    assert Alarm.UNPAID_ORDERS in await recent_alarms(store)
+    assert Alarm.UNPAID_ORDERS in await recent_alerts(store)
     for payment in (None, PAGE, CASH):
         await problem(await order(paid, paid.buyer, goods, payment), 409, "unpaid_budget")
     for card in (DECLINED, {"token": "tok_requires_action"}):
@@ -77,8 +77,8 @@ async def test_one_request_cannot_empty_a_small_shop(paid: PaidShop, store: kvst
 async def test_many_proved_accounts_get_the_share_and_paying_customers_the_rest(paid: PaidShop) -> None:
     await paid.shop.stock(paid.staff, "mug", 1000, price=100)
     people = [await paid.shop.customer() for _ in range(21)]
-    answers = await asyncio.gather(*(order(paid, one, {"mug": 50}, TRANSFER) for one in people))
-    assert sorted(answer.status for answer in answers) == [201] * 5 + [409] * 16
+    responses = await asyncio.gather(*(order(paid, one, {"mug": 50}, TRANSFER) for one in people))
+    assert sorted(response.status for response in responses) == [201] * 5 + [409] * 16
     await problem(await order(paid, paid.buyer, {"mug": 1}, CASH), 409, "unpaid_budget")
     later = await paid.placed({"mug": 1})
     await problem(await paid.say(paid.buyer, f"/v1/orders/{later['id']}/payments", TRANSFER), 409, "unpaid_budget")
@@ -134,7 +134,7 @@ async def test_a_payment_page_that_is_left_open_must_fit_after_some_minutes(
     await paid.becomes(await (await order(paid, paid.buyer, {"mug": 20}, PAGE)).json(), state="expired")
     assert (await paid.get(f"/v1/orders/{first['id']}"))["expires_at"] == first["expires_at"]
     assert await paid.stock_of("mug") == (20, 20, 0)
-    assert Alarm.UNPAID_ORDERS in await recent_alarms(store)
+    assert Alarm.UNPAID_ORDERS in await recent_alerts(store)
 
 
 async def test_customers_who_are_paying_do_not_use_up_the_share_of_a_product(paid: PaidShop) -> None:
@@ -147,5 +147,5 @@ async def test_customers_who_are_paying_do_not_use_up_the_share_of_a_product(pai
 
 
 async def test_only_an_admin_sets_the_budget(paid: PaidShop) -> None:
-    answer = await paid.shop.orders.put("/v1/shop/unpaid-budget", json=asdict(Budget()), headers=paid.staff.headers)
-    await problem(answer, 403, "forbidden")
+    response = await paid.shop.orders.put("/v1/shop/unpaid-budget", json=asdict(Budget()), headers=paid.staff.headers)
+    await problem(response, 403, "forbidden")

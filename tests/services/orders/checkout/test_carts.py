@@ -37,9 +37,9 @@ async def shop(store: kvstore.Client) -> AsyncIterator[Shop]:
 
 async def begin(shop: Shop, person: Person) -> str:
     """Create a cart. Return its path."""
-    answer = await shop.orders.post("/v1/carts", headers=person.once())
-    assert answer.status == 201, await answer.text()
-    return answer.headers["Location"]
+    response = await shop.orders.post("/v1/carts", headers=person.once())
+    assert response.status == 201, await response.text()
+    return response.headers["Location"]
 
 
 async def put_line(
@@ -51,15 +51,15 @@ async def put_line(
 
 async def fill(shop: Shop, person: Person, path: str, **lines: int) -> dict[str, Any]:
     for sku, quantity in lines.items():
-        answer = await put_line(shop, person, path, sku, quantity)
-        assert answer.status == 200, await answer.text()
+        response = await put_line(shop, person, path, sku, quantity)
+        assert response.status == 200, await response.text()
     return await read(shop, person, path)
 
 
 async def read(shop: Shop, person: Person, path: str) -> dict[str, Any]:
-    answer = await shop.orders.get(path, headers=person.headers)
-    assert answer.status == 200, await answer.text()
-    cart: dict[str, Any] = await answer.json()
+    response = await shop.orders.get(path, headers=person.headers)
+    assert response.status == 200, await response.text()
+    cart: dict[str, Any] = await response.json()
     return cart
 
 
@@ -75,9 +75,9 @@ async def order_it(shop: Shop, person: Person, path: str, **more: Any) -> Client
 
 async def ordered(shop: Shop, person: Person, path: str) -> int:
     """Order the cart. Return the order."""
-    answer = await order_it(shop, person, path)
-    assert answer.status == 201, await answer.text()
-    order_id: int = (await answer.json())["id"]
+    response = await order_it(shop, person, path)
+    assert response.status == 201, await response.text()
+    order_id: int = (await response.json())["id"]
     return order_id
 
 
@@ -95,10 +95,10 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
     staff, ada = await shop.staff(), await shop.customer()
     await shop.stock(staff, "cup", 5, price=1250)
     await shop.stock(staff, "pot", 1, price=4999)
-    answer = await shop.orders.post("/v1/carts", headers=ada.once())
-    assert answer.status == 201
-    cart = await answer.json()
-    path = answer.headers["Location"]
+    response = await shop.orders.post("/v1/carts", headers=ada.once())
+    assert response.status == 201
+    cart = await response.json()
+    path = response.headers["Location"]
     assert path == f"/v1/carts/{cart['id']}"
     assert (cart["user_id"], cart["state"], cart["version"], cart["lines"], cart["total"]) == (
         ada.id,
@@ -110,9 +110,9 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
     assert (cart["currency"], cart["can_be_ordered"], cart["order_id"]) == (None, False, None)
     assert await read(shop, ada, path) == cart
 
-    answer = await put_line(shop, ada, path, "cup", 3)
-    assert answer.status == 200
-    cart = await answer.json()
+    response = await put_line(shop, ada, path, "cup", 3)
+    assert response.status == 200
+    cart = await response.json()
     assert cart["version"] == 2
     assert cart["lines"] == [
         {
@@ -121,7 +121,7 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
         }
     ]  # fmt: skip
     assert (cart["total"], cart["currency"], cart["can_be_ordered"]) == (3750, "EUR", True)
-    tag = answer.headers["ETag"]
+    tag = response.headers["ETag"]
     again = await shop.orders.get(path, headers={**ada.headers, "If-None-Match": tag})
     assert (again.status, again.headers["ETag"]) == (200, tag)  # prices are not part of the cart
 
@@ -132,30 +132,30 @@ async def test_a_cart_is_created_filled_changed_and_emptied(shop: Shop) -> None:
     same = await put_line(shop, ada, path, "pot", 1)
     assert (await same.json())["version"] == 4  # nothing changed
 
-    answer = await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers)
-    assert answer.status == 200
-    assert [line["sku"] for line in (await answer.json())["lines"]] == ["pot"]
+    response = await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers)
+    assert response.status == 200
+    assert [line["sku"] for line in (await response.json())["lines"]] == ["pot"]
     await problem(await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers), 404, "not_found")
     cart = await (await shop.orders.delete(f"{path}/lines/pot", headers=ada.headers)).json()
     assert (cart["version"], cart["lines"], cart["currency"]) == (6, [], None)
 
     assert (await shop.orders.delete(path, headers=ada.headers)).status == 204
-    for answer in (
+    for response in (
         await shop.orders.get(path, headers=ada.headers),
         await shop.orders.delete(path, headers=ada.headers),
         await put_line(shop, ada, path, "cup", 1),
     ):
-        await problem(answer, 404, "not_found")
+        await problem(response, 404, "not_found")
     assert await records(shop, ada) == (0, 0, 0)
 
 
 async def test_a_repeated_request_creates_only_one_cart(shop: Shop) -> None:
     ada = await shop.customer()
     headers = ada.once()
-    answers = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=headers) for _ in range(5)))
-    assert {answer.status for answer in answers} == {201}
-    assert len({answer.headers["Location"] for answer in answers}) == 1
-    assert sum("Idempotent-Replayed" in answer.headers for answer in answers) == 4
+    responses = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=headers) for _ in range(5)))
+    assert {response.status for response in responses} == {201}
+    assert len({response.headers["Location"] for response in responses}) == 1
+    assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
     assert await records(shop, ada) == (1, 1, 1)
     await problem(await shop.orders.post("/v1/carts", headers=ada.headers), 400, "idempotency_key_required")
     await problem(await shop.orders.post("/v1/carts"), 401, "authentication_required")
@@ -177,12 +177,12 @@ async def test_another_users_cart_is_not_found(shop: Shop) -> None:
     path = await begin(shop, ada)
     cart = await fill(shop, ada, path, cup=1)
     for person in (bob, staff):
-        for answer in (
+        for response in (
             await put_line(shop, person, path, "cup", 2),
             await shop.orders.delete(f"{path}/lines/cup", headers=person.headers),
             await shop.orders.delete(path, headers=person.headers),
         ):
-            await problem(answer, 404, "not_found")
+            await problem(response, 404, "not_found")
     await problem(await shop.orders.get(path, headers=bob.headers), 404, "not_found")
     await problem(await shop.orders.get(path), 401, "authentication_required")
     assert await read(shop, staff, path) == cart
@@ -241,8 +241,8 @@ async def test_lines_show_why_they_cannot_be_ordered(shop: Shop) -> None:
     ]
     assert (cart["total"], cart["can_be_ordered"]) == (1701, False)
     for sku in ("few", "old", "dollar"):
-        answer = await shop.orders.delete(f"{path}/lines/{sku}", headers=ada.headers)
-    assert (await answer.json())["can_be_ordered"] is True
+        response = await shop.orders.delete(f"{path}/lines/{sku}", headers=ada.headers)
+    assert (await response.json())["can_be_ordered"] is True
 
 
 async def test_totals_that_are_too_large_for_a_number_are_refused(shop: Shop) -> None:
@@ -281,11 +281,11 @@ async def test_simultaneous_changes_of_a_cart_are_all_kept(shop: Shop) -> None:
         await shop.stock(staff, sku, 9)
     path = await begin(shop, ada)
     async with Shop(shop.store, with_users=False) as elsewhere:
-        answers = await asyncio.gather(
+        responses = await asyncio.gather(
             *(put_line(shop if number % 2 else elsewhere, ada, path, sku, 1) for number, sku in enumerate(skus))
         )
-    assert {answer.status for answer in answers} == {200}
-    assert len({answer.headers["ETag"] for answer in answers}) == len(skus)
+    assert {response.status for response in responses} == {200}
+    assert len({response.headers["ETag"] for response in responses}) == len(skus)
     cart = await read(shop, ada, path)
     assert sorted(line["sku"] for line in cart["lines"]) == skus
     assert cart["version"] == 1 + len(skus)
@@ -296,8 +296,8 @@ async def test_a_cart_changes_only_if_the_client_has_read_its_latest_version(sho
     await shop.stock(staff, "cup", 9)
     path = await begin(shop, ada)
     tag = (await shop.orders.get(path, headers=ada.headers)).headers["ETag"]
-    answers = await asyncio.gather(*(put_line(shop, ada, path, "cup", number, tag) for number in range(1, 6)))
-    assert sorted(answer.status for answer in answers) == [200, 412, 412, 412, 412]
+    responses = await asyncio.gather(*(put_line(shop, ada, path, "cup", number, tag) for number in range(1, 6)))
+    assert sorted(response.status for response in responses) == [200, 412, 412, 412, 412]
     assert (await read(shop, ada, path))["version"] == 2
     headers = {**ada.headers, "If-Match": tag}
     for stale in (f"{path}/lines/cup", path):
@@ -311,8 +311,8 @@ async def test_the_number_of_active_carts_is_bounded_even_for_simultaneous_reque
     ada, bob = await shop.customer(), await shop.customer()
     await shop.stock(await shop.staff(), "cup", 9)
     paths = [await begin(shop, ada) for _ in range(CARTS_MAX - 2)]
-    answers = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=ada.once()) for _ in range(5)))
-    assert sorted(answer.status for answer in answers) == [201, 201, 409, 409, 409]
+    responses = await asyncio.gather(*(shop.orders.post("/v1/carts", headers=ada.once()) for _ in range(5)))
+    assert sorted(response.status for response in responses) == [201, 201, 409, 409, 409]
     headers = ada.once()
     await problem(await shop.orders.post("/v1/carts", headers=headers), 409, "too_many_carts")
     await begin(shop, bob)
@@ -355,13 +355,13 @@ async def test_an_ordered_cart_cannot_be_changed(shop: Shop) -> None:
     order_id = await ordered(shop, ada, path)
     cart = await read(shop, ada, path)
     assert (cart["state"], cart["order_id"], cart["version"], cart["can_be_ordered"]) == ("ordered", order_id, 3, False)
-    for answer in (
+    for response in (
         await put_line(shop, ada, path, "cup", 1),
         await shop.orders.delete(f"{path}/lines/cup", headers=ada.headers),
         await shop.orders.delete(path, headers=ada.headers),
         await order_it(shop, ada, path),
     ):
-        found = await problem(answer, 409, "cart_ordered")
+        found = await problem(response, 409, "cart_ordered")
         assert str(order_id) in found["detail"]
     assert await read(shop, ada, path) == cart
 
@@ -372,8 +372,8 @@ async def test_a_cart_becomes_one_order(shop: Shop) -> None:
     path = await begin(shop, ada)
     await fill(shop, ada, path, cup=2)
     async with Shop(shop.store, with_users=False) as elsewhere:
-        answers = await asyncio.gather(*(order_it(shop if n % 2 else elsewhere, ada, path) for n in range(6)))
-    assert sorted(answer.status for answer in answers) == [201] + [409] * 5
+        responses = await asyncio.gather(*(order_it(shop if n % 2 else elsewhere, ada, path) for n in range(6)))
+    assert sorted(response.status for response in responses) == [201] + [409] * 5
     assert [await shop.on_hand("cup"), await shop.reserved("cup")] == [7, 2]
 
 
@@ -386,8 +386,8 @@ async def test_a_cart_that_changes_while_it_is_ordered(shop: Shop, first: str) -
         path = await begin(shop, ada)
         await fill(shop, ada, path, cup=1)
         both = [order_it(shop, ada, path), put_line(shop, ada, path, "cup", 2)]
-        answers = await asyncio.gather(*(both if first == "order" else reversed(both)))
-        placed, changed = answers if first == "order" else reversed(answers)
+        responses = await asyncio.gather(*(both if first == "order" else reversed(both)))
+        placed, changed = responses if first == "order" else reversed(responses)
         assert placed.status == 201
         (line,) = (await placed.json())["lines"]
         assert changed.status == (200 if line["quantity"] == 2 else 409)

@@ -28,8 +28,8 @@ async def limited(shop: Shop, units: int, limit: int) -> None:
 async def test_simultaneous_unpaid_orders_do_not_get_around_the_limit(shop: Shop) -> None:
     await limited(shop, 400, 10)
     ada = await shop.customer()
-    answers = await asyncio.gather(*(shop.order(ada, {"mug": 2}) for _ in range(12)))
-    codes = [(await answer.json()).get("code", "placed") for answer in answers]
+    responses = await asyncio.gather(*(shop.order(ada, {"mug": 2}) for _ in range(12)))
+    codes = [(await response.json()).get("code", "placed") for response in responses]
     assert (set(codes), codes.count("placed")) == ({"placed", "unpaid_limit"}, 5)
     assert (await shop.on_hand("mug"), await shop.reserved("mug")) == (390, 10)
 
@@ -45,8 +45,8 @@ async def test_limits_of_a_product_and_of_an_order(store: kvstore.Client) -> Non
         )
         assert (await shop.order(ada, {"mug": 50})).status == 201
         rare = {"name": "A mug", "price": 100, "currency": "EUR", "customer_limit": 2}
-        answer = await shop.orders.put("/v1/products/mug", json=rare, headers=staff.headers)
-        assert (await answer.json())["customer_limit"] == 2
+        response = await shop.orders.put("/v1/products/mug", json=rare, headers=staff.headers)
+        assert (await response.json())["customer_limit"] == 2
         bob = await shop.customer()
         await problem(await shop.order(bob, {"mug": 3}), 422, "too_many_pieces")
         # A cart reports this earlier.

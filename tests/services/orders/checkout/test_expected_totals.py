@@ -17,8 +17,8 @@ from tests.support.shop.shop import Person, Shop, problem
 
 async def put_product(shop: Shop, staff: Person, **fields: Any) -> None:
     product = {"name": "A mug", "price": 1500, "currency": "EUR", **fields}
-    answer = await shop.orders.put("/v1/products/mug", json=product, headers=staff.headers)
-    assert answer.status in (200, 201), await answer.text()
+    response = await shop.orders.put("/v1/products/mug", json=product, headers=staff.headers)
+    assert response.status in (200, 201), await response.text()
 
 
 async def cart_with(shop: Shop, buyer: Person, quantity: int = 1) -> dict[str, Any]:
@@ -28,9 +28,9 @@ async def cart_with(shop: Shop, buyer: Person, quantity: int = 1) -> dict[str, A
 
 async def put_line(shop: Shop, buyer: Person, cart_id: int, quantity: int = 1) -> dict[str, Any]:
     path = f"/v1/carts/{cart_id}/lines/mug"
-    answer = await shop.orders.put(path, json={"quantity": quantity}, headers=buyer.headers)
-    assert answer.status == 200, await answer.text()
-    cart: dict[str, Any] = await answer.json()
+    response = await shop.orders.put(path, json={"quantity": quantity}, headers=buyer.headers)
+    assert response.status == 200, await response.text()
+    cart: dict[str, Any] = await response.json()
     return cart
 
 
@@ -102,8 +102,8 @@ async def test_an_order_without_a_cart_has_the_total_that_the_customer_saw(shop:
 async def end(shop: Shop, buyer: Person, order: dict[str, Any], how: str) -> None:
     if how == "cancelled":
         path = f"/v1/orders/{order['id']}/cancel"
-        answer = await shop.orders.post(path, json={"reason": "not now"}, headers=buyer.once())
-        assert (await answer.json())["state"] == how
+        response = await shop.orders.post(path, json={"reason": "not now"}, headers=buyer.once())
+        assert (await response.json())["state"] == how
     else:
         await OrderStore(shop.store).apply(order["id"], cancellation_rules.expire)
 

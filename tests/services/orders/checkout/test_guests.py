@@ -46,9 +46,9 @@ async def order(paid: PaidShop, address: str = HOME, key: str = "", **more: Any)
 
 async def guest(paid: PaidShop, address: str = HOME, key: str = "", **more: Any) -> tuple[Person, str]:
     """Order as a guest. Return the guest, and the path of the order."""
-    answer = await order(paid, address, key, **more)
-    assert answer.status == 201, await answer.text()
-    body = await answer.json()
+    response = await order(paid, address, key, **more)
+    assert response.status == 201, await response.text()
+    body = await response.json()
     return Person(body["order"]["user_id"], "", body["token"]), f"/v1/orders/{body['order']['id']}"
 
 

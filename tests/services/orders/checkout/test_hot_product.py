@@ -58,20 +58,20 @@ async def send(
                 json={"lines": [{"sku": SKU, "quantity": 1}]},
                 headers=headers,
                 timeout=aiohttp.ClientTimeout(PATIENCE_S * attempt if attempt else patience_s),
-            ) as answer:
-                body = await answer.read()
-                sale.replayed += "Idempotent-Replayed" in answer.headers
+            ) as response:
+                body = await response.read()
+                sale.replayed += "Idempotent-Replayed" in response.headers
         except (aiohttp.ClientError, TimeoutError) as error:
             sale.other[type(error).__name__] += 1
         else:
-            if answer.status in (201, 409):
-                sale.answers.setdefault(key, set()).add((answer.status, body))
-                if answer.status == 201:
+            if response.status in (201, 409):
+                sale.answers.setdefault(key, set()).add((response.status, body))
+                if response.status == 201:
                     sale.placed.add(key)
                 if len(sale.placed) >= KILL_AT:
                     sale.enough.set()
-                return answer.status
-            assert answer.status == 503, body
+                return response.status
+            assert response.status == 503, body
             assert json.loads(body)["retryable"] is True
             sale.other[json.loads(body)["code"]] += 1
         await asyncio.sleep(0.01)
@@ -91,7 +91,7 @@ async def buy_until_sold_out(sale: Sale, session: aiohttp.ClientSession, token: 
             return
 
 
-async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: Path) -> None:
+async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: Path) -> None:
     async with (
         Cluster(tmp_path, nodes=3) as cluster,
         ServiceProcess("orders", cluster.endpoints, tmp_path, "--users-url=") as one,
@@ -103,12 +103,12 @@ async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: 
         await store.txn(success=[NO_BUDGET])  # these buyers never pay
         staff = {"Authorization": f"Bearer {key.sign(1, Role.STAFF, 'shift')}"}
         product = {"name": "The hot one", "price": 100, "currency": "EUR"}
-        async with session.put(f"{one.url}/v1/products/{SKU}", json=product, headers=staff) as answer:
-            assert answer.status == 201
+        async with session.put(f"{one.url}/v1/products/{SKU}", json=product, headers=staff) as response:
+            assert response.status == 201
         stock = {"delta": STOCK, "reason": "received"}
         keyed = {**staff, "Idempotency-Key": "stock"}
-        async with session.post(f"{two.url}/v1/products/{SKU}/stock", json=stock, headers=keyed) as answer:
-            assert answer.status == 201
+        async with session.post(f"{two.url}/v1/products/{SKU}/stock", json=stock, headers=keyed) as response:
+            assert response.status == 201
 
         killed = await cluster.leader()
         sale = Sale([one.url, two.url])
@@ -124,8 +124,8 @@ async def test_exactly_the_available_pieces_of_a_hot_product_are_sold(tmp_path: 
         await buying
 
         # Each request has only one answer, however often it was sent.
-        assert all(len(answers) == 1 for answers in sale.answers.values())
-        told = [next(iter(answers)) for answers in sale.answers.values()]
+        assert all(len(responses) == 1 for responses in sale.answers.values())
+        told = [next(iter(responses)) for responses in sale.answers.values()]
         placed: list[dict[str, Any]] = [json.loads(body) for status, body in told if status == 201]
         assert len(placed) == STOCK
         assert len({order["id"] for order in placed}) == STOCK

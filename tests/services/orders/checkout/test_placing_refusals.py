@@ -28,6 +28,6 @@ async def test_an_order_names_either_lines_or_a_cart(shop: Shop, body: dict[str,
 async def test_an_empty_cart_cannot_be_ordered(shop: Shop) -> None:
     buyer = await shop.customer()
     cart = await (await shop.orders.post("/v1/carts", headers=buyer.once())).json()
-    answer = await shop.orders.post("/v1/orders", json={"cart_id": cart["id"]}, headers=buyer.once())
-    found = await problem(answer, 409, "cart_empty")
+    response = await shop.orders.post("/v1/orders", json={"cart_id": cart["id"]}, headers=buyer.once())
+    found = await problem(response, 409, "cart_empty")
     assert [error["pointer"] for error in found["errors"]] == ["/cart_id"]

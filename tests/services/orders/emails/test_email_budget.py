@@ -11,7 +11,7 @@ import pytest
 import kvstore
 from services.contracts.shop import Alarm
 from services.orders.emails import budget, sending
-from services.orders.records.alerts import recent_alarms
+from services.orders.records.alerts import recent_alerts
 from services.orders.records.orders import Order
 from tests.services.orders.checkout.test_budget import CARD, CASH, TRANSFER, order, set_budget
 from tests.services.orders.emails.test_order_emails import QUEUE, count_becomes, ordered, prove
@@ -36,7 +36,7 @@ async def paid(
 
 async def alarm_comes(store: kvstore.Client) -> None:
     await count_becomes(store, b"orders/shop/alarm/", 1)
-    assert list(await recent_alarms(store)) == [Alarm.UNPAID_MAILS]
+    assert list(await recent_alerts(store)) == [Alarm.UNPAID_MAILS]
 
 
 async def test_the_shop_sends_only_its_budget_but_always_receipts(
@@ -63,10 +63,10 @@ async def test_an_email_that_has_waited_is_not_sent_if_its_order_has_ended(
     spam = await ordered(paid)
     await alarm_comes(store)
 
-    async def next_hour(self: budget.MailBudget, order: Order, email: str) -> bool:
+    async def next_hour(self: budget.EmailBudget, order: Order, email: str) -> bool:
         return not order.is_unpaid
 
-    monkeypatch.setattr(budget.MailBudget, "take", next_hour)
+    monkeypatch.setattr(budget.EmailBudget, "take", next_hour)
     await paid.did(paid.staff, f"/v1/orders/{spam['order']['id']}/cancel", {"reason": "x"})
     await count_becomes(store, QUEUE.jobs_prefix, 0)
     assert outbox.mails == []

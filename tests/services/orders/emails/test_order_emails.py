@@ -12,16 +12,16 @@ from msgspec.structs import replace
 import kvstore
 from services.contracts.states import RefundState
 from services.orders.order.order_store import OrderStore
-from services.orders.rules.notifications import Notice, OrderMail, is_outdated, mail_job, news_for_customer
-from services.shared.emails.mailers import Mail, NotSent
+from services.orders.rules.notifications import Notice, OrderEmail, email_job, is_outdated, news_for_customer
+from services.shared.emails.mailers import EmailMessage, NotSent
 from services.shared.store.owners import Service
-from services.shared.work.jobs import MAIL_JOB, queue_of
+from services.shared.work.jobs import EMAIL_JOB, queue_of
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 from tests.support.shop.paid_shop import ADDRESS, PaidShop
 from tests.support.shop.shop import Outbox, Person
 
-QUEUE = queue_of(Service.ORDERS, MAIL_JOB)
+QUEUE = queue_of(Service.ORDERS, EMAIL_JOB)
 CARD = {"token": "tok_ok"}
 
 
@@ -30,9 +30,9 @@ async def ordered(paid: PaidShop, email: str = "ada@example.com", language: str 
     contact, ship_to = {"email": email, "language": language}, {**ADDRESS, "name": "Jackpot"}
     body = {"lines": [{"sku": "cup", "quantity": 1}], "ship_to": ship_to, "contact": contact, **more}
     headers = {"Idempotency-Key": secrets.token_hex(16)}
-    answer = await paid.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
-    assert answer.status == 201, await answer.text()
-    return await answer.json()
+    response = await paid.shop.orders.post("/v1/guest-orders", json=body, headers=headers)
+    assert response.status == 201, await response.text()
+    return await response.json()
 
 
 async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> None:
@@ -42,7 +42,7 @@ async def count_becomes(store: kvstore.Client, prefix: bytes, count: int) -> Non
     await until(is_so, PATIENCE_S, f"{count} below {prefix!r}", poll_s=0.01)
 
 
-async def test_only_a_changed_tracking_is_mailed_again(store: kvstore.Client, tmp_path: Path) -> None:
+async def test_only_a_changed_tracking_is_emailed_again(store: kvstore.Client, tmp_path: Path) -> None:
     outbox = Outbox()
     async with PaidShop(store, tmp_path, mailer=outbox) as paid:
         await paid.shop.stock(paid.staff, "cup", 1)
@@ -65,26 +65,28 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
         await paid.shop.stock(paid.staff, "cup", 1)
         placed = await ordered(paid, language="zh-CN", payment=CARD)
         order = placed["order"]
-        mails = [await outbox.next("order-paid")]
+        messages = [await outbox.next("order-paid")]
         parcel = {"lines": [{"sku": "cup", "quantity": 1}], "carrier": "UPS", "tracking": "1Z 99"}
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/shipments", parcel)
         await paid.did(paid.staff, f"/v1/orders/{order['id']}/refunds", {"amount": 500, "reason": "late"})
-        mails += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
+        messages += [await outbox.next("order-shipped"), await outbox.next("order-refunded")]
         await count_becomes(store, QUEUE.jobs_prefix, 0)
-    assert (outbox.mails, mails[0].subject) == ([], f"订单 {order['number']} 已付款")
-    assert 'href="https://www.ups.com/track?tracknum=1Z99"' in mails[1].html
-    assert ("合计：€12.50\n\n" in mails[0].text, "€5.00" in mails[2].text, "late" in mails[2].text) == (True,) * 3
-    for mail in mails:
-        assert f'/orders/{order["id"]}?token={placed["token"]}"' in mail.html
-        assert ("Jackpot" in mail.text) is (mail.kind == "order-paid")
+    assert (outbox.mails, messages[0].subject) == ([], f"订单 {order['number']} 已付款")
+    assert 'href="https://www.ups.com/track?tracknum=1Z99"' in messages[1].html
+    assert ("合计：€12.50\n\n" in messages[0].text, "€5.00" in messages[2].text, "late" in messages[2].text) == (
+        True,
+    ) * 3
+    for message in messages:
+        assert f'/orders/{order["id"]}?token={placed["token"]}"' in message.html
+        assert ("Jackpot" in message.text) is (message.kind == "order-paid")
 
     found = await OrderStore(store).read(order["id"])
     assert found is not None
     failed = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
-    assert news_for_customer(found, failed) == [Notice(OrderMail.REFUND_FAILED, 1)]
+    assert news_for_customer(found, failed) == [Notice(OrderEmail.REFUND_FAILED, 1)]
     # Mails may be late, and overtake each other. The last one that the customer gets must be true.
-    assert [is_outdated(one, Notice(OrderMail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
-    assert [is_outdated(one, Notice(OrderMail.REFUND_FAILED, 1)) for one in (found, failed)] == [True, False]
+    assert [is_outdated(one, Notice(OrderEmail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
+    assert [is_outdated(one, Notice(OrderEmail.REFUND_FAILED, 1)) for one in (found, failed)] == [True, False]
 
 
 async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.Client, tmp_path: Path) -> None:
@@ -99,7 +101,7 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         await outbox.next("order-cancelled")
         cancelled = await OrderStore(store).read(placed["order"]["id"])
         assert cancelled is not None
-        await store.txn(success=[mail_job(cancelled.order, Notice(OrderMail.PAYMENT_DUE, 1))])  # nothing is due now
+        await store.txn(success=[email_job(cancelled.order, Notice(OrderEmail.PAYMENT_DUE, 1))])  # nothing is due now
         body = {
             "lines": [{"sku": "cup", "quantity": 1}], "ship_to": ADDRESS, "contact": {"email": paid.buyer.email},
             "payment": {"provider": "cash_on_delivery"},
@@ -107,7 +109,9 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         order = await paid.did(paid.buyer, "/v1/orders", body)
         await paid.becomes(order, state="confirmed")
         await count_becomes(store, QUEUE.jobs_prefix, 0)
-        assert [(mail.kind, "to the carrier" in mail.text) for mail in outbox.mails] == [("order-received", True)]
+        assert [(message.kind, "to the carrier" in message.text) for message in outbox.mails] == [
+            ("order-received", True)
+        ]
         await paid.did(
             paid.staff,
             f"/v1/orders/{order['id']}/payments/1/mark-paid",
@@ -116,13 +120,13 @@ async def test_cash_on_delivery_is_not_called_paid_before_it_is(store: kvstore.C
         assert "token" not in (await outbox.next("order-paid")).text
 
 
-async def test_a_server_that_fails_loses_no_mail_and_delays_no_payment(
+async def test_a_server_that_fails_loses_no_email_and_delays_no_payment(
     store: kvstore.Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     class Failing(Outbox):
         code = "mailer_failed"
 
-        async def send(self, mail: Mail) -> None:
+        async def send(self, mail: EmailMessage) -> None:
             if self.code:
                 raise NotSent(self.code, "no")
             await super().send(mail)
@@ -178,9 +182,9 @@ async def test_a_waiting_job_of_1_0_0_is_done(store: kvstore.Client, tmp_path: P
         order_id = (await ordered(paid, payment=CARD))["order"]["id"]
         await outbox.next("order-paid")
         await store.txn(
-            success=[QUEUE.put(MAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]
+            success=[QUEUE.put(EMAIL_JOB, "old", {"order": order_id, "mail": "order-received", "number": 0})]
         )
         await outbox.next("order-received")
         await store.put(b"orders/mailbox/a/collected/1", b"")
-        await store.txn(success=[QUEUE.put(MAIL_JOB, "links", {"mail": "order-links", "mailbox": "a"})])
+        await store.txn(success=[QUEUE.put(EMAIL_JOB, "links", {"mail": "order-links", "mailbox": "a"})])
         await count_becomes(store, b"orders/mailbox/a/", 0)

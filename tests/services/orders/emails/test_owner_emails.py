@@ -10,9 +10,9 @@ import pytest
 import kvstore
 from services.contracts.shop import Alarm, OwnerMailKind
 from services.orders.emails import owner
-from services.orders.records.alerts import raise_alarm
+from services.orders.records.alerts import raise_alert
 from services.orders.records.public_events import EVENT_LOG, shop_news
-from services.orders.records.settings import StoredOwner, alarm_key, owner_write
+from services.orders.records.settings import StoredOwner, alert_key, owner_write
 from services.shared.store.owners import Service
 from services.shared.work import jobs
 from tests.services.orders.emails.test_order_emails import CARD, QUEUE, ordered
@@ -64,7 +64,7 @@ async def test_a_summary_leaves_out_what_staff_have_done_meanwhile(paid: PaidSho
     shipped, waiting = await sold(paid, paid.buyer), await sold(paid, paid.buyer)
     await paid.did(paid.staff, f"/v1/orders/{shipped['id']}/shipments", {})
     news = {"ship": {"count": 12, "ids": [shipped["id"], waiting["id"]]}, "held": {"count": 1, "ids": [waiting["id"]]}}
-    job = decode_job(jobs.put(Service.ORDERS, jobs.MAIL_JOB, "1", news=news, alarms=[]).value)
+    job = decode_job(jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "1", news=news, alarms=[]).value)
     (topic,) = (await owner.summary_values(paid.shop.store, job, "en", ""))["topics"]
     assert (topic["count"], [one["number"] for one in topic["orders"]]) == (11, [waiting["number"]])
 
@@ -92,12 +92,12 @@ async def test_a_flash_sale_gives_a_summary(store: kvstore.Client, monkeypatch: 
 
 async def test_an_alarm_is_written_once_a_minute_and_told_once_a_day(store: kvstore.Client) -> None:
     await store.txn(success=[await owner_write(store, StoredOwner("owner@example.com"))])
-    await asyncio.gather(*(raise_alarm(store, Alarm.UNPAID_ORDERS) for _ in range(100)))
-    record = await store.get(alarm_key(Alarm.UNPAID_ORDERS))
+    await asyncio.gather(*(raise_alert(store, Alarm.UNPAID_ORDERS) for _ in range(100)))
+    record = await store.get(alert_key(Alarm.UNPAID_ORDERS))
     assert record is not None
     assert record.version == 1
     await store.put(QUEUE.parked_prefix + b"1", b"")
     assert [one["alarms"] for one in await summaries(store)] == [["unpaid_orders", "parked_jobs"]]
-    await raise_alarm(store, Alarm.RESTORED)
+    await raise_alert(store, Alarm.RESTORED)
     assert [one["alarms"] for one in await summaries(store)] == [["restored"]]
     assert await summaries(store) == []

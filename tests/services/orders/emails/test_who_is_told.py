@@ -22,7 +22,7 @@ from services.orders.emails.seller import Papers
 from services.orders.emails.template_values import EXAMPLES, values_of
 from services.orders.records.orders import Order, OrderLine, Payment, Refund, Return, Shipment
 from services.orders.rules.draft import FullOrder
-from services.orders.rules.notifications import OrderMail, news_for_customer, news_for_shop
+from services.orders.rules.notifications import OrderEmail, news_for_customer, news_for_shop
 from services.orders.rules.waiting_for import turns_of
 from services.shared.emails.writing import Templates
 
@@ -181,6 +181,6 @@ def test_each_email_can_be_written_and_has_the_address_only_if_paid_or_proved() 
                 values = values_of(found, notice, language, "https://shop.example/orders/1", address, Papers(), "")
                 assert values.keys() == EXAMPLES[notice.kind].keys()
                 text = templates.write("1", notice.kind, "", language, values).text
-                is_trusted = notice.kind is OrderMail.PAID or found.order.is_proved
+                is_trusted = notice.kind is OrderEmail.PAID or found.order.is_proved
                 assert ("Jackpot" in text) is (is_trusted and "address" in values)
-    assert kinds == set(OrderMail)
+    assert kinds == set(OrderEmail)

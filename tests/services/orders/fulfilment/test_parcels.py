@@ -88,7 +88,7 @@ async def test_a_parcel_that_came_back_is_sent_to_another_address(paid: PaidShop
     await paid.becomes(order, state="completed", refunded=0)
 
 
-async def test_a_piece_that_is_missing_from_a_parcel_is_shipped_again(paid: PaidShop) -> None:
+async def test_a_unit_that_is_missing_from_a_parcel_is_shipped_again(paid: PaidShop) -> None:
     order, path = await shipped(paid, 3)
     missing = {"reason": "the box was open", "lines": goods(1)}
     for wrong, pointer in ((goods(4), "/lines/0/quantity"), (goods(1, "pot"), "/lines/0/sku")):

@@ -33,7 +33,7 @@ async def approved(paid: PaidShop, path: str, lines: list[dict[str, Any]], numbe
     return f"{path}/returns/{number}"
 
 
-async def test_only_the_pieces_that_arrived_are_refunded_and_the_rest_can_come_later(paid: PaidShop) -> None:
+async def test_only_the_units_that_arrived_are_refunded_and_the_rest_can_come_later(paid: PaidShop) -> None:
     order, path = await delivered(paid, {"cup": 3})
     back = await approved(paid, path, cups(3))
     short = {"note": "one is broken", "received": cups(2), "restocked": cups(1)}
@@ -89,14 +89,14 @@ async def test_only_an_approved_return_can_be_closed(paid: PaidShop) -> None:
         ({"received": []}, "/received"),
     ],
 )
-async def test_pieces_that_cannot_have_arrived_are_refused(
+async def test_units_that_cannot_have_arrived_are_refused(
     paid: PaidShop, receipt: dict[str, Any], pointer: str
 ) -> None:
     order, path = await delivered(paid, {"cup": 2, "pot": 1})
     back = await approved(paid, path, cups(2))
-    answer = await paid.say(paid.staff, f"{back}/receive", {"note": "checked", **receipt})
-    assert answer.status == 422, await answer.text()
-    assert [error["pointer"] for error in (await answer.json())["errors"]] == [pointer]
+    response = await paid.say(paid.staff, f"{back}/receive", {"note": "checked", **receipt})
+    assert response.status == 422, await response.text()
+    assert [error["pointer"] for error in (await response.json())["errors"]] == [pointer]
     assert (await paid.get(back))["state"] == "approved"
     assert (await paid.get(path))["refunded"] == 0
     assert order["refunded"] == 0

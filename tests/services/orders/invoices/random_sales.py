@@ -9,7 +9,7 @@ from msgspec.structs import asdict
 from services.contracts.addresses import PostalAddress
 from services.contracts.invoices import DocumentBody, DocumentKind, Invoicing, Seller
 from services.contracts.orders import RefundLine
-from services.contracts.prices import PriceMode, first_pieces, pieces_of, price_without
+from services.contracts.prices import PriceMode, first_units, price_without, units_of
 from services.contracts.states import OrderState, RefundState
 from services.orders.invoices.contents import document_of
 from services.orders.prices.calculation import Discount, Item, calculate
@@ -52,7 +52,7 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
     documents: list[DocumentBody] = []
 
     def issue(kind: DocumentKind, amount: int, refund: Refund | None = None, cancelled: tuple[int, ...] = ()) -> None:
-        uncharged = tuple(map(first_pieces, order.lines, cancelled))
+        uncharged = tuple(map(first_units, order.lines, cancelled))
         cause = Cause(
             kind,
             order.id,
@@ -79,10 +79,10 @@ def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
             issue(DocumentKind.CANCELLATION, both)
         issue(DocumentKind.INVOICE, order.total)
     if chance.random() < 0.7:
-        piece = pieces_of(line, 0, 1)
-        named = (RefundLine(line.sku, 1, piece.gross),)
+        unit = units_of(line, 0, 1)
+        named = (RefundLine(line.sku, 1, unit.gross),)
         refund = Refund(
-            1, 1, 1, RefundState.SUCCEEDED, piece.gross, order.currency, "", "", 0, 0, lines=named, by_rate=(piece,)
+            1, 1, 1, RefundState.SUCCEEDED, unit.gross, order.currency, "", "", 0, 0, lines=named, by_rate=(unit,)
         )
         issue(DocumentKind.CREDIT_NOTE, refund.amount, refund)
         if chance.random() < 0.3:

@@ -127,7 +127,7 @@ async def test_a_damaged_record_stops_no_list_and_no_batch(paid: PaidShop) -> No
     await run_job(
         store, jobs.put(Service.ORDERS, "reconcile", "confirmed"), partial(reconciliation_rounds.reconcile_page, store)
     )
-    job = jobs.put(Service.ORDERS, jobs.MAIL_JOB, "1", news={"ship": {"count": 4, "ids": ids}}, alarms=[])
+    job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, "1", news={"ship": {"count": 4, "ids": ids}}, alarms=[])
     (topic,) = (await summary_values(store, decode_job(job.value), "en", ""))["topics"]
     assert (topic["count"], len(topic["orders"])) == (4, 3)
     assert [one["alarm"] for one in await paid.get("/v1/shop/alarms", paid.staff)] == ["damaged_record"]

@@ -52,8 +52,8 @@ ALWAYS = "issued_from=2000-01-01T00:00:00Z&issued_to=2999-01-01T00:00:00Z"
 
 
 async def put(paid: PaidShop, path: str, body: dict[str, Any]) -> None:
-    answer = await paid.shop.orders.put(path, json=body, headers=(await paid.shop.admin()).headers)
-    assert answer.ok, await answer.text()
+    response = await paid.shop.orders.put(path, json=body, headers=(await paid.shop.admin()).headers)
+    assert response.ok, await response.text()
 
 
 @pytest.fixture
@@ -81,9 +81,9 @@ async def record_money(paid: PaidShop, order_id: int, charge: str = "ch_1") -> N
 
 
 async def exported(paid: PaidShop, period: str = ALWAYS) -> list[dict[str, str]]:
-    answer = await paid.shop.orders.get(f"/v1/document-export?{period}", headers=paid.staff.headers)
-    assert answer.status == 200, await answer.text()
-    return list(csv.DictReader(io.StringIO(await answer.text())))
+    response = await paid.shop.orders.get(f"/v1/document-export?{period}", headers=paid.staff.headers)
+    assert response.status == 200, await response.text()
+    return list(csv.DictReader(io.StringIO(await response.text())))
 
 
 def test_the_invoices_of_a_sale_have_the_tax_of_its_quote_however_it_is_paid() -> None:
@@ -203,8 +203,8 @@ async def test_money_that_comes_back_or_goes_twice_has_its_document(
     with monkeypatch.context() as slow:
         slow.setattr(issuing, "BATCH", 1)
         slow.setattr(issuing, "_BATCHES_MAX", 1)
-        answer = await paid.shop.orders.get(f"/v1/document-export?{ALWAYS}", headers=paid.staff.headers)
-        await problem(answer, 409, "documents_waiting")
+        response = await paid.shop.orders.get(f"/v1/document-export?{ALWAYS}", headers=paid.staff.headers)
+        await problem(response, 409, "documents_waiting")
     assert len(await exported(paid)) == 5, "no worker runs, and the period has not ended"
     assert [one["number"] for one in await paid.get(f"/v1/orders/{order_id}/documents")] == [1, 2, 3, 4]
     assert [(row["kind"], row["refers_to"], row["gross"], row["charge"]) for row in await exported(paid)] == [
@@ -335,11 +335,11 @@ async def test_a_guest_reads_the_invoice_with_the_billing_address_also_after_era
         "contact": {"email": "ada@example.com"},
         "payment": {"token": "tok_ok"},
     }
-    answer = await paid.shop.orders.post(
+    response = await paid.shop.orders.post(
         "/v1/guest-orders?wait=10", json=body, headers={"Idempotency-Key": str(uuid4())}
     )
-    assert answer.status == 201, await answer.text()
-    placed = await answer.json()
+    assert response.status == 201, await response.text()
+    placed = await response.json()
     path, guest = f"/v1/orders/{placed['order']['id']}", {"Authorization": f"Bearer {placed['token']}"}
 
     async def is_in(state: str) -> bool:

@@ -27,8 +27,8 @@ async def _delivered(shop: Shop, staff: Person, buyer: Person) -> tuple[str, lis
     lines = [{"sku": sku, "quantity": 100} for sku in skus]
     parcel = {"lines": lines, "carrier": "Post", "tracking": "P"}
     for tail, body in (("/shipments", parcel), ("/shipments/1/deliver", None)):
-        answer = await shop.orders.post(path + tail, json=body, headers=staff.once())
-        assert answer.status < 300, await answer.text()
+        response = await shop.orders.post(path + tail, json=body, headers=staff.once())
+        assert response.status < 300, await response.text()
     return path, [{"sku": sku, "quantity": 1} for sku in skus]
 
 
@@ -38,8 +38,8 @@ async def test_the_number_of_undecided_returns_is_bounded(store: kvstore.Client)
         path, lines = await _delivered(shop, staff, buyer)
         asked = {"lines": lines, "reason": "😀" * 500}
         for _ in range(fulfilment_rules.OPEN_RETURNS_MAX):
-            answer = await shop.orders.post(f"{path}/returns", json=asked, headers=buyer.once())
-            assert answer.status == 201, await answer.text()
+            response = await shop.orders.post(f"{path}/returns", json=asked, headers=buyer.once())
+            assert response.status == 201, await response.text()
         more = await shop.orders.post(f"{path}/returns", json=asked, headers=buyer.once())
         await problem(more, 409, "order_state")
         rejected = await shop.orders.post(f"{path}/returns/1/reject", json={"note": "no"}, headers=staff.once())
@@ -54,10 +54,10 @@ async def test_an_order_larger_than_one_result_can_be_read_and_changed(store: kv
         staff, buyer = await shop.staff(), await shop.customer()
         path, lines = await _delivered(shop, staff, buyer)
         for _ in range(RETURNS):
-            answer = await shop.orders.post(
+            response = await shop.orders.post(
                 f"{path}/returns", json={"lines": lines, "reason": "r"}, headers=buyer.once()
             )
-            assert answer.status == 201
+            assert response.status == 201
         order_id = int(path.rpartition("/")[2])
         for number in range(1, RETURNS + 1):
             key = part_key("return", order_id, number)
@@ -93,10 +93,10 @@ async def test_large_events_are_all_listed_and_streamed(store: kvstore.Client) -
         assert listed == list(range(last, 0, -1))
         streamed: list[int] = []
         url = f"/v1/orders/{order['id']}/events/stream"
-        async with shop.orders.get(url, headers=buyer.headers) as answer:
+        async with shop.orders.get(url, headers=buyer.headers) as response:
             buffer = b""
             while len(streamed) < last:
-                buffer += await answer.content.readany()
+                buffer += await response.content.readany()
                 *whole, buffer = buffer.split(b"\n\n")
                 streamed += [int(one[4 : one.index(b"\n")]) for one in whole if one.startswith(b"id: ")]
         assert streamed == list(range(1, last + 1))

@@ -69,11 +69,11 @@ async def test_the_largest_order_with_the_most_parts(
         filled = await client.patch(f"/v1/carts/{cart['id']}", data=body, headers=as_json)
         assert (await filled.json())["can_be_ordered"]
         body = json.dumps({"lines": each(QUANTITY_MAX, name=LONGEST_ITEM_NAME), "ship_to": ADDRESS}, ensure_ascii=False)
-        answer = await client.post(
+        response = await client.post(
             "/v1/orders", data=body, headers={**buyer.once(), "Content-Type": "application/json"}
         )
-        assert answer.status == 201, await answer.text()
-        order = await answer.json()
+        assert response.status == 201, await response.text()
+        order = await response.json()
         catalogue = Catalogue(store)  # that of another process
         before = await catalogue.by_sku(SKUS[-1])
         assert before is not None

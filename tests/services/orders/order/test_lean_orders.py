@@ -16,7 +16,7 @@ CUPS = {"lines": [{"sku": "cup", "quantity": 2}]}
 
 
 @pytest.mark.parametrize("price", [0, 1250])
-async def test_a_copy_gets_the_first_answer_after_the_order_has_changed(shop: Shop, price: int) -> None:
+async def test_a_copy_gets_the_first_response_after_the_order_has_changed(shop: Shop, price: int) -> None:
     buyer = await shop.customer()
     await shop.stock(await shop.staff(), "cup", 100, price=price)
     once = buyer.once()
@@ -44,8 +44,8 @@ async def test_the_first_event_comes_once(paid: PaidShop) -> None:
         assert all(page["data"] for page in pages)
     for last, expected in (("0", [1, 2, 3]), ("1", [2, 3])):
         headers = {**paid.buyer.headers, "Last-Event-ID": last}
-        async with paid.shop.orders.get(f"{path}/events/stream", headers=headers) as answer:
-            lines = (await answer.content.readuntil(b"id: 3\n")).splitlines()
+        async with paid.shop.orders.get(f"{path}/events/stream", headers=headers) as response:
+            lines = (await response.content.readuntil(b"id: 3\n")).splitlines()
         assert [int(line[4:]) for line in lines if line.startswith(b"id: ")] == expected
 
 

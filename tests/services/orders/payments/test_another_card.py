@@ -65,8 +65,8 @@ async def test_a_customer_who_tries_several_cards_pays_with_the_last(paid: PaidS
 async def test_a_card_that_is_still_being_charged_gives_way_to_another(paid: PaidShop, token: str) -> None:
     order = await paid.placed()
     await paid.paid(order, token)
-    answer = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
-    assert answer.status in (201, 409), await answer.text()  # 409 if the first was quicker
+    response = await paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"})
+    assert response.status in (201, 409), await response.text()  # 409 if the first was quicker
     await _is_paid_once(paid, order)
 
 
@@ -84,10 +84,10 @@ async def test_the_bank_accepts_a_card_just_when_another_one_is_tried(paid: Paid
     for _ in range(5):
         order = await paid.placed({"cup": 1})
         payment = await _at_the_bank(paid, order)
-        answer, _ = await asyncio.gather(
+        response, _ = await asyncio.gather(
             paid.say(paid.buyer, f"/v1/orders/{order['id']}/payments", {"token": "tok_ok"}), _approve(paid, payment)
         )
-        assert answer.status in (201, 409), await answer.text()
+        assert response.status in (201, 409), await response.text()
         await paid.becomes(order, state="confirmed", payment_status="paid", captured=1250, refunded=0)
     assert sum(one.captured for one in await paid.charges()) == 5 * 1250
     report = await audit(paid.shop.store, paid.books)

@@ -44,8 +44,8 @@ async def test_a_forgotten_refund_is_not_taken_for_another_one_and_not_sent_twic
         if forgets_keys:
             fake.keys.clear()
             headers = {"Authorization": f"Bearer {API_KEY}"}
-            async with paid.session.post(paid.psp.make_url("/control/forget-keys"), headers=headers) as answer:
-                assert answer.ok
+            async with paid.session.post(paid.psp.make_url("/control/forget-keys"), headers=headers) as response:
+                assert response.ok
 
         await paid.did(paid.staff, f"{path}/refunds", {"amount": amount, "reason": "after the restore"})
         paid.start_workers(1)

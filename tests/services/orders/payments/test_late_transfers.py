@@ -34,10 +34,10 @@ async def paid(store: kvstore.Client, tmp_path: Path) -> AsyncIterator[PaidShop]
 
 
 async def set_coupon(paid: PaidShop, limit: int) -> None:
-    answer = await paid.shop.orders.put(
+    response = await paid.shop.orders.put(
         "/v1/coupons/TEN", json={"percent": 10, "limit": limit}, headers=paid.staff.headers
     )
-    assert answer.ok, await answer.text()
+    assert response.ok, await response.text()
 
 
 async def uses(paid: PaidShop) -> int:

@@ -31,8 +31,8 @@ async def _at_the_desk(paid: PaidShop, what: str, body: dict[str, Any] | None = 
     charge = (await paid.charges())[-1]
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"desk-{what}-{charge.id}"}
     url = paid.psp.make_url(f"/{at}/charges/{charge.id}/{what}")
-    async with paid.session.post(url, json=body or {}, headers=headers) as answer:
-        assert answer.status in (200, 201), await answer.text()
+    async with paid.session.post(url, json=body or {}, headers=headers) as response:
+        assert response.status in (200, 201), await response.text()
 
 
 async def _needs_attention(paid: PaidShop, order: dict[str, Any], code: str) -> None:
@@ -65,8 +65,8 @@ async def test_a_refund_at_the_provider_is_noticed_and_the_order_is_not_shipped(
     assert (refund["state"], refund["amount"], refund["origin"]) == ("succeeded", amount, "provider")
     await _auditor_agrees(paid)
     await paid.did(paid.staff, f"{path}/release")
-    answer = await paid.say(paid.staff, f"{path}/shipments", SHIPMENT)
-    assert answer.status == (409 if amount == 2500 else 201), await answer.text()
+    response = await paid.say(paid.staff, f"{path}/shipments", SHIPMENT)
+    assert response.status == (409 if amount == 2500 else 201), await response.text()
 
 
 @pytest.mark.parametrize("is_told", [True, False])
@@ -81,8 +81,8 @@ async def test_a_refund_that_fails_after_it_succeeded_is_owed_again(
         monkeypatch.setattr(Webhooks, "deliver", lambda *_: None)
     (sent,) = await paid.books.refunds("")
     url = paid.psp.make_url(f"/control/refunds/{sent.id}/fail")
-    async with paid.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as answer:
-        assert answer.status == 200
+    async with paid.session.post(url, headers={"Authorization": f"Bearer {API_KEY}"}) as response:
+        assert response.status == 200
     if not is_told:  # the same job as in a round of reconciliation
         await paid.did(paid.buyer, f"{path}/payments/1/complete")
     await _needs_attention(paid, order, "refund_failed")

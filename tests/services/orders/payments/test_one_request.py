@@ -38,7 +38,7 @@ async def is_clean(paid: PaidShop) -> None:
     assert report.is_clean, report.violations
 
 
-async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_answer(paid: PaidShop) -> None:
+async def test_a_sale_takes_one_call_and_no_read_and_repeats_its_response(paid: PaidShop) -> None:
     await paid.stop_workers()
     paid.start_patient_worker()
     once = paid.buyer.once()
@@ -78,10 +78,12 @@ async def test_the_size_of_a_sale_in_the_store(paid: PaidShop) -> None:
 
 async def test_the_request_that_orders_can_wait_and_shows_the_order_as_a_read_does(paid: PaidShop) -> None:
     async def is_shown(headers: dict[str, str], token: str, state: str) -> str:
-        answer = await paid.shop.orders.post(f"/v1/orders?wait={results.WAIT_MAX_S}", json=sale(token), headers=headers)
-        assert (answer.status, (await answer.json())["state"]) == (201, state)
-        assert await answer.json() == await paid.get(answer.headers["Location"])
-        return answer.headers["Location"]
+        response = await paid.shop.orders.post(
+            f"/v1/orders?wait={results.WAIT_MAX_S}", json=sale(token), headers=headers
+        )
+        assert (response.status, (await response.json())["state"]) == (201, state)
+        assert await response.json() == await paid.get(response.headers["Location"])
+        return response.headers["Location"]
 
     once = paid.buyer.once()
     path = await is_shown(once, "tok_ok", "confirmed")
@@ -188,8 +190,8 @@ async def test_a_placed_order_is_answered_also_if_the_store_fails_while_the_requ
     once, refusal = paid.buyer.once(), kvstore.Refused("not now", code="too_many_sessions")
     with patch.object(results.PaymentResults, "wait", side_effect=refusal):
         for _ in ("the request", "its copy"):
-            answer = await paid.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=once)
-            assert (answer.status, (await answer.json()).get("state")) == (201, "pending_payment")
+            response = await paid.shop.orders.post("/v1/orders?wait=1", json=sale(), headers=once)
+            assert (response.status, (await response.json()).get("state")) == (201, "pending_payment")
 
 
 async def test_requests_wait_within_their_limits_and_end_with_the_process(paid: PaidShop) -> None:

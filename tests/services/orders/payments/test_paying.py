@@ -100,7 +100,7 @@ async def test_a_partial_refund_and_a_return(paid: PaidShop) -> None:
     assert (charge.captured, charge.refunded) == (2500, 1750)
 
 
-async def test_a_refunded_piece_is_not_refunded_again_when_it_comes_back(paid: PaidShop) -> None:
+async def test_a_refunded_unit_is_not_refunded_again_when_it_comes_back(paid: PaidShop) -> None:
     order = await paid.placed({"cup": 2})
     await paid.paid(order)
     await paid.becomes(order, payment_status="paid")
@@ -152,8 +152,8 @@ async def test_a_payment_with_a_job_at_the_customer_s_bank(paid: PaidShop, decis
     order = await paid.placed()
     await paid.paid(order, "tok_requires_action", return_url="https://shop.example/back")
     payment = await paid.payment_becomes(order, "requires_action")
-    async with paid.session.post(payment["action_url"], data={"decision": decision}, allow_redirects=False) as answer:
-        assert answer.status < 400, await answer.text()
+    async with paid.session.post(payment["action_url"], data={"decision": decision}, allow_redirects=False) as response:
+        assert response.status < 400, await response.text()
     if decision == "approve":
         await paid.becomes(order, state="confirmed", payment_status="paid")
     else:
@@ -546,8 +546,8 @@ async def _at_the_provider(paid: PaidShop, what: str, body: dict[str, Any] | Non
     charge = (await paid.charges())[-1]
     headers = {"Authorization": f"Bearer {API_KEY}", "Idempotency-Key": f"by-hand-{what}-{charge.id}"}
     url = paid.psp.make_url(f"/v1/charges/{charge.id}/{what}")
-    async with paid.session.post(url, json=body or {}, headers=headers) as answer:
-        assert answer.status == 201, await answer.text()
+    async with paid.session.post(url, json=body or {}, headers=headers) as response:
+        assert response.status == 201, await response.text()
 
 
 @pytest.mark.parametrize("what", ["void", "captures"])

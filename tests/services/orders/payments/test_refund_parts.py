@@ -152,7 +152,7 @@ def test_a_line_whose_price_was_refunded_is_not_shipped() -> None:
         assert ([line.shipped for line in rules.order.lines], rules.order.refunded) == ([1, 0], 2000)
 
 
-def test_a_broken_piece_that_was_refunded_does_not_pay_for_a_cancelled_one() -> None:
+def test_a_broken_unit_that_was_refunded_does_not_pay_for_a_cancelled_one() -> None:
     with sold([Item(300, 3, 0)]) as rules:
         rules.ship("cup", 1)
         rules.refund_line("cup", 1)
@@ -164,7 +164,7 @@ def lose(rules: OrderRules, number: int, count: int) -> None:
     assert rules.command(lambda draft: fulfilment_rules.lose(draft, number, (LineItem("cup", count),), ""))
 
 
-def test_a_refunded_piece_that_is_lost_and_cancelled_is_refunded_once() -> None:
+def test_a_refunded_unit_that_is_lost_and_cancelled_is_refunded_once() -> None:
     with sold([Item(1000, 2, 0)]) as rules:
         rules.ship("cup", 2)
         rules.refund_line("cup", 1)
@@ -177,7 +177,7 @@ def test_a_refunded_piece_that_is_lost_and_cancelled_is_refunded_once() -> None:
 
 
 @pytest.mark.parametrize("is_lost", [True, False], ids=["lost", "came back"])
-def test_a_piece_that_did_not_arrive_is_not_refunded_and_then_cancelled(is_lost: bool) -> None:
+def test_a_unit_that_did_not_arrive_is_not_refunded_and_then_cancelled(is_lost: bool) -> None:
     with sold([Item(1000, 2, 0)]) as rules:
         rules.ship("cup", 1)
         rules.ship("cup", 1)
@@ -192,7 +192,7 @@ def test_a_piece_that_did_not_arrive_is_not_refunded_and_then_cancelled(is_lost:
         assert rules.order.refunded == 2000
 
 
-def test_a_refunded_piece_of_a_lost_parcel_is_not_shipped_again() -> None:
+def test_a_refunded_unit_of_a_lost_parcel_is_not_shipped_again() -> None:
     with sold([Item(1000, 3, 0)]) as rules:
         rules.ship("cup", 3)
         rules.refund_line("cup", 1)
@@ -236,7 +236,7 @@ def test_a_refund_at_the_provider_gives_back_no_tax_of_goods_that_were_never_cha
         "fail settle lose cancel",
     ],
 )
-def test_a_lost_piece_whose_refund_has_failed_is_paid_once(steps: str) -> None:
+def test_a_lost_unit_whose_refund_has_failed_is_paid_once(steps: str) -> None:
     with sold([Item(1000, 2, 0)]) as rules:
         rules.ship("cup", 2)
         rules.refund_line("cup", 1)

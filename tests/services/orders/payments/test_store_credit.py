@@ -22,7 +22,7 @@ from services.contracts.credit import (
     CreditOperation,
     CreditRequest,
     CreditResult,
-    answer_id,
+    response_id,
 )
 from services.orders.order.order_store import OrderStore
 from services.orders.providers.contract import CHECKS, Rig
@@ -59,8 +59,8 @@ async def paid(store: kvstore.Client, second_store: kvstore.Client, tmp_path: Pa
 
 
 async def balance(paid: PaidShop) -> list[tuple[int, int]]:
-    answer = await paid.shop.users.get(f"/v1/users/{paid.buyer.id}/credit", headers=paid.staff.at_users)
-    return [(one["available"], one["held"]) for one in (await answer.json())["balances"]]
+    response = await paid.shop.users.get(f"/v1/users/{paid.buyer.id}/credit", headers=paid.staff.at_users)
+    return [(one["available"], one["held"]) for one in (await response.json())["balances"]]
 
 
 def hold(paid: PaidShop, order: int, amount: int, currency: str = "EUR") -> Authorise:
@@ -133,28 +133,28 @@ async def test_only_the_two_services_believe_each_other(paid: PaidShop) -> None:
         await problem(await paid.shop.users.post(REQUESTS_PATH, data=body, headers=headers), 400, "invalid_webhook")
     assert await balance(paid) == []
 
-    async def repeat_an_answer(_: web.Request) -> web.Response:
+    async def repeat_a_response(_: web.Request) -> web.Response:
         done = encode(CreditResult(True, None, None))
-        return web.Response(body=done, headers=sign(CREDIT_SECRETS, answer_id("earlier"), done, time.time()))
+        return web.Response(body=done, headers=sign(CREDIT_SECRETS, response_id("earlier"), done, time.time()))
 
     app = web.Application()
-    app.router.add_post(REQUESTS_PATH, repeat_an_answer)
+    app.router.add_post(REQUESTS_PATH, repeat_a_response)
     async with TestServer(app) as stranger:
         with pytest.raises(ProviderUnknown, match="another request"):
             await StoreCredit(paid.session, str(stranger.make_url("")), CREDIT_SECRETS.copy).find(Lookup("1:1:capture"))
 
 
-async def test_a_refund_to_credit_pays_the_next_order_although_each_answer_is_lost_once(
+async def test_a_refund_to_credit_pays_the_next_order_although_each_response_is_lost_once(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     send, seen = StoreCredit._send, set()
 
     async def lose_the_first(self: StoreCredit, request: CreditRequest, traceparent: str | None) -> CreditResult:
-        answer = await send(self, request, traceparent)
+        response = await send(self, request, traceparent)
         if request.operation and request.key not in seen:
             seen.add(request.key)
             raise Again("provider_unknown", 0.0)
-        return answer
+        return response
 
     monkeypatch.setattr(StoreCredit, "_send", lose_the_first)
     await paid.shop.stock(paid.staff, "cup", 10, price=1000)

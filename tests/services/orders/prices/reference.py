@@ -69,7 +69,7 @@ def quote(given: Json) -> Json:
     return {"lines": lines, "shipping": shipping, "by_rate": by_rate, "discount": sum(discounts), "total": total}
 
 
-def first_pieces(line: Json, pieces: int, quantity: int) -> Json:
+def first_units(line: Json, pieces: int, quantity: int) -> Json:
     """Rule 6: return what the first `pieces` of a line give back."""
     gross = half_up(Fraction(line["gross"] * pieces, quantity))
     return {"gross": gross, "tax": half_up(Fraction(line["tax"] * gross, line["gross"] or 1))}

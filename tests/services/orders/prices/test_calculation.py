@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from services.contracts.prices import PERCENT, PriceMode, Taxed, by_rate, pieces_of, price_without, rate_text
+from services.contracts.prices import PERCENT, PriceMode, Taxed, by_rate, price_without, rate_text, units_of
 from services.orders.prices.calculation import Discount, Item, Priced, calculate
 from services.orders.records.orders import OrderLine
 from tests.services.orders.prices import reference
@@ -74,7 +74,7 @@ def test_a_known_case(case: Json) -> None:
     priced, lines = calculated(case["input"])
     assert as_json(priced) == reference.quote(case["input"]) == case["expected"]
     for refund in case.get("refunds", ()):
-        part = pieces_of(lines[refund["line"]], 0, refund["pieces"])
+        part = units_of(lines[refund["line"]], 0, refund["pieces"])
         assert {"gross": part.gross, "tax": part.tax} == refund["expected"]
 
 
@@ -92,9 +92,9 @@ def test_random_quotes_follow_the_rules_and_all_parts_give_back_what_was_paid() 
             place = random.choice(left)
             line, before = lines[place], gone[place]
             gone[place] = random.randint(before + 1, line.quantity)
-            part = pieces_of(line, before, gone[place] - before)
+            part = units_of(line, before, gone[place] - before)
             was, now = (
-                reference.first_pieces(expected["lines"][place], k, line.quantity) for k in (before, gone[place])
+                reference.first_units(expected["lines"][place], k, line.quantity) for k in (before, gone[place])
             )
             assert (part.gross, part.tax) == (now["gross"] - was["gross"], now["tax"] - was["tax"]), seed
             assert min(part.net, part.tax) >= 0, seed

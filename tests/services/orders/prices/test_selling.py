@@ -16,7 +16,7 @@ from services.contracts.price_tables import PriceTables, ShippingRate, TaxRate
 from services.contracts.prices import PriceMode
 from services.orders.order.order_store import OrderStore
 from services.orders.prices.calculation import NO_DISCOUNT
-from services.orders.prices.pricing import GUESSES_OF_ADDRESS, GUESSES_OF_CUSTOMER, Asker, Pricing
+from services.orders.prices.pricing import GUESSES_OF_ADDRESS, GUESSES_OF_CUSTOMER, Pricing, Shopper
 from services.orders.prices.terms import Tables
 from services.orders.records.products import Item
 from services.orders.rules import cancellation_rules
@@ -55,8 +55,8 @@ class Seller:
         return await self.shop.orders.put(f"/v1/{path}", json=body, headers=self.staff.headers)
 
     async def set(self, path: str, **body: Any) -> None:
-        answer = await self.put(path, **body)
-        assert answer.ok, await answer.text()
+        response = await self.put(path, **body)
+        assert response.ok, await response.text()
 
     async def quote(self, **body: Any) -> Any:
         return await (await self.shop.orders.post("/v1/quote", json={"lines": lines(cup=1), **body})).json()
@@ -259,8 +259,8 @@ async def test_500_buyers_at_once_get_exactly_100_of_100_coupons(
 
     assert (await seller.order(buyers[0])).ok  # the first order of a process also creates its keys
     monkeypatch.setattr(store, "txn", counting)
-    answers = await asyncio.gather(*(seller.order(buyer, coupon="HUNDRED") for buyer in buyers))
-    assert Counter([(await one.json()).get("code") for one in answers]) == {None: 100, "coupon_used_up": 400}
+    responses = await asyncio.gather(*(seller.order(buyer, coupon="HUNDRED") for buyer in buyers))
+    assert Counter([(await one.json()).get("code") for one in responses]) == {None: 100, "coupon_used_up": 400}
     assert not conflicts
     assert await seller.used("HUNDRED") == 100
     assert await seller.shop.reserved("cup") == 101
@@ -271,15 +271,15 @@ async def test_guessing_codes_is_limited(seller: Seller) -> None:
     await seller.set("coupons/RIGHT", percent=10)
     now_s = 0.0
     pricing = Pricing(seller.shop.store, lambda: now_s)
-    for asker, quota in ((Asker(7, ""), GUESSES_OF_CUSTOMER), (Asker(0, "192.0.2.1"), GUESSES_OF_ADDRESS)):
-        await pricing.terms("RIGHT", asker)
+    for shopper, quota in ((Shopper(7, ""), GUESSES_OF_CUSTOMER), (Shopper(0, "192.0.2.1"), GUESSES_OF_ADDRESS)):
+        await pricing.terms("RIGHT", shopper)
         guesses = await asyncio.gather(
-            *(pricing.terms(f"G{n}", asker) for n in range(quota + 9)), return_exceptions=True
+            *(pricing.terms(f"G{n}", shopper) for n in range(quota + 9)), return_exceptions=True
         )
         assert sum(isinstance(one, Problem) for one in guesses) == 9
         with pytest.raises(Problem, match="Wait"):
-            await pricing.terms("RIGHT", asker, may_be_stale=True)
-        assert await pricing.terms("", asker)
-    assert (await pricing.terms("RIGHT", Asker(8, "192.0.2.2"))).offer
+            await pricing.terms("RIGHT", shopper, may_be_stale=True)
+        assert await pricing.terms("", shopper)
+    assert (await pricing.terms("RIGHT", Shopper(8, "192.0.2.2"))).offer
     now_s = 3600 / GUESSES_OF_CUSTOMER
-    assert (await pricing.terms("RIGHT", Asker(7, ""))).offer
+    assert (await pricing.terms("RIGHT", Shopper(7, ""))).offer

@@ -16,8 +16,8 @@ from services.orders.providers.contract import (
     ContractBroken,
     Rig,
     a_refund_that_fails_later_counts_no_more,
-    a_request_whose_answer_was_lost_is_found,
-    without_an_answer_the_result_is_unknown,
+    a_request_whose_response_was_lost_is_found,
+    without_a_response_the_result_is_unknown,
 )
 from services.orders.providers.provider import (
     Declined,
@@ -49,8 +49,8 @@ class SandboxRig(Rig):
 
     async def pay(self, action: RequiresAction) -> None:
         form = {"decision": "approve"}
-        async with self._psp.session.post(action.url or action.qr, data=form, allow_redirects=False) as answer:
-            assert answer.status == (303 if action.url else 200)  # a phone that scans a code is not sent to the shop
+        async with self._psp.session.post(action.url or action.qr, data=form, allow_redirects=False) as response:
+            assert response.status == (303 if action.url else 200)  # a phone that scans a code is not sent to the shop
 
     async def forget_keys(self) -> bool:
         return (await self._psp.ask("POST", "/control/forget-keys"))[0] == 200
@@ -89,7 +89,7 @@ async def test_the_contract_notices_an_adapter_that_finds_only_by_the_providers_
 
     async with Psp(tmp_path) as psp:
         with pytest.raises(ContractBroken, match="expected the charge ch_"):
-            await a_request_whose_answer_was_lost_is_found(SandboxRig(psp, CARD, Forgetful))
+            await a_request_whose_response_was_lost_is_found(SandboxRig(psp, CARD, Forgetful))
 
 
 async def test_the_contract_notices_an_adapter_that_hides_an_outage_or_a_failed_refund(tmp_path: Path) -> None:
@@ -102,7 +102,7 @@ async def test_the_contract_notices_an_adapter_that_hides_an_outage_or_a_failed_
             return None if isinstance(found, Declined) else found
 
     async with Psp(tmp_path) as psp:
-        for check in (without_an_answer_the_result_is_unknown, a_refund_that_fails_later_counts_no_more):
+        for check in (without_a_response_the_result_is_unknown, a_refund_that_fails_later_counts_no_more):
             with pytest.raises(ContractBroken, match="but found None"):
                 await check(SandboxRig(psp, CARD, Careless))
 

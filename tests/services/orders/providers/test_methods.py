@@ -56,8 +56,8 @@ async def begun(paid: PaidShop, provider: str, state: str = "requires_action") -
 
 async def control(paid: PaidShop, what: str) -> None:
     url, headers = paid.psp.make_url(f"/control/{what}"), {"Authorization": f"Bearer {API_KEY}"}
-    async with paid.session.post(url, headers=headers) as answer:
-        assert answer.status == 200, await answer.text()
+    async with paid.session.post(url, headers=headers) as response:
+        assert response.status == 200, await response.text()
 
 
 async def codes_become(paid: PaidShop, order: Body, *codes: str) -> None:
@@ -375,12 +375,12 @@ async def test_the_auditor_finds_a_refund_that_was_sent_again_with_a_forgotten_k
 async def test_a_transfer_counts_as_an_unpaid_order_as_long_as_it_holds_goods(
     paid: PaidShop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pieces = 10
-    await paid.shop.stock(paid.staff, "vase", 20 * pieces, price=1000)
-    rare = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": pieces}
+    units = 10
+    await paid.shop.stock(paid.staff, "vase", 20 * units, price=1000)
+    rare = {"name": "A vase", "price": 1000, "currency": "EUR", "customer_limit": units}
     assert (await paid.shop.orders.put("/v1/products/vase", json=rare, headers=paid.staff.headers)).ok
-    order = await paid.placed({"vase": pieces})
+    order = await paid.placed({"vase": units})
     await paid.did(paid.buyer, path(order, "/payments"), {"provider": "bank_transfer"})
     await paid.payment_becomes(order, "requires_action")
     monkeypatch.setattr(placement, "now_ms", lambda: now_ms() + 3 * 24 * 3_600_000)
-    await problem(await paid.shop.order(paid.buyer, {"vase": pieces}), 409, "unpaid_limit")
+    await problem(await paid.shop.order(paid.buyer, {"vase": units}), 409, "unpaid_limit")

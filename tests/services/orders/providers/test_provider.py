@@ -179,12 +179,12 @@ async def test_a_payment_that_needs_the_customer(tmp_path: Path) -> None:
                 assert "Approve" in await page.text()
             assert await psp.provider.find(Lookup(payment.key)) == result
             for _ in range(2):  # people click twice
-                async with psp.session.post(result.url, data={"decision": decision}) as answer:
-                    assert answer.status == 200
+                async with psp.session.post(result.url, data={"decision": decision}) as response:
+                    assert response.status == 200
             assert isinstance(await psp.provider.find(Lookup(payment.key)), kind)
             url = result.url
-        async with psp.session.post(url, data={"decision": "approve"}) as answer:
-            assert "declined" in await answer.text()  # too late to decline
+        async with psp.session.post(url, data={"decision": "approve"}) as response:
+            assert "declined" in await response.text()  # too late to decline
 
 
 async def test_a_payment_is_voided_before_the_customer_decides(tmp_path: Path) -> None:
@@ -193,8 +193,8 @@ async def test_a_payment_is_voided_before_the_customer_decides(tmp_path: Path) -
         result = await psp.provider.authorise(payment)
         assert isinstance(result, RequiresAction)
         await psp.provider.void(Void(key=of(payment, Operation.VOID), charge=result.charge_id))
-        async with psp.session.post(result.url, data={"decision": "approve"}) as answer:
-            assert "voided" in await answer.text()
+        async with psp.session.post(result.url, data={"decision": "approve"}) as response:
+            assert "voided" in await response.text()
         found = await psp.provider.find(Lookup(payment.key))
         assert isinstance(found, Declined)
         assert found.code is DeclineCode.VOIDED
@@ -313,7 +313,7 @@ OPERATION = b'{"kind":"%s","http_status":201,"charge":%s,"refund":null}'
         (201, OPERATION % (b"authorise", CHARGE % (b"captured", 5, 6)), "answer_invalid"),
         (201, OPERATION % (b"authorise", CHARGE % (b"strange", 0, 0)), "answer_invalid"),
         (201, OPERATION % (b"authorise", CHARGE % (b"requires_action", 0, 0)), "answer_invalid"),
-        (201, b" " * (adapter.ANSWER_BYTES_MAX + 1), "answer_too_large"),
+        (201, b" " * (adapter.RESPONSE_BYTES_MAX + 1), "answer_too_large"),
     ],
 )
 async def test_unclear_answers_leave_the_outcome_unknown(status: int, body: bytes, code: str) -> None:

@@ -28,7 +28,7 @@ from services.orders.providers.provider import (
     Succeeded,
     Void,
 )
-from services.orders.providers.stripe import ANSWER_BYTES_MAX, open_stripe
+from services.orders.providers.stripe import RESPONSE_BYTES_MAX, open_stripe
 from services.shared.store.ids import now_ms
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -65,7 +65,7 @@ async def test_the_adapter_keeps_the_contract_and_sends_no_telemetry(fake: FakeS
 
 async def test_only_a_clear_refusal_counts_as_one_and_nothing_is_sent_twice(fake: FakeStripe) -> None:
     lookup, provider = await paid_at(fake), fake.provider()
-    for answer, is_retryable in (
+    for response, is_retryable in (
         (web.json_response(error("too much"), status=400), False),
         (web.json_response(error("slow down"), status=429), True),
         (web.json_response(error("wrong key"), status=401), True),
@@ -76,9 +76,9 @@ async def test_only_a_clear_refusal_counts_as_one_and_nothing_is_sent_twice(fake
         (web.Response(status=307, headers={"Location": f"{fake.url}/v1/refunds"}), None),
         (web.json_response([]), None),
         (web.json_response({"id": "re_1"}), None),
-        (web.Response(body=b" " * (ANSWER_BYTES_MAX + 1)), None),
+        (web.Response(body=b" " * (RESPONSE_BYTES_MAX + 1)), None),
     ):
-        fake.failures, before = [answer], len(fake.headers)
+        fake.failures, before = [response], len(fake.headers)
         with pytest.raises(ProviderUnknown if is_retryable is None else ProviderRefused) as raised:
             await provider.refund(refund_of(lookup))
         assert (getattr(raised.value, "is_retryable", None), len(fake.headers)) == (is_retryable, before + 1)

@@ -579,7 +579,7 @@ class OrderRules(RuleBasedStateMachine):
         payment, refund = found.payments.get(attempt), found.refunds.get(number)
         charge = self.bank.charge(Account("ch-x", "authorised", 9, 9))
         hold = self.bank.charge(Account("ch-x", "authorised", 9))
-        answer, expected = [
+        response, expected = [
             (lambda draft: payment_rules.hold_lost(draft, attempt), {"authorised", "capturing"}),
             (
                 lambda draft: payment_rules.action_required(draft, attempt, RequiresAction("ch-x", "u")),
@@ -602,7 +602,7 @@ class OrderRules(RuleBasedStateMachine):
         ][what]
         subject = refund if what == 6 else payment
         if subject is None or subject.state not in expected:
-            assert not self.command(answer)
+            assert not self.command(response)
 
     # --- what is always true ------------------------------------------------------------------------------------------
 

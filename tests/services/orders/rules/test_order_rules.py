@@ -68,7 +68,7 @@ def test_goods_that_came_back_do_not_pay_for_lines_that_are_cancelled(rules: Ord
     assert rules.order.refunded == 3 + 4
 
 
-def test_an_answer_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRules) -> None:
+def test_a_response_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRules) -> None:
     """In the past, lines were cancelled during a capture, the order had reached its number of refunds, and the
     provider's answer could not be recorded."""
     rules.begin([2, 4], [1, 1], CaptureMode.MANUAL, 2)
@@ -84,7 +84,7 @@ def test_an_answer_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRule
 
 
 @pytest.mark.parametrize("how", ["returned", "cancelled"])
-def test_a_refunded_piece_is_not_refunded_again(rules: OrderRules, how: str) -> None:
+def test_a_refunded_unit_is_not_refunded_again(rules: OrderRules, how: str) -> None:
     """In the past, one of three cups was refunded because it was broken. When it came back, its
     price was refunded again."""
     rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4 if how == "returned" else 2)
@@ -106,7 +106,7 @@ def test_the_customer_keeps_goodwill_when_goods_come_back(rules: OrderRules) -> 
     assert rules.order.refunded == 2 + 3
 
 
-def test_staff_can_refund_more_for_a_return_than_its_pieces_cost(rules: OrderRules) -> None:
+def test_staff_can_refund_more_for_a_return_than_its_units_cost(rules: OrderRules) -> None:
     rules.begin([3, 1], [3, 4], CaptureMode.AUTOMATIC, 4)
     rules.refund_line("cup", 1)
     rules.ask_to_return("cup", 1, is_accepted=True)
@@ -260,7 +260,7 @@ def test_after_a_parcel_came_back_the_address_can_be_corrected(
     assert not corrects()
 
 
-def test_the_pieces_of_a_parcel_can_get_lost_one_by_one(rules: OrderRules) -> None:
+def test_the_units_of_a_parcel_can_get_lost_one_by_one(rules: OrderRules) -> None:
     rules.begin([3], [2], CaptureMode.AUTOMATIC, 2)
     rules.ship("cup", 3)
     for _ in range(2):

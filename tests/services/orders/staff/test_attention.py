@@ -93,24 +93,24 @@ async def test_staff_can_see_search_and_remove_reasons_for_attention(shop: Shop)
     none = await order_with(shop, ada)
 
     async def details(order_id: int) -> tuple[str | None, list[str]]:
-        answer = await shop.orders.get(f"/v1/orders/{order_id}/details", headers=staff.headers)
-        found = await answer.json()
+        response = await shop.orders.get(f"/v1/orders/{order_id}/details", headers=staff.headers)
+        found = await response.json()
         return found["needs_attention"], found["attention_codes"]
 
     async def found(query: str) -> list[int]:
         ids: list[int] = []
         cursor = ""
         while True:
-            answer = await shop.orders.get(f"/v1/orders?limit=1&{query}{cursor}", headers=staff.headers)
-            page = await answer.json()
+            response = await shop.orders.get(f"/v1/orders?limit=1&{query}{cursor}", headers=staff.headers)
+            page = await response.json()
             ids += [order["id"] for order in page["data"]]
             if not page["has_more"]:
                 return ids
             cursor = f"&starting_after={page['next_cursor']}"
 
     async def say(tail: str, key: str | None = None) -> int:
-        answer = await shop.orders.post(f"/v1/orders/{both}/attended{tail}", headers=staff.once(key))
-        return answer.status
+        response = await shop.orders.post(f"/v1/orders/{both}/attended{tail}", headers=staff.once(key))
+        return response.status
 
     assert await details(both) == ("void_refused", ["refund_failed", "void_refused"])
     assert await details(old) == ("late_capture", ["late_capture"])
@@ -141,17 +141,17 @@ async def test_staff_can_see_search_and_remove_reasons_for_attention(shop: Shop)
     assert await found("needs_attention=true") == [old, one]
     assert await shop.store.get(attention_key(both)) is None
     for who, tail in ((ada, ""), (ada, "/void_refused")):
-        answer = await shop.orders.post(f"/v1/orders/{both}/attended{tail}", headers=who.once())
-        await problem(answer, 403, "forbidden")
+        response = await shop.orders.post(f"/v1/orders/{both}/attended{tail}", headers=who.once())
+        await problem(response, 403, "forbidden")
     for tail in ("/Void", "/a%20b", "/" + "a" * 65):
         assert await say(tail) == 404
 
 
 async def test_only_staff_can_use_reasons_and_unknown_ones_are_refused(shop: Shop) -> None:
     ada, staff = await shop.customer(), await shop.staff()
-    answer = await shop.orders.get("/v1/orders?attention_code=refund_failed", headers=ada.headers)
-    await problem(answer, 403, "forbidden")
+    response = await shop.orders.get("/v1/orders?attention_code=refund_failed", headers=ada.headers)
+    await problem(response, 403, "forbidden")
     for wrong in ("", "Refund", "refund%20failed", "_", "a" * 65):
-        answer = await shop.orders.get(f"/v1/orders?attention_code={wrong}", headers=staff.headers)
-        found = await problem(answer, 400, "invalid_parameter")
+        response = await shop.orders.get(f"/v1/orders?attention_code={wrong}", headers=staff.headers)
+        found = await problem(response, 400, "invalid_parameter")
         assert [error["pointer"] for error in found["errors"]] == ["/attention_code"]

@@ -26,14 +26,14 @@ async def test_staff_read_their_notes_and_the_customer_sees_nothing(paid: PaidSh
     path, orders = f"{path_of(order)}/notes", paid.shop.orders
 
     async def seen_by_customer() -> list[Any]:
-        answer = await orders.get(path_of(order), headers=paid.buyer.headers)
-        return [answer.headers["ETag"], await answer.json(), await paid.types_of(order)]
+        response = await orders.get(path_of(order), headers=paid.buyer.headers)
+        return [response.headers["ETag"], await response.json(), await paid.types_of(order)]
 
     before, once = await seen_by_customer(), paid.staff.once()
     assert await paid.get(path, paid.staff) == []
-    answers = [await orders.post(path, json={"text": TEXT}, headers=once) for _ in range(2)]
-    assert [answer.status for answer in answers] == [201, 201]
-    first, repeated = [await answer.json() for answer in answers]
+    responses = [await orders.post(path, json={"text": TEXT}, headers=once) for _ in range(2)]
+    assert [response.status for response in responses] == [201, 201]
+    first, repeated = [await response.json() for response in responses]
     assert first == repeated == {"number": 1, "text": TEXT, "user_id": paid.staff.id, "created_at": first["created_at"]}
     at_once = await asyncio.gather(*(paid.did(other, path, {"text": text}) for text in "abc"))
     assert await paid.get(path, other) == [first, *sorted(at_once, key=lambda note: note["number"])]

@@ -57,9 +57,9 @@ class Search:
         self.pages, ids, cursor = [], [], None
         while True:
             given = {**query, **({"starting_after": cursor} if cursor else {})}
-            answer = await self._shop.orders.get("/v1/orders", params=given, headers=self._who.headers)
-            assert answer.status == 200, await answer.text()
-            page = await answer.json()
+            response = await self._shop.orders.get("/v1/orders", params=given, headers=self._who.headers)
+            assert response.status == 200, await response.text()
+            page = await response.json()
             assert page["has_more"] is (page["next_cursor"] is not None)
             self.pages.append(len(page["data"]))
             ids += [order["id"] for order in page["data"]]
@@ -69,8 +69,8 @@ class Search:
 
 
 async def refused(shop: Shop, who: Person, query: str, pointer: str, code: str) -> None:
-    answer = await shop.orders.get(f"/v1/orders?{query}", headers=who.headers)
-    found = await problem(answer, 400, "invalid_parameter")
+    response = await shop.orders.get(f"/v1/orders?{query}", headers=who.headers)
+    found = await problem(response, 400, "invalid_parameter")
     assert [(error["in"], error["pointer"], error["code"]) for error in found["errors"]] == [("query", pointer, code)]
 
 
@@ -271,7 +271,7 @@ async def test_a_cursor_from_elsewhere_leads_to_another_place_of_the_same_list(s
     for more in ({}, {"user_id": "7"}):
         for cursor, expected in ((page["next_cursor"], None), ("__8", []), ("AAAA", [ids[1], ids[0]])):
             query = {"placed_from": NOON, "placed_to": timestamp(noon + 2), "starting_after": cursor, **more}
-            answer = await shop.orders.get("/v1/orders", params=query, headers=staff.headers)
-            assert answer.status == 200
-            found = [order["id"] for order in (await answer.json())["data"]]
+            response = await shop.orders.get("/v1/orders", params=query, headers=staff.headers)
+            assert response.status == 200
+            found = [order["id"] for order in (await response.json())["data"]]
             assert found == expected if expected is not None else set(found) <= set(ids[:2])

@@ -35,9 +35,9 @@ async def ask(shop: Shop, length_ms: int, **more: Any) -> Any:
 
 
 async def read(shop: Shop, length_ms: int, **more: Any) -> Any:
-    answer = await ask(shop, length_ms, **more)
-    assert answer.status == 200, await answer.text()
-    return await answer.json()
+    response = await ask(shop, length_ms, **more)
+    assert response.status == 200, await response.text()
+    return await response.json()
 
 
 async def test_everything_counts_in_the_interval_in_which_it_happened(shop: Shop) -> None:

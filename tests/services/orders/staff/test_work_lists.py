@@ -81,6 +81,6 @@ async def test_a_return_on_an_old_order_is_on_the_first_page(paid: PaidShop) -> 
 
 
 async def test_the_lists_are_for_staff(shop: Shop) -> None:
-    answer = await shop.orders.get("/v1/orders?waits_for=shipment", headers=(await shop.customer()).headers)
-    await problem(answer, 403, "forbidden")
+    response = await shop.orders.get("/v1/orders?waits_for=shipment", headers=(await shop.customer()).headers)
+    await problem(response, 403, "forbidden")
     await refused(shop, await shop.staff(), "waits_for=godot", "/waits_for", "invalid_value")

@@ -14,7 +14,7 @@ from tests.services.orders.emails.test_order_emails import CARD, ordered
 from tests.services.pages.conftest import Pages
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.mail_server import MailServer
+from tests.support.shop.mail_server import EmailServer
 from tests.support.shop.paid_shop import PaidShop
 
 
@@ -24,12 +24,12 @@ async def test_the_confirmation_has_address_seller_terms_and_invoice(store: kvst
             return len(server.mails) == len(await paid.get(f"{path}/documents", paid.staff)) == count
 
         await until(is_ready, PATIENCE_S, "the email and the document", poll_s=0.02)
-        mail = server.mails[-1][1]
-        await guest.open(re.findall(r"/orders/\d+/documents\S+", mail.get_body(("plain",)).get_content())[0])
-        return mail
+        message = server.mails[-1][1]
+        await guest.open(re.findall(r"/orders/\d+/documents\S+", message.get_body(("plain",)).get_content())[0])
+        return message
 
     async with AsyncExitStack() as stack:
-        server = await stack.enter_async_context(MailServer.open())
+        server = await stack.enter_async_context(EmailServer.open())
         paid = await stack.enter_async_context(
             PaidShop(store, tmp_path, with_users=True, mailer=SmtpMailer(server.url))
         )
@@ -41,11 +41,11 @@ async def test_the_confirmation_has_address_seller_terms_and_invoice(store: kvst
         await paid.shop.orders.put("/v1/shop/texts/terms/zh", json={"text": "条款\n--=_file"}, headers=admin)
         path = f"/v1/orders/{(await ordered(paid, payment=CARD))['order']['id']}"
 
-        mail = await follow_document_link(1)
+        message = await follow_document_link(1)
         assert "Invoice" in guest.text("#document")
-        text = mail.get_body(("plain",)).get_content()
+        text = message.get_body(("plain",)).get_content()
         assert all(words in text for words in ("Jackpot", "12345 Town", "Germany", INVOICING["vat_id"]))
-        files = [(one.get_filename(), one.get_content().split()) for one in mail.iter_attachments()]
+        files = [(one.get_filename(), one.get_content().split()) for one in message.iter_attachments()]
         assert files == [("terms.txt", ["条款", "--=_file"])]
 
         await paid.did(paid.staff, f"{path}/refunds", {"amount": 500, "reason": "late"})

@@ -14,7 +14,7 @@ from services.orders.privacy.erasure import FORGET_CUSTOMER
 from services.orders.records.texts import TYPED, open_texts
 from services.shared.api.endpoints import Endpoint
 from services.shared.auth.tokens import Role
-from services.shared.store.idempotency import answers_of
+from services.shared.store.idempotency import responses_of
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
@@ -54,9 +54,11 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
         body |= dict(zip(texts, typed[len(typed) - len(texts) :], strict=True))
         headers = paid.staff.once() | {"If-Match": "*"}
         for _ in range(2):  # the second answer is the stored one
-            answer = await paid.shop.orders.post(f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers)
-            shown = await answer.text()
-            assert (answer.status < 300, "u0001" in shown) == (True, False), shown
+            response = await paid.shop.orders.post(
+                f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers
+            )
+            shown = await response.text()
+            assert (response.status < 300, "u0001" in shown) == (True, False), shown
 
     cancelled = await paid.placed({"pot": 1})
     await send(cancelled, "cancel", "reason")
@@ -102,8 +104,8 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
     await send(order, "returns/2/close", "note")  # typed after the erasure
     stored = b"\n".join([one.value async for one in pages.store.scan(prefix=b"")])
     assert MARK.encode() not in await open_texts(pages.store, stored)
-    async for answer in pages.store.scan(prefix=answers_of(Service.ORDERS)):
-        body = json.dumps(json.loads(answer.value).get("body", {})).encode()
+    async for response in pages.store.scan(prefix=responses_of(Service.ORDERS)):
+        body = json.dumps(json.loads(response.value).get("body", {})).encode()
         assert MARK.encode() not in await personal_data(pages.store, Service.ORDERS).open_json(body)
     assert MARK not in json.dumps(await paid.get(f"/v1/order-exports?user_id={buyer.id}", await paid.shop.admin()))
     log = await paid.shop.users.get(

@@ -146,7 +146,7 @@ async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> Non
     await customer.submit("password", {"old_password": "not this one", "new_password": "five red green bicycles"}, 403)
     assert "bicycles" not in customer.html
     await customer.submit("email", {"email": "new@example.com", "password": PASSWORD})
-    await (await customer.open(await _mailed_link(pages, "email-change"))).submit("confirm")
+    await (await customer.open(await _emailed_link(pages, "email-change"))).submit("confirm")
 
     await (await customer.open("/account/data")).submit("export")
     exported = json.loads(customer.html)
@@ -161,7 +161,7 @@ async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> Non
     assert (await customer.open("/account")).url.path == "/sign-in"
 
 
-async def _mailed_link(pages: Pages, kind: str) -> str:
+async def _emailed_link(pages: Pages, kind: str) -> str:
     """Wait for a mail, and return the path of its link."""
     return (await pages.paid.shop.outbox.next(kind)).text.partition(SHOP_URL)[2].split()[0]
 
@@ -169,10 +169,10 @@ async def _mailed_link(pages: Pages, kind: str) -> str:
 async def test_a_new_account_verifies_its_email_in_its_own_language(pages: Pages) -> None:
     ada = await (await pages.guest(**{"Accept-Language": "zh-CN"})).open("/register")
     await ada.submit("register", {"name": "Ada", "email": "ada@example.com", "password": PASSWORD})
-    mail = await pages.paid.shop.outbox.next("email-verification")
-    assert mail.subject == "请确认您的邮箱地址"
-    link = f"/account/email?token={mail.token}"
-    assert f'href="{SHOP_URL}{link}"' in mail.html
+    message = await pages.paid.shop.outbox.next("email-verification")
+    assert message.subject == "请确认您的邮箱地址"
+    link = f"/account/email?token={message.token}"
+    assert f'href="{SHOP_URL}{link}"' in message.html
     assert "verify" in (await ada.open("/account/settings")).forms()
     await (await ada.open(link)).submit("confirm")
     assert (ada.url.path, "verify" in ada.forms()) == ("/account/settings", False)
@@ -182,7 +182,7 @@ async def test_a_new_account_verifies_its_email_in_its_own_language(pages: Pages
 async def test_a_forgotten_password_is_replaced(pages: Pages) -> None:
     customer = await (await pages.customer("ada@example.com")).submit("sign-out")
     await (await customer.open("/recovery")).submit("ask", {"email": "ada@example.com"})
-    await customer.open(await _mailed_link(pages, "password-reset"))
+    await customer.open(await _emailed_link(pages, "password-reset"))
     await customer.submit("set", {"password": " spaces count as well "})
     await customer.sign_in("ada@example.com", " spaces count as well ")
     assert (await customer.open("/account")).url.path == "/account"

@@ -9,8 +9,10 @@ async def test_staff_set_the_tables_and_a_coupon(pages: Pages) -> None:
     staff = await pages.staff()
 
     async def total(**body: str) -> object:
-        answer = await pages.paid.shop.orders.post("/v1/quote", json={"lines": [{"sku": "cup", "quantity": 1}], **body})
-        return (await answer.json())["total"]
+        response = await pages.paid.shop.orders.post(
+            "/v1/quote", json={"lines": [{"sku": "cup", "quantity": 1}], **body}
+        )
+        return (await response.json())["total"]
 
     assert "Tax rates" in (await staff.open("/staff")).text("#next-steps")
     assert "charges no tax" in (await staff.open("/staff/prices")).text()

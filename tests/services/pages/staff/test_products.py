@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 
 import aiohttp
 
-from demo.seed.drawings import picture_for
+from demo.seed.drawings import image_for
 from services.admin.audit.run import audit
 from services.shared.auth.tokens import Role
 from tests.services.pages.conftest import Pages
@@ -49,7 +49,7 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
 
     assert await upload(staff, {"description": "<p>Tall<script>x</script></p>"}, b"not a picture") == 422
     assert await upload(staff, {"tags": "blue, glass"}, bytes(33 * 2**20)) == 413
-    assert await upload(staff, {}, picture_for("A cup"), picture_for("A lamp")) == 200
+    assert await upload(staff, {}, image_for("A cup"), image_for("A lamp")) == 200
     first, second = (name[4:] for name in staff.fields("save") if name.startswith("alt-"))
     await staff.submit("save", {"then": f"earlier:{second}", f"alt-{second}": "From above", "former_price": "2000"})
     assert staff.fields("save")["tags"] == "blue, glass"
@@ -57,9 +57,9 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
     assert guest.text("#brand, #offer, #description") == "Kiln ¥1,500 Former price ¥2,000 Only 5 left Tall"
     assert guest.page.select("img")[0]["alt"] == "From above"
     await follow(guest, "#gallery li:last-child a")
-    async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as picture:
-        assert (first in picture.url.path, "immutable" in picture.headers["Cache-Control"]) == (True, True)
-    async with aiohttp.request("GET", picture.url) as again:
+    async with guest.session.get(pages.server.make_url(str(guest.page.select("img")[0]["src"]))) as image:
+        assert (first in image.url.path, "immutable" in image.headers["Cache-Control"]) == (True, True)
+    async with aiohttp.request("GET", image.url) as again:
         assert (again.content_type, again.cookies) == ("image/webp", {})
 
     older = staff.fields("save", {"description": "Mine"})
@@ -70,7 +70,7 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
     assert (await guest.open("/products/a-vase")).status == 404
 
 
-async def test_a_second_save_neither_undoes_a_colleague_nor_adds_pieces_twice(pages: Pages) -> None:
+async def test_a_second_save_neither_undoes_a_colleague_nor_adds_units_twice(pages: Pages) -> None:
     staff = await (await pages.staff()).open("/staff/new-product")
     await staff.submit(
         "save", {"name": "Shirt", "price": "10", "option-0": "Size", "values-0": "S\nM", "delta": 6}, 422

@@ -8,14 +8,14 @@ import kvstore
 from services.admin.audit.run import audit
 from services.contracts.shop import Alarm
 from services.orders.app import Settings
-from services.orders.records.alerts import raise_alarm
+from services.orders.records.alerts import raise_alert
 from services.shared.auth.tokens import Role
 from services.shared.emails.smtp import SmtpMailer
 from services.users.email_jobs import RESET
 from tests.services.orders.catalogue.import_export.files import imported
 from tests.services.orders.catalogue.test_images import RED, plain, saved
 from tests.services.pages.conftest import Pages
-from tests.support.shop.mail_server import TAKEN, MailServer
+from tests.support.shop.mail_server import TAKEN, EmailServer
 from tests.support.shop.shop import Shop, problem
 
 
@@ -42,8 +42,8 @@ async def test_an_admin_names_the_shop_and_writes_its_legal_pages(pages: Pages) 
         await (await admin.open("/staff/setup/terms/zh")).submit("save", {"text": typed})
         assert (await guest.open("/terms")).text("article p") == shown
     assert admin.text("#step-texts .badge") == "To do"
-    answer = await pages.paid.shop.orders.put("/v1/shop", json={"name": "Mine"}, headers=pages.paid.staff.headers)
-    await problem(answer, 403, "forbidden")
+    response = await pages.paid.shop.orders.put("/v1/shop", json={"name": "Mine"}, headers=pages.paid.staff.headers)
+    await problem(response, 403, "forbidden")
 
 
 async def test_an_admin_chooses_the_emails_to_the_owner(pages: Pages) -> None:
@@ -53,13 +53,13 @@ async def test_an_admin_chooses_the_emails_to_the_owner(pages: Pages) -> None:
     assert admin.text("#step-owner .badge") == "Done"
     assert "orders" not in [box["name"] for box in admin.page.select("#step-owner [checked]")]
     assert (await audit(pages.store)).is_clean
-    await raise_alarm(pages.store, Alarm.UNPAID_ORDERS)
+    await raise_alert(pages.store, Alarm.UNPAID_ORDERS)
     assert "unpaid orders" in (await admin.open("/staff")).text("#attention")
 
 
-async def test_a_test_mail_counts_only_for_the_server_that_took_it(store: kvstore.Client) -> None:
+async def test_a_test_email_counts_only_for_the_server_that_took_it(store: kvstore.Client) -> None:
     async with (
-        MailServer.open() as server,
+        EmailServer.open() as server,
         Shop(store, orders_settings=Settings(mailer=SmtpMailer(server.url))) as shop,
     ):
         admin = (await shop.admin()).headers
@@ -69,13 +69,13 @@ async def test_a_test_mail_counts_only_for_the_server_that_took_it(store: kvstor
 
         await shop.orders.put("/v1/shop", json={"name": "Tea"}, headers=admin)
         await shop.orders.put("/v1/shop/logo", data=saved(plain(RED)), headers=admin)
-        for answer, failure in (("550 no", "the server refuses the receiver with 550"), (TAKEN, "")):
-            server.answer = answer.__str__
+        for response, failure in (("550 no", "the server refuses the receiver with 550"), (TAKEN, "")):
+            server.answer = response.__str__
             await shop.orders.post("/v1/shop/test-mail", json={"email": "ada@example.com"}, headers=admin)
             assert (await newest(shop))["failure"] == failure
-        ((_, mail),) = server.mails
-        assert mail["Subject"] == "A test mail from Tea"
-        assert '<img src="http://127.0.0.1:8000/logo?v=' in mail.get_body(("html",)).get_content()
+        ((_, message),) = server.mails
+        assert message["Subject"] == "A test mail from Tea"
+        assert '<img src="http://127.0.0.1:8000/logo?v=' in message.get_body(("html",)).get_content()
         await shop.users.post("/v1/password-resets", json={"email": (await shop.register()).email})
         assert ">Tea</p>" in (await shop.outbox.next(RESET)).html
         other = Settings(mailer=SmtpMailer(server.url.replace("shop@", "other@")))

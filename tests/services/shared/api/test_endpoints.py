@@ -23,7 +23,7 @@ from services.shared.http.limits import Limit
 from services.shared.http.responses import json_response
 from services.shared.problems import Problem
 from services.shared.serving.app import new_app
-from services.shared.store.idempotency import KEPT_S, Answer, Attempt, Idempotency
+from services.shared.store.idempotency import KEPT_S, Attempt, Idempotency, Response
 from services.shared.store.ids import ID_MAX, Id
 from services.shared.store.owners import Service
 from services.users import app as users_app
@@ -191,7 +191,7 @@ async def test_idempotency_records_share_leases_and_end(store: kvstore.Client) -
     commands = Idempotency(store, Service.ORDERS, lambda: now_s)
 
     async def prepare(_: object) -> Attempt:
-        return Attempt(Answer(201, b"{}"), [], [])
+        return Attempt(Response(201, b"{}"), [], [])
 
     async def put(key: str) -> int:
         command = await commands.new(f"7 POST /things {key}", None, "/things", "")
@@ -233,8 +233,8 @@ async def test_the_pages_of_a_list_have_each_record_once(store: kvstore.Client) 
         sizes: list[int] = []
         after = ""
         while True:
-            answer = await setup.client.get(f"/things?limit=20{after}")
-            page = await answer.json()
+            response = await setup.client.get(f"/things?limit=20{after}")
+            page = await response.json()
             seen += [thing["said"] for thing in page["data"]]
             sizes.append(len(page["data"]))
             assert page["has_more"] == (page["next_cursor"] is not None)
@@ -272,12 +272,12 @@ def test_a_rate_limit_allows_a_quota_and_then_single_requests() -> None:
     assert limit.take("a").remaining == 5
 
 
-async def test_rate_limits_count_callers_or_addresses_and_are_in_every_answer(store: kvstore.Client) -> None:
+async def test_rate_limits_count_callers_or_addresses_and_are_in_every_response(store: kvstore.Client) -> None:
     async with Setup(store, Limit("things", 3)) as setup:
         client, headers = setup.client, await setup.headers(Role.CUSTOMER)
-        answer = await client.get("/things/7", headers=headers)
-        assert answer.headers["RateLimit-Policy"] == '"things";q=3;w=60'
-        assert answer.headers["RateLimit"].startswith('"things";r=2;t=')
+        response = await client.get("/things/7", headers=headers)
+        assert response.headers["RateLimit-Policy"] == '"things";q=3;w=60'
+        assert response.headers["RateLimit"].startswith('"things";r=2;t=')
         await problem(await client.get("/things/x", headers=headers), 404, "not_found")
         await client.get("/things/7", headers=headers)
         refused = await client.get("/things/7", headers=headers)
@@ -452,7 +452,7 @@ async def test_a_fixed_path_does_not_match_a_path_parameter(store: kvstore.Clien
     api.add(Linked(), tag="Parts")
     client: TestClient[Any, Any] = TestClient(TestServer(new_app(store, api)))
     async with client:
-        answer = await client.put("/v1/parts/recent", json={"name": "a"})
-        await problem(answer, 405, "method_not_allowed")
-        assert set(answer.headers["Allow"].split(",")) == {"GET", "HEAD"}
+        response = await client.put("/v1/parts/recent", json={"name": "a"})
+        await problem(response, 405, "method_not_allowed")
+        assert set(response.headers["Allow"].split(",")) == {"GET", "HEAD"}
         await problem(await client.put("/v1/parts/recently", json={"name": "a"}), 404, "not_found")

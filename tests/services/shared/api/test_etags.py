@@ -87,10 +87,10 @@ async def test_a_list_of_tags_and_a_weak_one_over_http(shop: Shop) -> None:
 async def read(shop: Shop, path: str, who: Person | None = None, known: str | None = None) -> tuple[int, str, bytes]:
     """Read a path. Return the status, the ETag and the body."""
     headers = {**(who.headers if who else {}), **({"If-None-Match": known} if known is not None else {})}
-    answer = await shop.orders.get(path, headers=headers)
+    response = await shop.orders.get(path, headers=headers)
     # An answer to somebody who is signed in may have personal data.
-    assert answer.headers["Cache-Control"] == ("private, no-cache" if who is None else "no-store")
-    return answer.status, answer.headers["ETag"], await answer.read()
+    assert response.headers["Cache-Control"] == ("private, no-cache" if who is None else "no-store")
+    return response.status, response.headers["ETag"], await response.read()
 
 
 async def unchanged(shop: Shop, path: str, who: Person | None, tag: str) -> bool:
@@ -142,11 +142,11 @@ async def test_parts_of_an_order_have_the_etags_of_their_own_records(paid: PaidS
             await problem(await shop.orders.get(f"{path}/{tail}", headers=headers), *said)
         tags[tail] = tag
     for tail in ("payments/2", "refunds/2", "shipments/2", "returns/2"):
-        answer = await shop.orders.get(f"{path}/{tail}", headers={**buyer.headers, "If-None-Match": "*"})
-        await problem(answer, 404, "not_found")
+        response = await shop.orders.get(f"{path}/{tail}", headers={**buyer.headers, "If-None-Match": "*"})
+        await problem(response, 404, "not_found")
     other = await paid.placed({"cup": 1})
-    answer = await shop.orders.get(f"/v1/orders/{other['id']}/payments/1", headers=buyer.headers)
-    await problem(answer, 404, "not_found")
+    response = await shop.orders.get(f"/v1/orders/{other['id']}/payments/1", headers=buyer.headers)
+    await problem(response, 404, "not_found")
     # A change of one part needs no If-Match. It makes a new version of that part and of the order.
     order_tag = (await read(shop, path, buyer))[1]
     await paid.did(staff, f"{path}/returns/1/approve", {"note": "send it"})

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from services.orders.emails.template_values import EXAMPLES as OF_ORDERS
 from services.shared.emails import smtp
-from services.shared.emails.mailers import Mail, NotSent
-from services.shared.emails.options import open_mail
+from services.shared.emails.mailers import EmailMessage, NotSent
+from services.shared.emails.options import open_email
 from services.shared.emails.smtp import SmtpMailer
 from services.shared.emails.writing import Templates
 from services.shared.serving.serve import CannotServe
@@ -22,13 +22,15 @@ from services.users.email_jobs import EXAMPLES as OF_USERS
 from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
-from tests.support.shop.mail_server import PASSWORD, MailServer
+from tests.support.shop.mail_server import PASSWORD, EmailServer
 
 EXAMPLES = OF_ORDERS | OF_USERS
-MAIL = Mail("7/ab", "notice", "ada@bücher.example", "", "订单\r\nBcc: eve@example.com", "你好\n.\nend\n", "<p>你好</p>")
+MAIL = EmailMessage(
+    "7/ab", "notice", "ada@bücher.example", "", "订单\r\nBcc: eve@example.com", "你好\n.\nend\n", "<p>你好</p>"
+)
 
 
-async def code_of(url: str, mail: Mail = MAIL) -> str:
+async def code_of(url: str, mail: EmailMessage = MAIL) -> str:
     with pytest.raises(NotSent) as raised:
         await SmtpMailer(url).send(mail)
     assert "ada" not in str(raised.value)
@@ -39,11 +41,11 @@ def with_password(url: str, password: str = PASSWORD, scheme: str = "smtp") -> s
     return url.replace("smtp://", f"{scheme}://shop:{quote(password, safe='')}@")
 
 
-async def test_a_mail_arrives_as_text_and_html_at_one_receiver() -> None:
-    async with MailServer.open() as server:
+async def test_an_email_arrives_as_text_and_html_at_one_receiver() -> None:
+    async with EmailServer.open() as server:
         encoded = "=?utf-8?q?a=0D=0ABcc:_eve@example.com?="
-        for mail in (MAIL, replace(MAIL, subject=encoded, to="zoë@example.com")):
-            await SmtpMailer(server.url).send(mail)
+        for message in (MAIL, replace(MAIL, subject=encoded, to="zoë@example.com")):
+            await SmtpMailer(server.url).send(message)
         for to in ("a@example.com\r\nBcc: b@example.com", "a@example.com,b@example.com", "A <a@example.com>"):
             assert await code_of(server.url, replace(MAIL, to=to)) == "mail_refused"
     (to, first), (other, second) = server.mails
@@ -55,7 +57,7 @@ async def test_a_mail_arrives_as_text_and_html_at_one_receiver() -> None:
 
 
 async def test_only_a_refusal_for_good_is_final_and_no_password_goes_out_in_clear() -> None:
-    async with MailServer.open() as server:
+    async with EmailServer.open() as server:
         assert await code_of(with_password(server.url)) == "mailer_failed"  # it has no STARTTLS
         assert server.logins == []
         server.answer = lambda: "451 later, ada"
@@ -80,7 +82,7 @@ async def test_a_password_goes_only_to_a_server_with_a_valid_certificate(
     files, tls = pki.files(certificate, trusted), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(files.certificate, files.key)
     monkeypatch.setenv("SSL_CERT_FILE", files.ca)
-    async with MailServer.open(tls, starts_tls=scheme == "smtp") as server:
+    async with EmailServer.open(tls, starts_tls=scheme == "smtp") as server:
         if is_valid:
             mailer = SmtpMailer(with_password(server.url, scheme=scheme))
             await mailer.send(replace(MAIL, to="zoë@example.com"))
@@ -93,12 +95,12 @@ async def test_a_password_goes_only_to_a_server_with_a_valid_certificate(
             assert (server.logins, server.mails) == ([], [])
 
 
-async def test_mails_share_some_connections_which_may_end_at_any_time(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_emails_share_some_connections_which_may_end_at_any_time(monkeypatch: pytest.MonkeyPatch) -> None:
     async def are_closed() -> bool:
         return all(one.transport is None for one in server.connections)
 
     monkeypatch.setattr(smtp, "CONNECTIONS_MAX", 2)
-    async with MailServer.open() as server:
+    async with EmailServer.open() as server:
         mailer = SmtpMailer(server.url)
         await asyncio.gather(*(mailer.send(MAIL) for _ in range(6)))
         assert (server.accepted, len(server.mails)) == (2, 6)
@@ -114,7 +116,7 @@ async def test_mails_share_some_connections_which_may_end_at_any_time(monkeypatc
 @pytest.mark.parametrize("words", ["plain", "long words " * 200, "x" * 2000, "--=_part-- \x00 =41 订单 " * 30], ids=len)
 async def test_any_text_arrives_as_it_was_written(words: str) -> None:
     text = f"{words}\n.\n..\n--=_part\nend \n"
-    async with MailServer.open() as server:
+    async with EmailServer.open() as server:
         mailer = SmtpMailer(server.url.replace("Lamps", '"灯, Ltd."'))
         await mailer.send(replace(MAIL, subject=words, text=text, html=text))
         await mailer.send(replace(MAIL, text=text, html=""))
@@ -141,10 +143,10 @@ def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
 
 def test_an_address_of_the_shop_that_makes_no_link_is_refused() -> None:
     with pytest.raises(CannotServe, match="SHOP_URL must be"):
-        open_mail({"shop_url": "lamps.example", "mail_directory": "", "mail_templates": None}, {})
+        open_email({"shop_url": "lamps.example", "mail_directory": "", "mail_templates": None}, {})
 
 
-def test_each_mail_has_both_languages() -> None:
+def test_each_email_has_both_languages() -> None:
     templates = Templates()
     templates.check(EXAMPLES)
     assert {templates.language_of(kind, "zh-CN") for kind in EXAMPLES} == {"zh"}
@@ -156,9 +158,9 @@ def test_a_shop_replaces_a_template_and_adds_a_language(tmp_path: Path) -> None:
     (tmp_path / "de/order-paid.txt").write_text("{{ number }} ist bezahlt\n\n{{ shop_name }}\n\nAnsehen:\n{{ link }}")
     templates = Templates("<Lamps>", directory=tmp_path)
     templates.check(EXAMPLES)
-    mail = templates.write("1", "order-paid", "a@example.com", "de-AT", EXAMPLES["order-paid"])
-    assert (mail.subject, "<Lamps>" in mail.text, "<Lamps>" in mail.html) == ("1234 ist bezahlt", True, False)
-    assert 'href="https://shop.example/"' in mail.html
+    message = templates.write("1", "order-paid", "a@example.com", "de-AT", EXAMPLES["order-paid"])
+    assert (message.subject, "<Lamps>" in message.text, "<Lamps>" in message.html) == ("1234 ist bezahlt", True, False)
+    assert 'href="https://shop.example/"' in message.html
 
 
 @pytest.mark.parametrize(

@@ -62,9 +62,9 @@ class Publisher:
         return await self.shop.orders.request(method, f"/v1/subscriptions{path}", json=body, headers=self.admin.once())
 
     async def did(self, method: str, path: str, body: dict[str, Any] | None = None) -> Any:
-        answer = await self.ask(method, path, body)
-        assert answer.status < 300, await answer.text()
-        return await answer.json()
+        response = await self.ask(method, path, body)
+        assert response.status < 300, await response.text()
+        return await response.json()
 
     async def subscribe(self, **fields: Any) -> Any:
         return await self.did("POST", "", {"name": "Books", **fields})

@@ -219,13 +219,13 @@ async def test_a_flood_of_answers_ends_its_connection(status: int, failure: str)
     is_cut_off = asyncio.Event()
 
     async def flood(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        answer = b"HTTP/1.1 %d X\r\n\r\n" % status
+        response = b"HTTP/1.1 %d X\r\n\r\n" % status
         with contextlib.closing(writer), contextlib.suppress(ConnectionError):
             await reader.readuntil(b"}}")
-            writer.write(answer)
+            writer.write(response)
             if not failure:
                 await asyncio.wait([sent])  # the connection is idle now
-            writer.write(answer * 5000)
+            writer.write(response * 5000)
             await reader.read()
         is_cut_off.set()
 

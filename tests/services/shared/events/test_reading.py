@@ -30,9 +30,9 @@ async def ask(publisher: Publisher, token: str, rest: str = "", **headers: str) 
 
 
 async def page(publisher: Publisher, token: str, query: str = "") -> Any:
-    answer = await ask(publisher, token, query)
-    assert answer.status == 200, await answer.text()
-    return await answer.json()
+    response = await ask(publisher, token, query)
+    assert response.status == 200, await response.text()
+    return await response.json()
 
 
 def numbers(found: Any) -> list[int]:
@@ -160,8 +160,8 @@ async def test_only_admins_and_present_tokens_read_and_a_token_does_nothing_else
     for fields in ({"url": "https://10.0.0.1/"}, {"types": ["account.*"]}):
         await problem(await publisher.ask("PATCH", f"/{old['id']}", fields), 422, "invalid_body")
     monkeypatch.setattr(subscriptions, "SUBSCRIPTIONS_MAX", 2)
-    answers = await asyncio.gather(*(publisher.ask("POST", "", {"name": "x"}) for _ in range(3)))
-    assert sorted(answer.status for answer in answers) == [201, 409, 409]
+    responses = await asyncio.gather(*(publisher.ask("POST", "", {"name": "x"}) for _ in range(3)))
+    assert sorted(response.status for response in responses) == [201, 409, 409]
     assert len((await publisher.did("GET", ""))["data"]) == 2
 
 

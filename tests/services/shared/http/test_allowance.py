@@ -102,8 +102,8 @@ async def test_a_blocked_account_cannot_fill_the_audit_log(store: kvstore.Client
 
         await store.run_transaction(block)
         body = {"email": ada.email, "password": PASSWORD}
-        answers = [await shop.users.post("/v1/sessions", json=body) for _ in range(4)]
-        assert [answer.status for answer in answers] == [403, 403, 429, 429]
+        responses = [await shop.users.post("/v1/sessions", json=body) for _ in range(4)]
+        assert [response.status for response in responses] == [403, 403, 429, 429]
 
 
 @pytest.mark.parametrize("method", ["POST /v1/sessions", "GET /v1/users/me/export"])
@@ -113,9 +113,9 @@ async def test_an_account_cannot_fill_the_audit_log(store: kvstore.Client, metho
         ada = await shop.register()  # this also signs in
         name, _, path = method.partition(" ")
         body = {"email": ada.email, "password": PASSWORD} if name == "POST" else None
-        answers = [await shop.users.request(name, path, json=body, headers=ada.at_users) for _ in range(4)]
-        assert [answer.ok for answer in answers] == [True, True, False, False]
-        await problem(answers[-1], 429, "rate_limited")
+        responses = [await shop.users.request(name, path, json=body, headers=ada.at_users) for _ in range(4)]
+        assert [response.ok for response in responses] == [True, True, False, False]
+        await problem(responses[-1], 429, "rate_limited")
         assert (
             await store.range(prefix=entries_of(Service.USERS), count_only=True)
         ).count == 4  # with the registration

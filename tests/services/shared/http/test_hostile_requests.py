@@ -55,7 +55,7 @@ async def test_a_content_type_may_have_parameters() -> None:
         assert await client.status(head + b'Content-Length: 12\r\n\r\n{"name":"a"}') == 200
 
 
-async def test_every_answer_has_the_headers_that_protect_browsers() -> None:
+async def test_every_response_has_the_headers_that_protect_browsers() -> None:
     async with service() as things:
         client = await things.client()
         for asked, status in (
@@ -65,11 +65,11 @@ async def test_every_answer_has_the_headers_that_protect_browsers() -> None:
             (HEAD + b"Content-Length: 2\r\n\r\n{}", 422),
             (b"nonsense\r\n\r\n", 400),
         ):
-            answer = await client.answer(asked)
-            assert answer.status == status
-            assert answer.headers[b"X-Content-Type-Options"] == b"nosniff"
-            assert answer.headers[b"Cache-Control"] == b"no-store"
-            assert answer.headers[b"Content-Security-Policy"].startswith(b"default-src 'none'; ")
-            assert b"frame-ancestors 'none'" in answer.headers[b"Content-Security-Policy"]
-            assert answer.headers[b"Server"] == b"shop"  # and no version
-            assert len(answer.headers[b"X-Request-Id"]) == 24
+            response = await client.answer(asked)
+            assert response.status == status
+            assert response.headers[b"X-Content-Type-Options"] == b"nosniff"
+            assert response.headers[b"Cache-Control"] == b"no-store"
+            assert response.headers[b"Content-Security-Policy"].startswith(b"default-src 'none'; ")
+            assert b"frame-ancestors 'none'" in response.headers[b"Content-Security-Policy"]
+            assert response.headers[b"Server"] == b"shop"  # and no version
+            assert len(response.headers[b"X-Request-Id"]) == 24

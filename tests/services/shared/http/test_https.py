@@ -30,8 +30,8 @@ async def answers(pki: Pki, host: str) -> dict[str, tuple[int, str]]:
         port = runner.addresses[0][1]
         trusted = ssl.create_default_context(cafile=pki.files().ca)
         for name in ("https", "http"):
-            async with session.get(f"{name}://127.0.0.1:{port}/", ssl=trusted) as answer:
-                found[name] = answer.status, await answer.text()
+            async with session.get(f"{name}://127.0.0.1:{port}/", ssl=trusted) as response:
+                found[name] = response.status, await response.text()
     return found
 
 

@@ -30,8 +30,8 @@ async def test_a_thousand_idle_connections_do_not_stop_a_service(tmp_path: Path,
     async with process, aiohttp.ClientSession() as session:
         with idle_connections(f"127.0.0.1:{process.port}", 1000):
             async with asyncio.timeout(PATIENCE_S):
-                async with session.get(process.url + path) as answer:
-                    assert answer.status == (200 if service == "orders" else 401)
+                async with session.get(process.url + path) as response:
+                    assert response.status == (200 if service == "orders" else 401)
         assert "Too many open files" not in process.log()
 
 
@@ -68,13 +68,13 @@ async def test_the_longest_idle_connection_makes_room(
             first = asyncio.ensure_future(session.get(f"http://127.0.0.1:{port}/held"))
             await held.asked.wait()
             idle, writer = await asyncio.open_connection("127.0.0.1", port)
-            async with session.get(f"http://127.0.0.1:{port}/") as answer:
-                assert await answer.text() == "answered"
+            async with session.get(f"http://127.0.0.1:{port}/") as response:
+                assert await response.text() == "answered"
             assert await idle.read() == b""  # it was closed to make room for the next connection
             writer.close()
             held.release.set()
-            async with await first as answer:
-                assert await answer.text() == "answered"
+            async with await first as response:
+                assert await response.text() == "answered"
         assert held.accepted == [True, True]
     finally:
         await runner.cleanup()

@@ -79,8 +79,8 @@ async def test_public_keys_make_no_tokens(shop: Shop) -> None:
         f"{head}.{key.sign(7, Role.ADMIN).split('.')[1]}.{signature}",
     ]
     for token in forged:
-        answer = await shop.orders.get("/v1/orders", headers={"Authorization": f"Bearer {token}"})
-        await problem(answer, 401, "invalid_token")
+        response = await shop.orders.get("/v1/orders", headers={"Authorization": f"Bearer {token}"})
+        await problem(response, 401, "invalid_token")
     assert (await shop.orders.get("/v1/orders", headers={"Authorization": f"Bearer {good}"})).status == 200
     assert not [one async for one in shop.store.scan(prefix=b"") if base64.b64encode(key.secret) in one.value]
 

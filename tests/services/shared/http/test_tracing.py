@@ -87,11 +87,11 @@ async def test_a_trace_continues_from_a_request_to_its_jobs(store: kvstore.Clien
     api.add(Things(store), tag="Things")
     client: TestClient[web.Request, web.Application] = TestClient(TestServer(new_app(store, api, access_log)))
     async with client:
-        answer = await client.get("/later", headers={"traceparent": THEIRS})
-        assert answer.status == 204
+        response = await client.get("/later", headers={"traceparent": THEIRS})
+        assert response.status == 204
         # The next request on the same connection runs in the same task. It must not have the old context.
         other = await client.get("/livez")
-        assert "traceparent" not in plain_headers(answer)
+        assert "traceparent" not in plain_headers(response)
         assert "traceparent" not in plain_headers(other)
     access_log.flush()
     lines = [json.loads(line) for line in stream.getvalue().splitlines()]

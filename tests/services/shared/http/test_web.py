@@ -35,8 +35,8 @@ TRACEPARENT = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
 async def test_request_ids(shop: Shop) -> None:
-    answer = await shop.orders.get("/livez", headers={"X-Request-Id": "trace-0123.abc:1"})
-    assert answer.headers["X-Request-Id"] == "trace-0123.abc:1"
+    response = await shop.orders.get("/livez", headers={"X-Request-Id": "trace-0123.abc:1"})
+    assert response.headers["X-Request-Id"] == "trace-0123.abc:1"
     made = set()
     for wish in (
         "",
@@ -46,32 +46,32 @@ async def test_request_ids(shop: Shop) -> None:
         "<script>alert",
         "\u00e9\u00e9\u00e9\u00e9\u00e9\u00e9\u00e9\u00e9",
     ):
-        answer = await shop.orders.get("/livez", headers={"X-Request-Id": wish})
-        assert answer.headers["X-Request-Id"] != wish
-        made.add(answer.headers["X-Request-Id"])
+        response = await shop.orders.get("/livez", headers={"X-Request-Id": wish})
+        assert response.headers["X-Request-Id"] != wish
+        made.add(response.headers["X-Request-Id"])
     assert len(made) == 6
-    answer = await shop.orders.get("/nowhere", headers={"X-Request-Id": "trace-0123"})
-    assert (await problem(answer, 404, "not_found"))["request_id"] == "trace-0123"
+    response = await shop.orders.get("/nowhere", headers={"X-Request-Id": "trace-0123"})
+    assert (await problem(response, 404, "not_found"))["request_id"] == "trace-0123"
 
 
 async def test_unknown_paths_and_methods(shop: Shop) -> None:
     await problem(await shop.orders.get("/v1"), 404, "not_found")
     await problem(await shop.orders.get("/v1/orders/1/2"), 404, "not_found")
-    answer = await shop.orders.delete("/v1/orders")
-    await problem(answer, 405, "method_not_allowed")
-    assert answer.headers["Allow"] == "GET,HEAD,POST"
+    response = await shop.orders.delete("/v1/orders")
+    await problem(response, 405, "method_not_allowed")
+    assert response.headers["Allow"] == "GET,HEAD,POST"
 
 
 async def test_the_root_path_redirects_to_the_page_of_the_api(shop: Shop) -> None:
     for service in (shop.users, shop.orders):
-        answer = await service.get("/")
-        assert (answer.status, answer.url.path, answer.content_type) == (200, "/docs", "text/html")
+        response = await service.get("/")
+        assert (response.status, response.url.path, response.content_type) == (200, "/docs", "text/html")
 
 
 async def test_each_problem_has_its_page(shop: Shop) -> None:
     for code, kind in PROBLEMS.items():
-        answer = await shop.users.get(f"/problems/{code}")
-        assert await answer.json() == {
+        response = await shop.users.get(f"/problems/{code}")
+        assert await response.json() == {
             "code": code,
             "title": kind.title,
             "status": kind.status,
@@ -122,8 +122,8 @@ async def test_the_store_is_not_asked_for_each_health_check(shop: Shop, monkeypa
 
     monkeypatch.setattr(web_app, "READY_AGE_S", PATIENCE_S)
     monkeypatch.setattr(kvstore.Client, "status", counted)
-    answers = await asyncio.gather(*(shop.orders.get("/readyz") for _ in range(20)))
-    assert {answer.status for answer in answers} == {200}
+    responses = await asyncio.gather(*(shop.orders.get("/readyz") for _ in range(20)))
+    assert {response.status for response in responses} == {200}
     assert asked == 1
 
 
@@ -144,9 +144,9 @@ async def test_the_number_of_requests_in_flight_is_bounded(
         held = [asyncio.ensure_future(client.get("/wait")) for _ in range(2)]
         while app[STATE].in_flight < 2:
             await asyncio.sleep(0)
-        answer = await client.get("/wait")
-        assert (await problem(answer, 503, "overloaded"))["retryable"] is True
-        assert answer.headers["Retry-After"] == "1"
+        response = await client.get("/wait")
+        assert (await problem(response, 503, "overloaded"))["retryable"] is True
+        assert response.headers["Retry-After"] == "1"
         assert (await client.get("/livez")).status == 200
         release.set()
         assert [(await one).status for one in held] == [200, 200]
@@ -161,9 +161,9 @@ async def test_an_unexpected_error_reveals_nothing_to_the_client(store: kvstore.
     app.add_routes([web.get("/fail", fail)])
     client: TestClient[Any, Any] = TestClient(TestServer(app))
     async with client:
-        answer = await client.get("/fail")
-        await problem(answer, 500, "internal")
-        assert "secret" not in await answer.text()
+        response = await client.get("/fail")
+        await problem(response, 500, "internal")
+        assert "secret" not in await response.text()
 
 
 async def test_an_unknown_outcome_without_a_key_is_not_called_retryable(store: kvstore.Client) -> None:

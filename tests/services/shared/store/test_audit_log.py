@@ -38,15 +38,15 @@ async def log(shop: Shop, admin: Person, **query: Any) -> list[Any]:
     """Return the entries of both services that a query finds, the oldest first, without the looks at the log."""
     entries = []
     for service, headers in ((shop.users, admin.at_users), (shop.orders, admin.headers)):
-        answer = await service.get("/v1/audit", params={"limit": 100, **query}, headers=headers)
-        assert answer.status == 200, await answer.text()
-        entries += [entry for entry in (await answer.json())["data"] if entry["action"] != "read_audit"]
+        response = await service.get("/v1/audit", params={"limit": 100, **query}, headers=headers)
+        assert response.status == 200, await response.text()
+        entries += [entry for entry in (await response.json())["data"] if entry["action"] != "read_audit"]
     return sorted(entries, key=lambda entry: after_cursor(entry["cursor"]), reverse=True)
 
 
 async def put_cup(shop: Shop, staff: Person, **fields: Any) -> None:
-    answer = await shop.orders.put("/v1/products/cup", json={**CUP, **fields}, headers=staff.headers)
-    assert answer.status in (200, 201), await answer.text()
+    response = await shop.orders.put("/v1/products/cup", json={**CUP, **fields}, headers=staff.headers)
+    assert response.status in (200, 201), await response.text()
 
 
 def price_in(fields: dict[str, Any]) -> int | None:
@@ -139,8 +139,8 @@ async def test_the_log_is_searched_by_several_conditions(shop: Shop) -> None:
         cursor = {"starting_after": page["next_cursor"]}
     assert seen == [3, 1]
     for wrong in ({"since": "2026-02-30T00:00:00Z"}, {"about": "cup"}, {"action": "?"}):
-        answer = await shop.users.get("/v1/audit", params=wrong, headers=admin.at_users)
-        await problem(answer, 400, "invalid_parameter")
+        response = await shop.users.get("/v1/audit", params=wrong, headers=admin.at_users)
+        await problem(response, 400, "invalid_parameter")
 
 
 @pytest.fixture

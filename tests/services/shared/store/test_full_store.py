@@ -111,7 +111,7 @@ async def test_a_store_without_any_room_refuses_with_503_and_still_deletes(shop:
     await fill(store)
     await fill(store, reserve=True)
     credentials = {"email": ada.email, "password": PASSWORD}
-    for answer in (
+    for response in (
         await shop.order(ada, {"cup": 1}),
         await shop.order(ada, {"nothing": 1}),
         await shop.orders.post("/v1/carts", headers=ada.once()),
@@ -121,7 +121,7 @@ async def test_a_store_without_any_room_refuses_with_503_and_still_deletes(shop:
         await shop.users.delete("/v1/sessions/current", headers=ada.at_users),
         await shop.users.post("/v1/password-resets", json={"email": ada.email}),
     ):
-        await refused(answer)
+        await refused(response)
     assert (await shop.orders.get(cart, headers=ada.headers)).status == 200
     assert (await shop.orders.delete(cart, headers=ada.headers)).status == 204
 

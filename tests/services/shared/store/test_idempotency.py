@@ -18,7 +18,7 @@ from services.orders.checkout import carts
 from services.orders.records.orders import ShipTo
 from services.orders.records.products import Item, item_key
 from services.shared.problems import Problem
-from services.shared.store.idempotency import Answer, Attempt, Idempotency
+from services.shared.store.idempotency import Attempt, Idempotency, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.store.records import encode
@@ -41,10 +41,10 @@ class Refused:
         self._first: tuple[int, str] = (0, "")
 
     async def begin(self, status: int, code: str) -> None:
-        answer = await self._send(self._once)
-        await problem(answer, status, code)
-        assert "Idempotent-Replayed" not in answer.headers
-        self._first = answer.status, await answer.text()
+        response = await self._send(self._once)
+        await problem(response, status, code)
+        assert "Idempotent-Replayed" not in response.headers
+        self._first = response.status, await response.text()
 
     async def comes_late(self) -> None:
         copy = await self._send(self._once)
@@ -53,8 +53,8 @@ class Refused:
         assert copy.content_type == "application/problem+json"
 
     async def is_possible_now(self) -> None:
-        answer = await self._send(self._who.once())
-        assert answer.status in (200, 201), await answer.text()
+        response = await self._send(self._who.once())
+        assert response.status in (200, 201), await response.text()
 
     async def _send(self, headers: dict[str, str]) -> ClientResponse:
         return await self._shop.orders.post(self._path, json=self._body, headers=headers)
@@ -80,9 +80,9 @@ async def test_copies_of_a_retry_return_a_parked_job_only_once(shop: Shop) -> No
     staff = await shop.staff()
     await park(shop.store)
     once = staff.once()
-    answers = await asyncio.gather(*(shop.orders.post(RETRY, headers=once) for _ in range(5)))
-    assert [answer.status for answer in answers] == [200] * 5
-    assert sum("Idempotent-Replayed" in answer.headers for answer in answers) == 4
+    responses = await asyncio.gather(*(shop.orders.post(RETRY, headers=once) for _ in range(5)))
+    assert [response.status for response in responses] == [200] * 5
+    assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
     assert (await shop.store.range(prefix=jobs.queue_of(Service.ORDERS).jobs_prefix, count_only=True)).count == 1
     await park(shop.store)  # the job has failed again, and the late copy does not give it back once more
     assert (await shop.orders.post(RETRY, headers=once)).status == 200
@@ -183,9 +183,9 @@ async def test_the_record_of_a_command_does_not_betray_its_body(store: kvstore.C
     address = ShipTo("Ada", "12 Bell Yard", "", "", "London", "", "GB", "")
 
     async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
-        return Attempt(Answer(200, b"{}"), [], [])
+        return Attempt(Response(200, b"{}"), [], [])
 
-    async def send(body: ShipTo) -> Answer:
+    async def send(body: ShipTo) -> Response:
         return await (await Idempotency(store, Service.ORDERS).new("1 POST /x k", body, "/x", "")).run(store, prepare)
 
     await send(address)

@@ -33,8 +33,8 @@ async def test_orders_and_carts_outlive_their_leases(shop: Shop) -> None:
     assert (await shop.orders.post("/v1/carts", headers=ada.once())).status == 201
     await revoke(shop.store, b"orders/idem/", b"orders/cart/")
     # Several requests at once find the lease gone, and all of them succeed.
-    answers = await asyncio.gather(*(shop.order(ada, {"cup": 1}) for _ in range(4)))
-    assert [answer.status for answer in answers] == [201] * 4
+    responses = await asyncio.gather(*(shop.order(ada, {"cup": 1}) for _ in range(4)))
+    assert [response.status for response in responses] == [201] * 4
     assert (await shop.orders.post("/v1/carts", headers=ada.once())).status == 201
     assert len({record.lease for record in (await shop.store.range(prefix=b"orders/idem/")).records}) == 1
     assert await shop.on_hand("cup") == 5
@@ -47,8 +47,8 @@ async def test_accounts_outlive_their_leases(shop: Shop) -> None:
     assert ada.token
     await revoke(shop.store, b"users/audit/")
     changed = {"old_password": PASSWORD, "new_password": "another horse battery"}
-    answer = await shop.users.post("/v1/users/me/password", json=changed, headers=ada.at_users)
-    assert answer.status in (200, 204), await answer.text()
+    response = await shop.users.post("/v1/users/me/password", json=changed, headers=ada.at_users)
+    assert response.status in (200, 204), await response.text()
 
 
 @pytest.mark.parametrize("code", ["lease_not_found", "lease_full"])

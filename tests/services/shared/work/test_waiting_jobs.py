@@ -11,7 +11,7 @@ import pytest
 
 import kvstore
 from kvstore import Job
-from services.shared.store.idempotency import Answer, Idempotency
+from services.shared.store.idempotency import Idempotency, Response
 from services.shared.store.ids import now_ms
 from services.shared.store.owners import Service
 from services.shared.work import jobs
@@ -52,9 +52,9 @@ async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
     """Return the subjects on each page."""
     found, query = [], f"?limit={limit}"
     while True:
-        answer = await shop.orders.get(LIST + query, headers=staff.headers)
-        assert answer.status == 200, await answer.text()
-        page = await answer.json()
+        response = await shop.orders.get(LIST + query, headers=staff.headers)
+        assert response.status == 200, await response.text()
+        page = await response.json()
         found.append([job["subject"] for job in page["data"]])
         if not page["has_more"]:
             assert page["next_cursor"] is None
@@ -65,10 +65,10 @@ async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
 async def run(store: kvstore.Client, subject: str) -> Job:
     """Let staff run a payment's job now. Return the job from the answer."""
     command = await Idempotency(store, Service.ORDERS).new(f"1 POST /run {subject}", None, "/run", "")
-    answer = await run_now(
-        store, Service.ORDERS, command, "payment", subject, lambda job: Answer(200, msgspec.json.encode(job))
+    response = await run_now(
+        store, Service.ORDERS, command, "payment", subject, lambda job: Response(200, msgspec.json.encode(job))
     )
-    return decode_job(answer.body)
+    return decode_job(response.body)
 
 
 async def test_staff_see_failed_jobs_and_their_next_attempt(shop: Shop) -> None:
@@ -101,8 +101,8 @@ async def test_pages_of_waiting_jobs_are_complete(shop: Shop, monkeypatch: pytes
         assert all(len(page) <= limit for page in found)
     assert [] in await pages(shop, staff, 100)  # three jobs were looked at, but wait for their own time
     # A forged cursor gives nothing.
-    answer = await shop.orders.get(f"{LIST}?starting_after=OTk5", headers=staff.headers)
-    assert (answer.status, (await answer.json())["data"]) == (200, [])
+    response = await shop.orders.get(f"{LIST}?starting_after=OTk5", headers=staff.headers)
+    assert (response.status, (await response.json())["data"]) == (200, [])
 
 
 async def test_running_a_waiting_job_now_keeps_its_number_of_attempts(shop: Shop) -> None:
@@ -110,9 +110,9 @@ async def test_running_a_waiting_job_now_keeps_its_number_of_attempts(shop: Shop
     job, other = failed("12-1"), failed("112-1")
     await put(shop.store, job, other)
     before = now_ms()
-    answer = await shop.orders.post(RUN.format("payment", "12-1"), headers=staff.once())
-    assert answer.status == 200, await answer.text()
-    assert (await answer.json())["attempts"] == 9
+    response = await shop.orders.post(RUN.format("payment", "12-1"), headers=staff.once())
+    assert response.status == 200, await response.text()
+    assert (await response.json())["attempts"] == 9
     moved, kept = await all_jobs(shop.store)
     assert kept == other
     assert before <= moved.due_ms <= now_ms()
@@ -123,9 +123,9 @@ async def test_copies_of_a_request_run_a_job_only_once(shop: Shop) -> None:
     staff = await shop.staff()
     await put(shop.store, failed("12-1"))
     once, path = staff.once(), RUN.format("payment", "12-1")
-    answers = await asyncio.gather(*(shop.orders.post(path, headers=once) for _ in range(5)))
-    assert [answer.status for answer in answers] == [200] * 5
-    assert sum("Idempotent-Replayed" in answer.headers for answer in answers) == 4
+    responses = await asyncio.gather(*(shop.orders.post(path, headers=once) for _ in range(5)))
+    assert [response.status for response in responses] == [200] * 5
+    assert sum("Idempotent-Replayed" in response.headers for response in responses) == 4
     [moved] = await all_jobs(shop.store)
     # The job has failed again. A late copy of the request does not run it once more.
     again = failed("12-1", attempt=10)

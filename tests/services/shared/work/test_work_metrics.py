@@ -141,10 +141,10 @@ async def test_every_ending_is_counted_with_its_reason(store: kvstore.Client, mo
 
 async def read(told: Told) -> str:
     async with told.client() as client:
-        answer = await client.get("/metrics")
-        assert answer.status == 200
-        assert answer.content_type == "text/plain"
-        return await answer.text()
+        response = await client.get("/metrics")
+        assert response.status == 200
+        assert response.content_type == "text/plain"
+        return await response.text()
 
 
 async def test_the_first_parked_job_shows_as_an_increase(store: kvstore.Client) -> None:
@@ -249,18 +249,18 @@ async def test_the_process_serves_metrics_and_refuses_a_public_address(tmp_path:
     ):
 
         async def ready() -> bool:
-            async with session.get(f"{url}/readyz") as answer:
-                return answer.status == 200
+            async with session.get(f"{url}/readyz") as response:
+                return response.status == 200
 
         await until(ready, PATIENCE_S, "the worker is ready")
-        async with session.get(f"{url}/metrics") as answer:
-            names = {name for name, _, _ in samples(await answer.text())}
+        async with session.get(f"{url}/metrics") as response:
+            names = {name for name, _, _ in samples(await response.text())}
         assert {"jobs_taken_total", "jobs_ended_total", "jobs_running", "jobs_lag_seconds"} <= names
         assert {"worker_leases_lost_total", "http_request_seconds_count"} <= names
 
         async def looked_at_payments() -> bool:
-            async with session.get(f"{url}/metrics") as answer:
-                return 'kind="reconcile",outcome="finished"} 2.0' in await answer.text()
+            async with session.get(f"{url}/metrics") as response:
+                return 'kind="reconcile",outcome="finished"} 2.0' in await response.text()
 
         await until(looked_at_payments, PATIENCE_S, "both rounds of the regular check have begun")
         code, output = await command("worker", "--endpoints", cluster.endpoints, *listen)
@@ -277,9 +277,9 @@ async def test_without_a_store_a_worker_is_alive_but_not_ready(tmp_path: Path) -
         WorkerProcess(f"127.0.0.1:{nobody}", tmp_path, "--metrics-port", str(port)) as worker,
         aiohttp.ClientSession() as session,
     ):
-        async with session.get(f"http://127.0.0.1:{port}/livez") as answer:
-            assert answer.status == 200
-        async with session.get(f"http://127.0.0.1:{port}/readyz") as answer:
-            assert answer.status == 503
-            assert (await answer.json(content_type=None))["code"] == "store_unavailable"
+        async with session.get(f"http://127.0.0.1:{port}/livez") as response:
+            assert response.status == 200
+        async with session.get(f"http://127.0.0.1:{port}/readyz") as response:
+            assert response.status == 503
+            assert (await response.json(content_type=None))["code"] == "store_unavailable"
         assert await worker.terminate() == 0

@@ -54,8 +54,8 @@ class Client:
             raise
         except RedisError as error:
             self.errors[str(error).partition(":")[0]] += 1
-            is_answer = isinstance(error, BusyLoadingError | ResponseError)
-            if is_answer and "outcome unknown" not in str(error):
+            is_response = isinstance(error, BusyLoadingError | ResponseError)
+            if is_response and "outcome unknown" not in str(error):
                 raise Refused from error
             raise Unknown from error
         finally:

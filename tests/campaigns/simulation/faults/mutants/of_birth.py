@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.raft.membership import bootstrap as birth
-from kvstore.raft.membership.bootstrap import Birth
+from kvstore.raft.membership import bootstrap
+from kvstore.raft.membership.bootstrap import Bootstrap
 from kvstore.raft.membership.roster import Roster
 from kvstore.raft.wire.transport import Transport
 from kvstore.server import node
@@ -16,33 +16,33 @@ mutant = catalogue.mutant
 @mutant("D30a", aim="empty disks")
 def cluster_id_without_a_random_half(patches: Patches) -> None:
     """The id of a cluster follows from its settings alone."""
-    patches.rewrite(birth, "born_id", (", *sorted(node_ids)", ""), also=(node,))
+    patches.rewrite(bootstrap, "bootstrapped_id", (", *sorted(node_ids)", ""), also=(node,))
 
 
 @mutant("D30b", aim="empty disks")
 def majority_founds_a_cluster(patches: Patches) -> None:
     """A cluster is born when a majority of its founders is empty."""
 
-    def decide(self: Birth) -> None:
+    def decide(self: Bootstrap) -> None:
         if 2 * len(self._node_ids) > len(self._others) + 1:
             is_late = self._reminder.runs and self._objections
-            if (self._proposed() or is_late) and not self._born.done():
-                self._born.set_result(tuple(sorted(self._node_ids.values())))
+            if (self._proposed() or is_late) and not self._bootstrapped.done():
+                self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
 
-    patches.replace(Birth, "_decide", decide)
-    patches.rewrite(Birth, "met_other", ("= objection\n", "= objection\n        self._decide()\n"))
+    patches.replace(Bootstrap, "_decide", decide)
+    patches.rewrite(Bootstrap, "met_other", ("= objection\n", "= objection\n        self._decide()\n"))
 
 
 @mutant("D30c", aim="empty disks")
 def wiped_founder_takes_the_id(patches: Patches) -> None:
     """A founder that has lost its disk takes the id that the others name."""
-    patches.rewrite(Birth, "met_other", ("self._own.node_id in founders and ", ""))
+    patches.rewrite(Bootstrap, "met_other", ("self._own.node_id in founders and ", ""))
 
 
 @mutant("D30d", aim="births")
 def late_founder_stays_out(patches: Patches) -> None:
     """A founder that has missed the birth never learns the id."""
-    patches.rewrite(Birth, "met_other", ("founders = identity.founders", "founders = ()"))
+    patches.rewrite(Bootstrap, "met_other", ("founders = identity.founders", "founders = ()"))
 
 
 @mutant("D30e", aim="empty disks")

@@ -21,7 +21,7 @@ mutant = catalogue.mutant
 
 
 @mutant("S3a")
-def answers_found_by_index_alone(patches: Patches) -> None:
+def responses_found_by_index_alone(patches: Patches) -> None:
     """A proposal gets the result of the entry at its index, even if that entry is from another term."""
     patches.rewrite(Proposals, "applied", ("if waiting[0] == term:", "if True:"))
     patches.rewrite(Proposals, "end", ("by_index, self._by_index = self._by_index, {}", "by_index = {}"))

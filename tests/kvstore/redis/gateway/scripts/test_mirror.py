@@ -62,9 +62,9 @@ class Store(Node):
         if done.is_confirmed and not done.writes:
             return True
         commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
-        (answer,) = self.run(Block(0, 3, commands, done.watched, done.now_ms, 1))
-        assert answer in (b"", answers.CHANGED)
-        return not answer
+        (response,) = self.run(Block(0, 3, commands, done.watched, done.now_ms, 1))
+        assert response in (b"", answers.CHANGED)
+        return not response
 
     def records(self) -> list[tuple[bytes, bytes, int]]:
         found = self.read(Range(b"", b""))
@@ -78,8 +78,8 @@ class Store(Node):
             self.between()
         self.requests += 1
         asked = Block(question.database, 3, tuple(map(tuple, question.commands)), (), question.at_ms)
-        if (answer := self._answer(asked)) != answers.NEEDS_LOG:
-            return answer
+        if (response := self._answer(asked)) != answers.NEEDS_LOG:
+            return response
         self.run(block("PING"))  # now the log has this time
         return self._answer(asked)
 

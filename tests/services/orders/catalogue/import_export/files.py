@@ -9,7 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import kvstore
-from services.orders.catalogue.import_export.image_sources import picture_sources
+from services.orders.catalogue.import_export.image_sources import image_sources
 from services.orders.catalogue.import_export.importer import Importer, Report, open_file
 from services.orders.records.products import PRODUCTS, Product, decode_product
 from services.shared.events.sending import Networks
@@ -51,7 +51,7 @@ async def imported(
     """Import a file as the command does."""
     report, began_ms = Report(), now_ms()
     file = await open_file(io.BytesIO(content.encode() if isinstance(content, str) else content), "EUR", began_ms)
-    async with picture_sources(folder, allowed) as sources:
+    async with image_sources(folder, allowed) as sources:
         with closing(file):
             importer = Importer(as_program(store, "orders"), sources, None, began_ms, is_dry_run=is_dry_run)
             async for batch in importer.batches(file):

@@ -16,12 +16,12 @@ from PIL import Image
 
 import kvstore
 from services.contracts.catalogue.imports import Counts
-from services.contracts.catalogue.products import PICTURE_BYTES_MAX, VARIANTS_MAX
+from services.contracts.catalogue.products import IMAGE_BYTES_MAX, VARIANTS_MAX
 from services.orders.catalogue.catalogue import Catalogue
 from services.orders.catalogue.import_export.export import export
 from services.orders.catalogue.import_export.image_sources import file_name
 from services.orders.catalogue.resizing import SIDES
-from services.orders.records.products import Variant, on_hand_key, picture_file_key
+from services.orders.records.products import Variant, image_file_key, on_hand_key
 from tests.services.orders.catalogue.import_export.files import SHOPIFY, WOOCOMMERCE, imported, products, said
 from tests.support.shop.shop import Shop
 
@@ -134,11 +134,11 @@ async def test_export_and_import_give_the_same_catalogue(
     file = await exported(store)
     assert not [cell for row in csv.reader(io.StringIO(file)) for cell in row if cell.startswith(tuple("=+-@"))]
     assert (await imported(store, file)).counts == Counts(10, 10, unchanged=8)
-    [picture] = (await products(store))["茶"].pictures
+    [image] = (await products(store))["茶"].pictures
     for size in SIDES:
-        record = await store.get(picture_file_key(picture.hash, size))
+        record = await store.get(image_file_key(image.hash, size))
         assert record is not None
-        (tmp_path / file_name(picture.hash, size)).write_bytes(record.value)
+        (tmp_path / file_name(image.hash, size)).write_bytes(record.value)
     assert not (await imported(second_store, file, folder=tmp_path)).remarks
 
     async def seen(where: kvstore.Client) -> dict[str, object]:
@@ -156,7 +156,7 @@ async def test_export_and_import_give_the_same_catalogue(
     assert await seen(second_store) == await seen(store)
 
 
-async def test_pictures_come_from_public_addresses_and_from_the_folder_only(
+async def test_images_come_from_public_addresses_and_from_the_folder_only(
     store: kvstore.Client, tmp_path: Path
 ) -> None:
     asked: list[str] = []
@@ -168,7 +168,7 @@ async def test_pictures_come_from_public_addresses_and_from_the_folder_only(
             request.transport.abort()
         if target := {"moved": "/red", "inside": f"http://127.0.0.2:{server.port}/red", "loop": "/loop"}.get(name):
             raise web.HTTPFound(target)
-        return web.Response(body={"red": png("red"), "huge": bytes(PICTURE_BYTES_MAX + 1)}.get(name, b"<html>"))
+        return web.Response(body={"red": png("red"), "huge": bytes(IMAGE_BYTES_MAX + 1)}.get(name, b"<html>"))
 
     def file(*sources: str) -> str:
         return "SKU,Name,Regular price,Images\n" + "".join(f"s{at},P{at},1,{one}\n" for at, one in enumerate(sources))
