@@ -1,16 +1,16 @@
 """The load generator: one process with many connections. Each has its own session and sends in a closed loop.
 
-A connection keeps `pipeline` requests in flight, and sends the next one when an answer arrives. It opens a session
+A connection keeps `pipeline` requests in flight, and sends the next one when a response arrives. It opens a session
 first and numbers its writes. So a write costs the store as much as that of a real client.
 
 This process shares its cores with the nodes that it measures, so it must be cheap. It does not use the client library.
-Requests are encoded beforehand, and an answer is read with one `unpack` of a fixed layout. An answer with another
-layout is decoded by the codec. Every answer but success ends the run with its code and message. etcd gets
+Requests are encoded beforehand, and a response is read with one `unpack` of a fixed layout. A response with another
+layout is decoded by the codec. Every response but success ends the run with its code and message. etcd gets
 the same load from the same process, over gRPC.
 
 `bench.load` starts it as a child: `python -m bench.generator SPEC`. It connects, prints `ready`, and reads the line
-`START_NS END_NS` (CLOCK_MONOTONIC, which is the same for the parent). It counts the answers between these two moments.
-It writes their latencies in nanoseconds to `spec.samples`, as native 64-bit integers, and prints an `Outcome`.
+`START_NS END_NS` (CLOCK_MONOTONIC, which is the same for the parent). It counts the responses between these two
+moments. It writes their latencies in nanoseconds to `spec.samples`, as native 64-bit integers, and prints an `Outcome`.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import CloseSession, ErrorResult, OpenSession, SessionResult
 
-# If a request has no answer for this long, the cluster is not serving. Percentiles would not show this.
+# If a request has no response for this long, the cluster is not serving. Percentiles would not show this.
 RESPONSE_S = 10.0
-# The first request id. Ids from here on always take five bytes, so the fields of an answer have fixed places.
+# The first request id. Ids from here on always take five bytes, so the fields of a response have fixed places.
 _FIRST_ID = 0x10000
 # length, array(6) and tag 2, uint32 id, uint64 session, uint32 seq, uint32 acked_below; the request follows.
 _WRITE = struct.Struct(">IHBIBQBIBI")
@@ -111,7 +111,7 @@ class Generator:
         await self._or_failure(asyncio.gather(*(connection.ready for connection in self._open)), RESPONSE_S)
 
     async def run(self, begin_ns: int, end_ns: int) -> None:
-        """Send requests from now on, and count the answers between the two moments. Return when all are answered."""
+        """Send requests from now on, and count the responses between the two moments. Return when all are answered."""
         self.begin_ns, self.end_ns = begin_ns, end_ns
         self._loading = len(self._open)
         for connection in self._open:
@@ -129,7 +129,7 @@ class Generator:
             self._failed.set_exception(BenchError(message))
 
     def finished(self) -> None:
-        """Note that one more connection has all its answers and sends no more."""
+        """Note that one more connection has all its responses and sends no more."""
         self._loading -= 1
         if self._loading == 0:
             self._idle.set()
@@ -158,7 +158,7 @@ class Connection(asyncio.Protocol):
         self._next_request = requests.__next__
         self._level = workloads.READ_LEVELS.get(generator.spec.kind)
         self._tag = workloads.RESULT_TAGS[generator.spec.kind]
-        # Request id -> time of sending, in this order. So the first key is the oldest request without an answer.
+        # Request id -> time of sending, in this order. So the first key is the oldest request without a response.
         self._sent: dict[int, int] = {}
         self._id = _FIRST_ID - 1
         self._session = 0
@@ -183,7 +183,7 @@ class Connection(asyncio.Protocol):
             self._generator.fail(f"{self._generator.spec.address} closed a connection: {error or 'end of stream'}")
 
     def start(self) -> None:
-        """Send the first `pipeline` requests. Each answer then triggers the next request."""
+        """Send the first `pipeline` requests. Each response then triggers the next request."""
         self._loading = True
         self._transport.write(b"".join([self._request(_now()) for _ in range(self._generator.spec.pipeline)]))
 
@@ -265,7 +265,7 @@ class Connection(asyncio.Protocol):
     def _other_frame(self, body: bytes) -> int | None:
         """Decode another frame with the codec. Return the request's id if it answers a request of the load.
 
-        Return None for answers about sessions, and for everything that fails the run.
+        Return None for responses about sessions, and for everything that fails the run.
         """
         try:
             frame = codec.decode_server_frame(body)

@@ -1,8 +1,8 @@
 """`python -m bench http`: our services, and other services for the same work, under the same HTTP load.
 
 Each round starts every system anew, one at a time: our order service, its peer, our user service, its peers. Every
-system has two processes on the same cores, and answers 64 connections of wrk. Every answer's status is checked. After
-the orders, the store must have given out one item from stock for each answer, otherwise the run fails.
+system has two processes on the same cores, and answers 64 connections of wrk. Every response's status is checked. After
+the orders, the store must have given out one item from stock for each response, otherwise the run fails.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ Put = Callable[[bytes, bytes], Coroutine[None, None, object]]
 
 # Planned writes are sent in batches, this far apart.
 _TICK_S = 0.002
-# Writes without an answer at the same time: some seconds' worth. With more, the rate is not kept, and the run fails.
+# Writes without a response at the same time: some seconds' worth. With more, the rate is not kept, and the run fails.
 _UNANSWERED_MAX = 20_000
 RESPONSE_S = 60.0
 # As many writers find the highest rate as the core benchmark has connections at most.
@@ -32,7 +32,7 @@ _RATE_HELD = 0.95
 
 
 class Latencies(Struct, frozen=True, kw_only=True):
-    """Latencies of the writes that were planned in one phase. `per_second` counts their answers."""
+    """Latencies of the writes that were planned in one phase. `per_second` counts their responses."""
 
     writes: int
     per_second: float
@@ -62,13 +62,13 @@ class PacedWrites:
         self._waiting: set[asyncio.Task[object]] = set()
         self._over = False
         self._failed: BaseException | None = None
-        # One item for each answer. With millions of items in a list, the garbage collector would pause the load.
+        # One item for each response. With millions of items in a list, the garbage collector would pause the load.
         self._due, self._latency_ms, self._late_ms = array("d"), array("f"), array("f")
         self._began = time.monotonic()
         self._task = asyncio.get_running_loop().create_task(self._write())
 
     async def end(self) -> None:
-        """Send no more, and wait for all answers. Raises the first error of a write."""
+        """Send no more, and wait for all responses. Raises the first error of a write."""
         self._over = True
         await self._task
         if self._waiting:

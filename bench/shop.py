@@ -51,7 +51,7 @@ _ACCOUNTS_AT_ONCE = 100  # an account takes six operations, and a transaction ma
 
 
 class _Stock(Struct, frozen=True):
-    """The part of the answer of `GET /v1/products/{sku}/stock` that is needed here."""
+    """The part of the response of `GET /v1/products/{sku}/stock` that is needed here."""
 
     available: int
 

@@ -176,7 +176,7 @@ def _leader_us(one: Measurement) -> float:
 
 
 def _costs(summary: Summary) -> str:
-    """Return the processor time of our processes for each operation of the README's table."""
+    """Return the CPU time of our processes for each operation of the README's table."""
     operations = {"a paid sale": _plain_sales(summary)}
     for row in _ROWS:
         found = (pick(summary.measurements, ours, row.workload, row.connections, row.pipeline) for ours in _OURS)

@@ -67,7 +67,7 @@ def wait_ready(server: Process, url: str, said: str, processes: int = PROCESSES)
 
 
 def send(method: str, url: str, headers: Mapping[str, str], body: bytes | None = None) -> bytes:
-    """Return the body of a successful answer. Raises BenchError for every other answer."""
+    """Return the body of a successful answer. Raises BenchError for every other response."""
     request = urllib.request.Request(url, body, dict(headers), method=method)
     try:
         with urllib.request.urlopen(request, timeout=_RESPONSE_S) as response:

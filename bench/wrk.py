@@ -1,6 +1,6 @@
 """Runs wrk, a load generator for HTTP, with a Lua script that prints one line at the end.
 
-The script makes the requests and checks the answers; see `http.lua`. wrk counts in whole seconds. It has
+The script makes the requests and checks the responses; see `http.lua`. wrk counts in whole seconds. It has
 one thread, because the servers need the cores more.
 """
 
@@ -18,13 +18,13 @@ from bench.results import BenchError
 
 # The time that wrk may need beyond its own duration. It starts and ends within milliseconds, or after its own timeout.
 _GRACE_S = 30.0
-_RESPONSE_S = 10  # the same for every system; a later answer fails the run
+_RESPONSE_S = 10  # the same for every system; a later response fails the run
 
 
 class WrkResult(Struct, frozen=True, array_like=True):
     """The line that the scripts print.
 
-    - `errors`: failed connections, late answers, and statuses above 399.
+    - `errors`: failed connections, late responses, and statuses above 399.
     - `unexpected`: answers with another status than the script expects, if it expects one.
     """
 

@@ -27,7 +27,7 @@ async def main(name: str) -> None:
         while True:
             try:
                 await lead(kv, name)
-            except kvstore.KvError as error:  # the store is away, or this process was for too long
+            except kvstore.KvError as error:  # the store is unavailable, or this process was for too long
                 print(f"{name}: {error}", file=sys.stderr)
                 await asyncio.sleep(1.0)
 

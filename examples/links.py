@@ -46,7 +46,7 @@ app = FastAPI(lifespan=lifespan)
 
 @app.put("/links/{name}")
 async def make(name: str, link: Link) -> Link:
-    """Make a link. A caller that gets no answer sends the same again."""
+    """Make a link. A caller that gets no response sends the same again."""
     if link.days is not None and not 1 <= link.days <= 3650:
         raise HTTPException(422, "A link can end after 1 to 3650 days.")
     ttl = link.days * 24 * 3600 if link.days else None

@@ -30,7 +30,7 @@ def create_app(store: kvstore.SyncClient | None = None) -> Flask:
 
     @app.put("/orders/<number>")
     def buy(number: str) -> ResponseReturnValue:
-        """Sell one ticket. The buyer chooses the order's number, and sends it again if no answer comes."""
+        """Sell one ticket. The buyer chooses the order's number, and sends it again if no response comes."""
         buyer = request.form["buyer"]
         try:
             sale = kv.txn(

@@ -56,7 +56,7 @@ class Client:
                     response = self.exchange(frame)
             except OSError as error:
                 response = [FAILURE, 0, "closed", str(error), ""]  # id 0: the connection has ended
-            except BaseException:  # such as Ctrl-C: the next request must not take the answer to this one
+            except BaseException:  # such as Ctrl-C: the next request must not take the response to this one
                 self.close()
                 raise
             if response[0] == ANSWER and response[2][0] != ERROR_RESULT:
@@ -81,7 +81,7 @@ class Client:
 
     def exchange(self, frame: list[Any]) -> Any:
         self.socket.sendall(len(body := msgpack.packb(frame)).to_bytes(4, "big") + body)
-        with self.socket.makefile("rb") as stream:  # only one answer is under way, so this reads no other
+        with self.socket.makefile("rb") as stream:  # only one response is under way, so this reads no other
             size = int.from_bytes(head := stream.read(4), "big")
             if len(head) < 4 or len(body := stream.read(size)) < size:
                 raise ConnectionError("the node has closed the connection")

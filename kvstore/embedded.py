@@ -370,7 +370,7 @@ class EmbeddedChannel:
             self._loop.call_soon(self._end, reason)
 
     def _reply(self, frame: ServerFrame) -> None:
-        # The node may answer before `handle` returns. The sender must not get the answer that early.
+        # The node may answer before `handle` returns. The sender must not get the response that early.
         if self._sending:
             self._loop.call_soon(self._deliver, frame)
         else:

@@ -7,7 +7,7 @@
         result = slices.resume()
 
 Work is counted in microseconds of a usual machine. The code names these numbers, and no clock is asked. So all replicas
-count the same, and refuse the same requests. `make verify NAME=costs` compares the numbers with the processor time.
+count the same, and refuse the same requests. `make verify NAME=costs` compares the numbers with the CPU time.
 
 There are two ways to count:
 

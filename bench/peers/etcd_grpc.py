@@ -33,8 +33,8 @@ _FRAME = struct.Struct(">IBI")
 # The head of a DATA frame, then gRPC's prefix: not compressed, the length of the message.
 _MESSAGE = struct.Struct(">IBIxI")
 _FIRST_WINDOW_BYTES, _WINDOW_BYTES = 65_535, 1 << 30
-# etcd estimates the bandwidth with pings: it sends the next one with the first request after the answer to the last.
-# A late answer saves both sides a packet for nearly every request.
+# etcd estimates the bandwidth with pings: it sends the next one with the first request after the response to the last.
+# A late response saves both sides a packet for nearly every request.
 _PING_RESPONSE_S = 1.0
 # HPACK: POST and http from the static table, then the four headers that the first call has put into the dynamic table.
 _KNOWN_HEADERS = bytes((0x83, 0x86, 0xC1, 0xC0, 0xBF, 0xBE))
@@ -177,7 +177,7 @@ class Channel(asyncio.Protocol, Generic[_T]):
 async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterator[Callable[[bytes], Awaitable[None]]]:
     """Yield a function that makes one call. The calls share one connection, as those of etcd's own client do.
 
-    The function raises BenchError if any call has failed, or if calls have waited `timeout_s` without any answer.
+    The function raises BenchError if any call has failed, or if calls have waited `timeout_s` without any response.
     """
     loop = asyncio.get_running_loop()
     waiting: set[asyncio.Future[None]] = set()

@@ -39,7 +39,7 @@ _PAUSE_MIN_S = 0.005  # no shop is faster under load, and the loop's timers coun
 
 
 class _Order(Struct, frozen=True):
-    """The part of the shop's answer that is needed here."""
+    """The part of the shop's response that is needed here."""
 
     id: int
     state: str
@@ -114,7 +114,7 @@ class Buyers:
 
     async def _order_and_pay(self, order: Order, signed_in: bytes) -> _Order:
         address = _ADDRESS % (order.customer, order.customer + 1)
-        if self._has_contact:  # a mailbox for each sale, because one gets only some mails a day
+        if self._has_contact:  # a mailbox for each sale, because one gets only some emails a day
             address += b',"contact":{"email":"buyer-%d@example.com"}' % next(self._numbers)
         if self._two_requests:
             body = b'{"lines":%b,"ship_to":%b%b}' % (order.lines, address, self._coupon)

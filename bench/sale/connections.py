@@ -35,7 +35,7 @@ class Connections:
             raise BenchError(f"cannot open {len(self._all):,} connections: {error}") from None
 
     async def send(self, line: bytes, headers: bytes, body: bytes = b"") -> bytes:
-        """Send a request such as `GET /path`, and return the body of the answer. Each header ends with CRLF.
+        """Send a request such as `GET /path`, and return the body of the response. Each header ends with CRLF.
 
         After 503, send it again. Raises BenchError for every other status from 300 on, and if the connection breaks.
         """

@@ -1,4 +1,4 @@
-"""How many cores a rate of sales needs, computed from the processor time of one sale. docs/operate/scale.md has the
+"""How many cores a rate of sales needs, computed from the CPU time of one sale. docs/operate/scale.md has the
 result."""
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""An SMTP server that counts mails and drops them: `python -m bench.sale.mail_server PORT`.
+"""An SMTP server that counts emails and drops them: `python -m bench.sale.mail_server PORT`.
 
 A shop's mail server runs on another machine. This one shares the cores with the shop, so it does as little as it can.
-The shop still sends each command and each byte. The answer to `NOOP` has the number of mails so far.
+The shop still sends each command and each byte. The response to `NOOP` has the number of emails so far.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _RESPONSES: Final = {b"DATA": b"354 go on\r\n", b"QUIT": b"221 bye\r\n"}
 
 
 class _Connection(asyncio.Protocol):
-    """It offers no pipelining, so the client waits for each answer."""
+    """It offers no pipelining, so the client waits for each response."""
 
     mails = 0
 

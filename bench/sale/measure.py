@@ -1,7 +1,7 @@
 """One run of one shop: start it with a sandbox provider, let the buyers buy, audit it, and stop it.
 
 No work can hide in a backlog. A buyer waits until the order is paid. All buyers wait while the provider's webhooks pile
-up. And the processor time counts from the idle shop before the first sale to the idle shop after the last webhook.
+up. And the CPU time counts from the idle shop before the first sale to the idle shop after the last webhook.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _PROVIDER_START_S = 300.0  # it reads the books of an aged shop first
 class Run(Struct, frozen=True, kw_only=True):
     """How to load a shop. With `sales`, the buyers place that many orders, and all of them count. Otherwise the rate
     is that of a window. `aged` is the number of sales that the directory has already. With `is_priced`, each sale has
-    tax, shipping costs and a coupon. With `has_documents`, it has an invoice and two mails, and the buyers wait if the
+    tax, shipping costs and a coupon. With `has_documents`, it has an invoice and two emails, and the buyers wait if the
     shop falls behind with them."""
 
     buyers: int = BUYERS
@@ -226,7 +226,7 @@ class _Load:
             self._ticks += 1
             if self._count_backlog is not None:
                 self._backlog = await self._count_backlog()
-            # For each sale, up to one webhook, one invoice and two mails are a part of the normal flow.
+            # For each sale, up to one webhook, one invoice and two emails are a part of the normal flow.
             if self._webhooks.waiting > self._run.buyers or self._backlog > 3 * self._run.buyers:
                 self._held_ticks += 1
                 self._buyers.may_order.clear()

@@ -40,7 +40,7 @@ class Demand(Struct, frozen=True):
 
 
 def made_up() -> Demand:
-    """Return one order for each customer, with one piece of one product."""
+    """Return one order for each customer, with one unit of one product."""
     products = [Product(f"kettle-{number}", f"Kettle no. {number}", PRICE + number) for number in range(PRODUCTS)]
     return Demand(products, [_order(number, {products[number % PRODUCTS].sku: 1}) for number in range(CUSTOMERS)])
 

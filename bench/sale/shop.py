@@ -147,7 +147,7 @@ class OurShop:
         asyncio.run(shop.start(*shop.services))
 
     def _start_email_server(self) -> None:
-        """Start an SMTP server that takes each mail and drops it, and name it in the environment of the shop."""
+        """Start an SMTP server that takes each email and drops it, and name it in the environment of the shop."""
         setup, (port,) = self._setup, free_ports(1)
         server = Process(setup.directory / "mail.log", python("bench.sale.mail_server", str(port)))
         self._ends.callback(server.start().stop)
@@ -157,7 +157,7 @@ class OurShop:
         server.wait_for_port(port)
 
     def _check_emails(self) -> None:
-        """Raise BenchError unless the mail server has got a mail for each order with a contact."""
+        """Raise BenchError unless the mail server has got an email for each order with a contact."""
 
         async def count_emailed() -> int:
             async with kvstore.connect(self._url(ADMIN)) as store:

@@ -15,7 +15,7 @@ COUPON = "BENCH"
 
 
 class Product(Struct, frozen=True):
-    """`price` is in minor units of `websystem.CURRENCY`. A new shop has `websystem.STOCK` pieces of each product."""
+    """`price` is in minor units of `websystem.CURRENCY`. A new shop has `websystem.STOCK` units of each product."""
 
     sku: str
     name: str
@@ -30,7 +30,7 @@ class Setup(Struct, frozen=True, kw_only=True):
     - `ring` has the key that signs the buyers' tokens.
     - `environment` is added to that of its processes. It has the provider's secrets.
     - `is_priced`: it charges tax and shipping, and has the coupon `COUPON`. Only our shop can do that.
-    - `has_documents`: it writes an invoice and sends two mails for each sale. Only a `WithDocuments` can do that.
+    - `has_documents`: it writes an invoice and sends two emails for each sale. Only a `WithDocuments` can do that.
     """
 
     directory: Path
@@ -65,7 +65,7 @@ class SaleSystem(Protocol):
 
 @runtime_checkable
 class WithDocuments(Protocol):
-    """A shop that writes invoices and sends mails after a sale."""
+    """A shop that writes invoices and sends emails after a sale."""
 
     def backlog(self) -> AbstractAsyncContextManager[Callable[[], Awaitable[int]]]:
-        """Return a context with a function that counts the invoices and mails that are still to be done."""
+        """Return a context with a function that counts the invoices and emails that are still to be done."""

@@ -36,12 +36,12 @@ class Sale(Struct, frozen=True):
     """A flash sale, as far as it has come.
 
     - `pieces`: the stock at the start. `left`: the stock on hand, as it was read last.
-    - `sold`, `paid`: pieces. In the state `done`, they are counted from the orders, which were read back.
-    - `oversold`: pieces in these orders that were not taken from the stock. It is 0 until they are read back.
+    - `sold`, `paid`: units. In the state `done`, they are counted from the orders, which were read back.
+    - `oversold`: units in these orders that were not taken from the stock. It is 0 until they are read back.
     - `buyers`: those who have come so far. `turned_away`: those of them who got nothing.
     - `retries`: requests that buyers had to send again.
     - `seconds`: the time since the first buyer came.
-    - `stock`: pairs of a time (seconds since 1970) and the pieces that were left then, the oldest first.
+    - `stock`: pairs of a time (seconds since 1970) and the units that were left then, the oldest first.
     - `failure`: in the state `failed`, what went wrong, in English.
     """
 
@@ -78,7 +78,7 @@ class Controls(Protocol):
         """Return the newest sale from memory, or None if there was none yet."""
 
     async def mails(self, count: int) -> list[EmailMessage]:
-        """Return at most `count` mails of the shop, the newest first."""
+        """Return at most `count` emails of the shop, the newest first."""
 
     async def close(self) -> None:
         """Stop a sale that is running."""

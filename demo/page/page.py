@@ -1,4 +1,4 @@
-"""The page of the demo: anybody on this machine may kill a node, start a flash sale, and read the mails.
+"""The page of the demo: anybody on this machine may kill a node, start a flash sale, and read the emails.
 
 It shows only what its buttons need. `kvstore console` shows the cluster.
 """

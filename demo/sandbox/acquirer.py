@@ -5,8 +5,8 @@ Why nobody is charged twice
    `await` in between. So of two copies of a request, the second one always finds the first.
 2. The operation, the charge and the event are one line in the journal. After a kill, either all of them are there or
    none.
-3. No answer is sent before this line is on the disk. A second copy of the request also waits for it.
-4. The operation keeps its answer, also a refusal. So a late copy of a refused request gets the same refusal, although
+3. No response is sent before this line is on the disk. A second copy of the request also waits for it.
+4. The operation keeps its response, also a refusal. So a late copy of a refused request gets the same refusal, although
    the charge may allow it by then. Only a tester can make the sandbox forget its keys.
 """
 

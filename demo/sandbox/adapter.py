@@ -4,8 +4,8 @@
 |---|---|
 | 2xx with a valid body | a result |
 | 4xx with the provider's own error body | `ProviderRefused`: no effect. 401, 403 and 429 are retryable |
-| 408, or 4xx without such a body | `ProviderUnknown`: the answer may come from a proxy |
-| anything else, or no answer | `ProviderUnknown`, even if there was no connection: so the caller has only one case |
+| 408, or 4xx without such a body | `ProviderUnknown`: the response may come from a proxy |
+| anything else, or no response | `ProviderUnknown`, even if there was no connection: so the caller has only one case |
 
 The adapter never retries. (aiohttp itself sends a GET again if a reused connection turns out to be dead, but never a
 POST.)
@@ -279,7 +279,7 @@ class SandboxProvider:
         key: str = "",
         body: bytes | None = None,
     ) -> tuple[int, bytes]:
-        """Send one request. Return the status and body of the answer. Raises `ProviderUnknown`."""
+        """Send one request. Return the status and body of the response. Raises `ProviderUnknown`."""
         headers = {"Authorization": f"Bearer {newest(self._api_key)}", "Accept-Encoding": "identity"}
         if key:
             headers |= {"Idempotency-Key": key, "Content-Type": "application/json"}
@@ -312,7 +312,8 @@ async def _read(response: aiohttp.ClientResponse) -> bytes:
     return b"".join(parts)
 
 
-# --- from the provider's answers to results ---------------------------------------------------------------------------
+# --- from the provider's responses to results
+# ---------------------------------------------------------------------------
 
 
 def _path(charge: str, operation: str) -> str:

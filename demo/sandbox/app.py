@@ -24,7 +24,7 @@
 
 With the `mode` `page` or `qr`, the token is empty, and the customer pays at the charge's `action_url`.
 
-The first five requests need an `Idempotency-Key`. If such a request comes again, it gets the same answer, with
+The first five requests need an `Idempotency-Key`. If such a request comes again, it gets the same response, with
 `Idempotent-Replayed: true`. All requests need the API key as `Authorization: Bearer`, apart from those of the
 customer's browser. Errors are `{"error": {"code", "message"}}`.
 

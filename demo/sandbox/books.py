@@ -76,7 +76,7 @@ class Books:
         return operation
 
     def remembers(self, key: str) -> bool:
-        """Return whether a request with this key would get the answer of an earlier one."""
+        """Return whether a request with this key would get the response of an earlier one."""
         return key in self.operations and key not in self._forgotten
 
     def forget_keys(self) -> int:

@@ -1,4 +1,4 @@
-"""Makes connections fail: no answer, a reset, or status 500. It can also carry out a request after the client has
+"""Makes connections fail: no response, a reset, or status 500. It can also carry out a request after the client has
 left."""
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from demo.sandbox.bodies import json_response
 from demo.sandbox.failures import Failure
 from demo.sandbox.rules import Refusal
 
-# The most connections that are held without an answer, and the most requests that are carried out late. Beyond this
-# limit a slow answer is sent at once, a connection is reset at once, and a late request is dropped. The process takes
+# The most connections that are held without a response, and the most requests that are carried out late. Beyond this
+# limit a slow response is sent at once, a connection is reset at once, and a late request is dropped. The process takes
 # some 12,000 connections, so others are still served.
 HELD_MAX: Final = 10_000
 

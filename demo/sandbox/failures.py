@@ -1,7 +1,7 @@
 """Chooses which requests and webhooks fail, and how.
 
 There are two ways to choose a failure:
-- **by a token.** For example, with `tok_timeout_after` the first request gets no answer. When it is sent again, it
+- **by a token.** For example, with `tok_timeout_after` the first request gets no response. When it is sent again, it
   succeeds. `TOKENS` has the whole list.
 - **at random.** Each kind of failure has a rate. The random number depends on the seed, the request's key, and how
   often that key has arrived. So the same requests always fail in the same way, whatever their order.
@@ -29,9 +29,9 @@ class Failure(StrEnum):
     # A payment is declined.
     DECLINE = "decline"
     # Failures of a request: at most one for each.
-    TIMEOUT_BEFORE = "timeout_before"  # not carried out, no answer
-    TIMEOUT_AFTER = "timeout_after"  # carried out, no answer
-    ACTS_LATE = "acts_late"  # no answer, and carried out only after `late_ms`. A look-up before that finds nothing
+    TIMEOUT_BEFORE = "timeout_before"  # not carried out, no response
+    TIMEOUT_AFTER = "timeout_after"  # carried out, no response
+    ACTS_LATE = "acts_late"  # no response, and carried out only after `late_ms`. A look-up before that finds nothing
     ERROR_BEFORE = "error_before"  # not carried out, status 500
     ERROR_AFTER = "error_after"  # carried out, status 500
     RESET_BEFORE = "reset_before"  # not carried out, connection reset
@@ -53,7 +53,7 @@ _Milliseconds = Annotated[int, Meta(ge=0, le=600_000)]
 
 
 class Settings(Struct, frozen=True, forbid_unknown_fields=True):
-    """Settings for failures. `rates` are probabilities from 0 to 1. A connection without an answer is held for
+    """Settings for failures. `rates` are probabilities from 0 to 1. A connection without a response is held for
     `hold_ms`, which is longer than a client should wait. Pending charges and refunds are decided after `settle_ms`."""
 
     seed: int = 0

@@ -107,7 +107,7 @@ class Refund(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Operation(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A request that was carried out or refused. It is kept for ever under its key. `body` is its answer. If the
+    """A request that was carried out or refused. It is kept for ever under its key. `body` is its response. If the
     request comes again, it gets the same one."""
 
     key: str
@@ -121,7 +121,7 @@ class Operation(Struct, frozen=True, omit_defaults=True, gc=False):
 
 class Event(Struct, frozen=True, omit_defaults=True):
     """An event for the merchant, which is sent as a webhook. `key` is that of the operation that caused it, and
-    `charge_key` is that of the operation that created the charge. `in_answer`: the answer to the operation says the
+    `charge_key` is that of the operation that created the charge. `in_answer`: the response to the operation says the
     same as the event."""
 
     id: str
@@ -146,7 +146,8 @@ class Change(Struct, frozen=True, omit_defaults=True):
     barred: str = ""
 
 
-# --- bodies of answers ------------------------------------------------------------------------------------------------
+# --- bodies of responses
+# ------------------------------------------------------------------------------------------------
 
 
 class ChargeBody(Struct, frozen=True):
@@ -178,8 +179,8 @@ class ErrorBody(Struct, frozen=True):
 
 
 class OperationBody(Struct, frozen=True):
-    """The answer to a request that moves money, and to its look-up. `http_status` is the status of the first answer. A
-    look-up has the present `charge` and `refund`."""
+    """The response to a request that moves money, and to its look-up. `http_status` is the status of the first
+    response. A look-up has the present `charge` and `refund`."""
 
     key: str
     kind: OperationKind

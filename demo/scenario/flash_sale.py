@@ -1,8 +1,8 @@
-"""A flash sale: simulated buyers want more pieces of a new product than there are.
+"""A flash sale: simulated buyers want more units of a new product than there are.
 
 1. `preparing`: sign in, and stock a new product.
-2. `selling`: buyers come one after the other. Each orders over HTTP, and pays. If no answer comes, the buyer sends the
-   request again with the same Idempotency-Key. So the sale goes on while the store loses its leader.
+2. `selling`: buyers come one after the other. Each orders over HTTP, and pays. If no response comes, the buyer sends
+   the request again with the same Idempotency-Key. So the sale goes on while the store loses its leader.
 3. `paying`: archive the product, and wait until a worker has charged all orders.
 4. `checking`: read the product's orders back. Compare them with the orders that buyers were told of, and with the
    stock.
@@ -41,9 +41,9 @@ STAFF_EMAIL: Final = "flash-sale-staff@example.com"
 SKU_PREFIX: Final = "flash-sale-"
 PRODUCT: Final = {"name": "Flash sale: a limited mug", "price": 990, "currency": "EUR"}
 
-_QUANTITY_MAX: Final = 5  # of one order. So 500 pieces are some 170 orders
+_QUANTITY_MAX: Final = 5  # of one order. So 500 units are some 170 orders
 _DEMAND: Final = 1.2  # times the stock: enough that some buyers get nothing
-# By default, an account's unpaid orders may hold 10 pieces of a scarce product. With an account for each 25 pieces of
+# By default, an account's unpaid orders may hold 10 units of a scarce product. With an account for each 25 units of
 # the stock, two fifths of it can wait for their payment. Each account costs a password hash in each sale.
 _UNITS_FOR_AN_ACCOUNT: Final = 25
 _ACCOUNTS_MAX: Final = 50
@@ -55,7 +55,7 @@ _RETRY_AFTER_S: Final = (0.1, 0.4)  # buyers in a sale are impatient
 _POLL_EVERY_S: Final = 0.25  # twice for each sample of the page
 _POINTS_MAX: Final = 240  # of the stock's curve: a minute. After that, each second point is dropped
 _SOLD_OUT: Final = "insufficient_stock"
-_ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # these orders have given their pieces back
+_ENDED: Final = (OrderState.CANCELLED, OrderState.EXPIRED)  # these orders have given their units back
 
 
 class SaleOptions(Struct, frozen=True, kw_only=True):
@@ -82,7 +82,7 @@ class FlashSale:
         self._sku = f"{SKU_PREFIX}{secrets.token_hex(4)}"
         self._sale = Sale(self._sku, pieces=options.pieces, left=options.pieces)
         self._buyers_tally = Tally()
-        self._acknowledged: dict[int, int] = {}  # the pieces of each order that a buyer was told of, by its id
+        self._acknowledged: dict[int, int] = {}  # the units of each order that a buyer was told of, by its id
         self._created_at = ""  # of the product. None of its orders is older
         self._began_s: float | None = None
         self._staff_password = secrets.token_urlsafe(18)
@@ -157,7 +157,7 @@ class FlashSale:
     async def _sell(self) -> None:
         units, wanted, self._began_s = self._options.pieces, 0, time.monotonic()
         self._change(state="selling")
-        # At the end of the stock, a buyer takes one piece instead of several. Only a few do, but each wants less then.
+        # At the end of the stock, a buyer takes one unit instead of several. Only a few do, but each wants less then.
         demand = max(units * _DEMAND, units + _QUANTITY_MAX**2)
         async with asyncio.TaskGroup() as group:
             while wanted < demand:
@@ -168,7 +168,7 @@ class FlashSale:
                 self._change(buyers=self._sale.buyers + 1)
 
     async def _buy(self, number: int, quantity: int) -> None:
-        """Order some pieces, and pay. If there are fewer, order one."""
+        """Order some units, and pay. If there are fewer, order one."""
         body = {"lines": [{"sku": self._sku, "quantity": quantity}], "ship_to": ADDRESS, "payment": {"token": "tok_ok"}}
         account = self._accounts[number % len(self._accounts)]
         try:
@@ -238,7 +238,7 @@ class FlashSale:
 def checked(sale: Sale, orders: Sequence[Any], acknowledged: dict[int, int], buyers: set[int]) -> Sale:
     """Return the sale with the numbers of its orders, in the state `done` or `failed`.
 
-    `orders` are all orders of the product, as the order service lists them. `acknowledged` has the pieces of each order
+    `orders` are all orders of the product, as the order service lists them. `acknowledged` has the units of each order
     that a buyer was told of, by its id. `buyers` are the ids of the buyers' accounts."""
 
     def units_of(order: Any, field: str = "quantity") -> int:

@@ -34,7 +34,7 @@ _INTERRUPTED = 130  # the exit code of a program after Ctrl-C
 def flash_sale(endpoints: str, users_endpoints: str, with_parent: bool, **options: Any) -> None:
     """Sell a new product to more buyers than it is enough for, as a test.
 
-    Kill the store's leader meanwhile: no piece is sold twice, and no order is lost. The command prints its progress as
+    Kill the store's leader meanwhile: no unit is sold twice, and no order is lost. The command prints its progress as
     one JSON object a line. The last one has the state "done" or "failed".
 
     It creates accounts, a product and orders, so never run it against a real shop. Start the services with

@@ -17,7 +17,7 @@ _COUPON: Final = "WELCOME10"  # `python -m services seed` loads it
 
 
 async def sell_to_guest(orders: ServiceClient, sku: str) -> GuestOrderBody:
-    """Order two pieces as a guest, for the total of a quote, and pay. The coupon is left out if staff have ended it."""
+    """Order two units as a guest, for the total of a quote, and pay. The coupon is left out if staff have ended it."""
     wanted = {"lines": [{"sku": sku, "quantity": 2}]}
     quote = (
         await orders.send("POST", "/v1/quote", body={**wanted, "country": ADDRESS["country"], "coupon": _COUPON})

@@ -20,7 +20,7 @@ _DONE_WITHIN_S: Final = 30.0
 
 
 class OrderLife:
-    """An order of two pieces of a product: what the customer does, and what staff do."""
+    """An order of two units of a product: what the customer does, and what staff do."""
 
     def __init__(self, report: Report, customer: Account, staff: Account, sku: str, price: int) -> None:
         self._report = report
@@ -145,7 +145,7 @@ class OrderLife:
 
 
 async def post(account: Account, path: str, body: dict[str, Any] | None = None) -> Any:
-    """Send a command of the account's owner, and return the body of the answer."""
+    """Send a command of the account's owner, and return the body of the response."""
     return (await account.do(path, key=uuid.uuid4().hex, body=body)).body
 
 

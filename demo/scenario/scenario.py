@@ -371,7 +371,7 @@ async def _has_keys(local: LocalStore) -> bool:
 
 
 async def _draw_cup(session: aiohttp.ClientSession, orders_url: str, token: str) -> None:
-    """Give the demo's product its picture. Raises `DemoFailed`."""
+    """Give the demo's product its image. Raises `DemoFailed`."""
     headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/octet-stream"}
     try:
         async with session.get(f"{orders_url}/v1/products/{SKU}", raise_for_status=True) as response:

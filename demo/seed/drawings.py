@@ -1,4 +1,4 @@
-"""Draws pictures for the products of test data: a flat illustration on a soft background.
+"""Draws images for the products of test data: a flat illustration on a soft background.
 
     Path("cup.png").write_bytes(image_for("A blue cup"))
 
@@ -19,9 +19,9 @@ from PIL import Image, ImageColor, ImageDraw
 
 from demo.seed.outlines import polygons_of
 
-_SIDE: Final = 800  # pixels: twice the small size of a picture, and enough for the page of a product
+_SIDE: Final = 800  # pixels: twice the small size of an image, and enough for the page of a product
 _FINER: Final = 2  # Pillow draws hard edges. So draw this many times larger, and then reduce the image
-_SHARE: Final = 0.62  # of the picture's side, for the longer side of the thing
+_SHARE: Final = 0.62  # of the image's side, for the longer side of the thing
 
 _DRAWINGS: Final[dict[str, str]] = tomllib.loads(Path(__file__).with_name("shapes.toml").read_text(encoding="utf-8"))
 SHAPES: Final = {word: drawing for words, drawing in _DRAWINGS.items() for word in words.split(", ")}
@@ -56,7 +56,7 @@ _NAMED: Final = {
 }
 _COLOURS: Final = {word: colour for words, colour in _NAMED.items() for word in words.split(", ")}
 _FREE_COLOURS: Final = tuple(_NAMED.values())[:9]  # for names that say no colour
-# The inks that are the same in every picture. The others are `main`, `dark`, `light` and `back`.
+# The inks that are the same in every image. The others are `main`, `dark`, `light` and `back`.
 _INKS: Final = {
     "ink": "#33373f", "steel": "#aab3bc", "white": "#fffdf9", "cream": "#f6dfb2", "wood": "#c99b66", "brown": "#6b4a37",
     "gold": "#edb94d", "red": "#d4614f", "leaf": "#6a9a6b", "moss": "#4f7f5a",
@@ -66,14 +66,14 @@ Rgb = tuple[int, ...]
 
 
 class Motif(NamedTuple):
-    """All that a picture depends on. `drawing` is a value of `SHAPES`."""
+    """All that an image depends on. `drawing` is a value of `SHAPES`."""
 
     drawing: str
     colour: Colour
 
 
 def image_for(name: str) -> bytes:
-    """Return a PNG file for a product with this name. The same name always gives the same picture."""
+    """Return a PNG file for a product with this name. The same name always gives the same image."""
     file = io.BytesIO()
     draw(motif_of(name, zlib.crc32(name.encode()))).save(file, "PNG")
     return file.getvalue()
@@ -87,7 +87,7 @@ def motif_of(name: str, choice: int) -> Motif:
 
 
 def draw(motif: Motif) -> Image.Image:
-    """Return the square picture of a motif, in the mode RGB."""
+    """Return the square image of a motif, in the mode RGB."""
     side, inks, polygons = _SIDE * _FINER, _inks(motif.colour), polygons_of(motif.drawing)
     points = [point for polygon in polygons if polygon.ink != "back" for point in polygon.points]
     xs, ys = [point.real for point in points], [point.imag for point in points]

@@ -4,7 +4,7 @@ The services' own functions make the records (`product_write`, `account_puts`). 
 also have index entries, and entries in the audit log.
 
 Existing products and accounts stay as they are. A product is written together with its stock, and an account together
-with its addresses. So after an interrupted run, the next one adds what is missing. Pictures come in a second pass, for
+with its addresses. So after an interrupted run, the next one adds what is missing. Images come in a second pass, for
 the products that have none.
 
 All accounts have the same password and the same hash. Hashing takes 25 ms on purpose, which would be a minute for 2,000
@@ -120,7 +120,7 @@ async def load_texts(store: kvstore.Client) -> None:
 
 
 async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Loaded) -> Loading:
-    """Give pictures to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
+    """Give images to each of the first `count` products of a seed that exists and has none. Raises `Problem`,
     `KvError`."""
     loading = Loading()
     drawn: dict[Motif, asyncio.Task[ResizedImage]] = {}  # some 700, of 10 KB each
@@ -149,7 +149,7 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
             store, [await write_of(one, wanted[one.product.id]) for one in found if not one.product.pictures]
         )
 
-    # Products with the same pictures come together. Otherwise each batch would send many more files to the store.
+    # Products with the same images come together. Otherwise each batch would send many more files to the store.
     motifs = (wanted_images(seed, number) for number in range(1, count + 1))
     await _load(iter(sorted(motifs, key=lambda own: list(own.values()))), write, loading, loaded)
     return loading
@@ -157,7 +157,7 @@ async def load_images(store: kvstore.Client, seed: int, count: int, loaded: Load
 
 def wanted_images(seed: int, number: int) -> dict[str, Motif]:
     """Return the motif of each variant of a product, by SKU. If their options say no colour, the products of a category
-    take turns with three colours. So neighbours differ, and there are few pictures to draw."""
+    take turns with three colours. So neighbours differ, and there are few images to draw."""
     given, (turn, which) = product(seed, number).product, divmod(number - 1, len(CATEGORIES))
     noun = given.name.partition(f" {given.tags[0]} ")[2]  # a maker or a series may be called like a colour
     return {one.sku: motif_of(", ".join((noun, *one.options)), which + 2 * (turn % 3)) for one in given.variants}
@@ -216,7 +216,7 @@ async def can_sign_in(store: kvstore.Client, email: str, password: str) -> bool:
 async def _commit(store: kvstore.Client, writes: list[ProductWrite]) -> int:
     """Carry out the writes in one transaction. Return their number, or -1 if somebody else was faster."""
     operations = [one for write in writes for one in write.operations]
-    # A transaction may write a key only once, and products share the files of pictures.
+    # A transaction may write a key only once, and products share the files of images.
     puts = {one.key: one for one in operations if isinstance(one, kvstore.Put)}
     operations = [*puts.values(), *(one for one in operations if not isinstance(one, kvstore.Put))]
     if writes and not (await store.txn([one for write in writes for one in write.compare], operations)).succeeded:

@@ -4,7 +4,7 @@
 
 A drawing has parts, with a semicolon or a line break between them. Later parts cover earlier ones. A part is an ink
 (`drawings.py` has their colours), a kind, and numbers. x goes to the right, and y goes down. The place and the size do
-not matter, because each drawing is fitted into its picture.
+not matter, because each drawing is fitted into its image.
 
 | part | draws |
 |---|---|
@@ -30,7 +30,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-_STEPS: Final = 12  # straight pieces in a curve or a quarter of a circle: enough that they look round
+_STEPS: Final = 12  # straight units in a curve or a quarter of a circle: enough that they look round
 _SOFT_WIDTH: Final = 1.0  # areas get a line of this width around them, which rounds their corners
 
 Points = list[complex]  # the real part is x, and the imaginary part is y
@@ -95,7 +95,7 @@ def _path(words: list[str]) -> Points:
 
 
 def _line(points: Points, width: float) -> Iterator[Points]:
-    """Yield a polygon with round ends for each straight piece of a line."""
+    """Yield a polygon with round ends for each straight unit of a line."""
     for start, end in pairwise(points):
         ahead = cmath.phase(end - start)
         half = [cmath.rect(width / 2, ahead + math.pi * (step / _STEPS - 0.5)) for step in range(_STEPS + 1)]

@@ -1,6 +1,6 @@
 """The customers of a seed, with their postal addresses. The same seed always gives the same customers.
 
-Nobody gets their mail, because the domain `example.com` is reserved (RFC 2606).
+Nobody gets their email, because the domain `example.com` is reserved (RFC 2606).
 """
 
 from __future__ import annotations

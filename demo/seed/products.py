@@ -19,7 +19,7 @@ from services.contracts.prices import STANDARD_CLASS
 from services.orders.catalogue.inputs import ProductInput, handle_from
 
 _CURRENCY: Final = "EUR"
-# Shares of products that are no longer sold, have no stock, had damaged pieces, or had a stock count.
+# Shares of products that are no longer sold, have no stock, had damaged units, or had a stock count.
 _ARCHIVED: Final = 0.02
 _AT_REDUCED_RATE: Final = ("COF", "PLA")
 _SOLD_OUT: Final = 0.05

@@ -2,8 +2,8 @@
 
 Each account has its own network address, so that rate limits see many clients. It is sent in `X-Forwarded-For`. The
 services believe it if they run with `--trusted-proxy 127.0.0.1`. Access tokens are renewed long before they expire, to
-test refresh tokens as well. If the answer to a refresh is lost, the session may end. Then the account signs in again.
-While the user service is away, customers go on with the token that they have.
+test refresh tokens as well. If the response to a refresh is lost, the session may end. Then the account signs in again.
+While the user service is unavailable, customers go on with the token that they have.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Account:
         except Refused as refused:
             if refused.code not in _SIGNED_OUT:
                 raise
-        if token == self._access:  # the session has ended, because the answer to a refresh came too late
+        if token == self._access:  # the session has ended, because the response to a refresh came too late
             self._renew_at = self._good_until = 0.0
         return await self._orders.send(method, template, *parts, token=await self.token(), allowed=allowed, **more)
 
@@ -166,7 +166,7 @@ class Guest(Account):
         return self._access
 
     def take_order(self, body: Any) -> Any:
-        """Keep the token from the answer to `POST /v1/guest-orders`, and return the order."""
+        """Keep the token from the response to `POST /v1/guest-orders`, and return the order."""
         self._access, self.user_id = body["token"], body["order"]["user_id"]
         return body["order"]
 

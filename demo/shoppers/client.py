@@ -1,6 +1,6 @@
-"""Sends the requests of customers and staff, and checks the answers.
+"""Sends the requests of customers and staff, and checks the responses.
 
-A request without an answer, or with status 429 or 503, is sent again with the same Idempotency-Key. Any other answer
+A request without a response, or with status 429 or 503, is sent again with the same Idempotency-Key. Any other response
 must be a success or a problem that the caller allows. Everything else is an error of the services: it is counted, and
 ends the visit.
 
@@ -30,7 +30,7 @@ ATTEMPT_TIMEOUT_S: Final = 12.0
 _TIMEOUT: Final = aiohttp.ClientTimeout(ATTEMPT_TIMEOUT_S)
 # The shortest and the longest pause before the next attempt, as people make one before they press the button again.
 PAUSES_S: Final = (0.2, 1.5)
-_BODY_CHARS: Final = 400  # the part of an answer that an error message quotes
+_BODY_CHARS: Final = 400  # the part of a response that an error message quotes
 
 
 class Response(NamedTuple):
@@ -41,7 +41,7 @@ class Response(NamedTuple):
 
 
 class Refused(Exception):
-    """The answer is a problem that the caller allows."""
+    """The response is a problem that the caller allows."""
 
     def __init__(self, code: str, body: Any) -> None:
         super().__init__(f"{body.get('detail', '')} [{code}]")
@@ -49,11 +49,11 @@ class Refused(Exception):
 
 
 class GaveUp(Exception):
-    """There was no answer in time. The request may have been carried out or not."""
+    """There was no response in time. The request may have been carried out or not."""
 
 
 class Broken(Exception):
-    """The answer is an error of the services. It was counted already."""
+    """The response is an error of the services. It was counted already."""
 
 
 class StreamEvent(NamedTuple):
@@ -95,7 +95,7 @@ class ServiceClient:
         query: str = "",
         headers: dict[str, str] | None = None,
     ) -> Response:
-        """Send a request until there is an answer. `template` is the path with `{}` for each of `parts`. `allowed` are
+        """Send a request until there is a response. `template` is the path with `{}` for each of `parts`. `allowed` are
         the codes of problems that may come. `body` is sent as JSON, unless it is bytes. Raises `Refused`,
         `GaveUp`, `Broken`."""
         endpoint = f"{method} {template}"
@@ -139,7 +139,7 @@ class ServiceClient:
         attempts: int,
         allowed: Sequence[str],
     ) -> Response | None:
-        """Check an answer and return it. None means that the request has to be sent again. Raises `Refused`,
+        """Check a response and return it. None means that the request has to be sent again. Raises `Refused`,
         `Broken`."""
         status = response.status
         try:

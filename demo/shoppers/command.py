@@ -26,7 +26,7 @@ _WIDTH: Final = 120  # the width of tables if the output is not a terminal
 
 
 class ShoppersReport(Struct, frozen=True, kw_only=True):
-    """The output with `--json`. `problems` counts unsuccessful answers by code, and requests without an answer.
+    """The output with `--json`. `problems` counts unsuccessful answers by code, and requests without a response.
     `errors` is the number of errors of the services, and `stories` describes the first hundred."""
 
     passed: bool
@@ -44,7 +44,8 @@ class ShoppersReport(Struct, frozen=True, kw_only=True):
 
 
 async def run_shoppers(endpoints: str, options: Options, as_json: bool) -> int:
-    """Run a simulation, and print its report. Returns the exit code: 0 if no answer was wrong and nothing was lost."""
+    """Run a simulation, and print its report. Returns the exit code: 0 if no response was wrong and nothing was
+    lost."""
     console = Console(stderr=as_json, highlight=False)
     credentials = await staff_of(endpoints)
     began = time.monotonic()

@@ -182,7 +182,7 @@ class Customer:
                 cart = (
                     await self._account.ask("DELETE", "/v1/carts/{}/lines/{}", cart["id"], sku, allowed=("not_found",))
                 ).body
-            except Refused:  # an earlier attempt has deleted it, but its answer was lost
+            except Refused:  # an earlier attempt has deleted it, but its response was lost
                 cart = (await self._account.ask("GET", "/v1/carts/{}", cart["id"])).body
         if self._happens(0.08):
             if self._account.carts_left < CARTS_LEFT_MAX and self._happens(0.3):
@@ -213,7 +213,7 @@ class Customer:
         account = self._account
         placement = self._ledger.asks(account, lines, cart_id)
         if "ship_to" in body:
-            email = f"buyer-{self._chance.getrandbits(64):x}@example.com"  # one mailbox would get only some mails
+            email = f"buyer-{self._chance.getrandbits(64):x}@example.com"  # one mailbox would get only some emails
             if self._method and self._method["flow"] == "on_delivery":  # that needs the account's own email
                 email = self._account.email
             body = body | {"contact": {"email": email, "language": self._chance.choice(("en", "zh"))}}
@@ -439,7 +439,7 @@ class Customer:
         allowed: tuple[str, ...] = (),
         by: Account | None = None,
     ) -> list[Any]:
-        """Send a command, and return its answer. One customer in twenty presses the button twice: then there are two
+        """Send a command, and return its response. One customer in twenty presses the button twice: then there are two
         answers, which must be equal."""
         key = self._key()
 

@@ -4,9 +4,9 @@
 - A state can only follow from an earlier one by the tables of `services/contracts/states.py`.
 - Captured and refunded amounts never decrease.
 - Money moves at the provider without the shop only if that is announced: `paid_late`, `refunds_failed`.
-- A request without an answer may have placed an order or not. But there is no order that nobody asked for.
+- A request without a response may have placed an order or not. But there is no order that nobody asked for.
 
-Two answers may overtake each other. So the caller gets `OrderNote.known` before it sends a request, and the answer is
+Two answers may overtake each other. So the caller gets `OrderNote.known` before it sends a request, and the response is
 compared with that.
 """
 
@@ -134,7 +134,7 @@ class Ledger:
         self._unanswered.discard(placement)
 
     def placed(self, placement: Placement, body: Any) -> OrderNote:
-        """Note that the order was acknowledged. May be called again for the same answer."""
+        """Note that the order was acknowledged. May be called again for the same response."""
         self._unanswered.discard(placement)
         note = self.orders.get(body["id"])
         if note is None:
@@ -213,7 +213,7 @@ class Ledger:
             query = f"?limit=100&starting_after={page['next_cursor']}"
 
     def _judge_unasked(self, account: Account, listed: Mapping[int, Any]) -> None:
-        """Check the orders that were never acknowledged. Each must belong to one request that got no answer."""
+        """Check the orders that were never acknowledged. Each must belong to one request that got no response."""
         unanswered = Counter((one.lines, one.cart_id) for one in self._unanswered if one.account is account)
         for order_id, body in listed.items():
             if order_id in self.orders:

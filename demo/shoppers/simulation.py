@@ -31,7 +31,7 @@ GRACE_S: Final = 60.0
 
 class Options(Struct, frozen=True, kw_only=True):
     """Options of a simulation. `rate` is the number of new visits in a second; 0 means no limit. `stock` is the number
-    of pieces of each product at the start. Staff check the stock every `restock_s`, and `packers` of them ship orders.
+    of units of each product at the start. Staff check the stock every `restock_s`, and `packers` of them ship orders.
     The last three are how long people pause, how long customers wait, and how long a request is repeated."""
 
     users_urls: Sequence[str]

@@ -24,7 +24,7 @@ from services.contracts.orders import is_guest
 
 IDLE_S: Final = 0.5  # the pause before staff read a list again
 LOW_STOCK: Final = 3
-DELIVERY: Final = (8, 20)  # pieces in a delivery. These are too few, so that products sell out
+DELIVERY: Final = (8, 20)  # units in a delivery. These are too few, so that products sell out
 # Returns that wait for staff. Any more are dropped.
 RETURNS_MAX: Final = 10_000
 # These problems are expected, because a customer or a worker may have changed the order first.
@@ -91,7 +91,7 @@ class Staff:
     # --- products -----------------------------------------------------------------------------------------------------
 
     async def open_shop(self, stock: int) -> None:
-        """Create coupons, and products with at least `stock` pieces of each. If the shop has no tables of tax and
+        """Create coupons, and products with at least `stock` units of each. If the shop has no tables of tax and
         shipping, give it those of the test data, and invoices. Raises `Broken`, `GaveUp`."""
         if not (await self._account.ask("GET", "/v1/price-tables")).body["home"]:
             await self._account.ask("PUT", "/v1/invoicing", body=INVOICING)
@@ -106,7 +106,7 @@ class Staff:
                 await self._adjust(sku, stock - level["on_hand"], "opening stock")
 
     async def run_stock(self, every_s: float) -> None:
-        """Restock products, remove broken pieces, and change some prices, coupons and tables, until cancelled."""
+        """Restock products, remove broken units, and change some prices, coupons and tables, until cancelled."""
         while True:
             await asyncio.sleep(self._chance.expovariate(1.0) * every_s)
             await self._tried(self._tend(self._chance.choice(self._skus)))
@@ -311,7 +311,7 @@ class Staff:
             body = {"lines": lines[:1], "reason": "fell off the shelf"}
             if self._happens(0.5):
                 body = {"lines": lines[:1], "restocked": lines[:1], "reason": "not wanted any more"}
-            # Pieces of a lost parcel cannot be restocked.
+            # Units of a lost parcel cannot be restocked.
             allowed: tuple[str, ...] = (*_OVERTAKEN, "not_in_order")
             await self._do("/v1/orders/{}/cancel-lines", order["id"], body=body, allowed=allowed, seen=seen)
             return
@@ -378,7 +378,7 @@ class Staff:
             self._tally.outcomes["(refunds to store credit)"] += 1
 
     async def _refund(self, order_id: int) -> None:
-        """Refund a piece, a part of a line's price, shipping costs, or goodwill."""
+        """Refund a unit, a part of a line's price, shipping costs, or goodwill."""
         overview = await self._overview(order_id)
         for action in overview["actions"]:
             if action["name"] != "refund":
@@ -419,7 +419,7 @@ class Staff:
             return
         approved = await self._change("return", path + "approve", note.id, number, body={"note": "send it back"})
         waits = approved["lines"]
-        if self._happens(0.2):  # only one piece arrives. The rest comes later or never
+        if self._happens(0.2):  # only one unit arrives. The rest comes later or never
             waits = [{**waits[0], "quantity": 1}]
         receipt: dict[str, Any] = {"note": "checked", "received": waits, "restocked": waits}
         if self._happens(0.3):

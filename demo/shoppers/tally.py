@@ -71,7 +71,7 @@ class Tally:
         return sum(histogram.count for histogram in self._latencies.values())
 
     def answered(self, endpoint: str, what: str, latency_ms: float) -> None:
-        """Count an answer. `what` is its status or the problem's code, or the reason why there was no answer."""
+        """Count a response. `what` is its status or the problem's code, or the reason why there was no response."""
         self._latencies.setdefault(endpoint, Histogram()).add(latency_ms)
         self._responses.setdefault(endpoint, Counter())[what] += 1
 

@@ -182,8 +182,8 @@ async def _made_sure(
 ) -> None:
     """Await a request that creates a secret. If its outcome is unknown, find out whether the secret is valid.
 
-    This is necessary for the first key of a cluster. If its answer is lost, the client cannot ask again, because it has
-    no key.
+    This is necessary for the first key of a cluster. If its response is lost, the client cannot ask again, because it
+    has no key.
     """
     try:
         await creating

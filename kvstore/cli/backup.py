@@ -131,7 +131,8 @@ def backup(
     incomplete, and `kvstore restore` refuses it. A shell only tells you of the error with `set -o pipefail`.
 
     With --follow, the command saves each change within a second, so that `kvstore restore --at` can go back to any
-    moment. It waits for a cluster that is away, and after a restart it goes on where it was. SIGTERM or Ctrl-C ends it.
+    moment. It waits for a cluster that is unavailable, and after a restart it goes on where it was. SIGTERM or Ctrl-C
+    ends it.
 
     \b
     Exit code 0: done.

@@ -118,7 +118,7 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
         if isinstance(response, KvError) or response.storage_error or response.behind:
             return response
         applied = response.applied_index
-        with suppress(KvError, TimeoutError):  # then its last answer counts
+        with suppress(KvError, TimeoutError):  # then its last response counts
             async with asyncio.timeout(wait_s):
                 while applied < committed:
                     await asyncio.sleep(_POLL_S)

@@ -210,8 +210,8 @@ class Client:
     async def close(self) -> None:
         """Close the session and all connections. May be called twice.
 
-        A call that still waits for its answer raises `Unavailable` with the code `closed`, or `OutcomeUnknown` if it is
-        a write that a node may have received.
+        A call that still waits for its response raises `Unavailable` with the code `closed`, or `OutcomeUnknown` if it
+        is a write that a node may have received.
         """
         if self._closed:
             return
@@ -230,7 +230,7 @@ class Client:
 
     @property
     def revision(self) -> int:
-        """The newest revision that this client has seen in an answer. `local` reads never return an older state."""
+        """The newest revision that this client has seen in a response. `local` reads never return an older state."""
         return self._revision
 
     async def __aenter__(self) -> Client:
@@ -553,7 +553,7 @@ class Client:
     ) -> TypedQueue[Any]:
         """Return the durable queue `name`, whose jobs are values of the type `kind`. This sends nothing.
 
-            mails = kv.queue("mails", str)
+            emails = kv.queue("mails", str)
             await mails.put("ada@example.com", delay_s=60)
 
         - `name`: text or a tuple. The records are below `_queue/mails/`, apart from all collections and other queues.
@@ -578,8 +578,8 @@ class Client:
                 print(record.value)
 
         - `level`: `"linearizable"` sees every write that was acknowledged before the call began, whoever wrote it.
-          `"local"` asks a single node, which is cheaper. Its answer may be a little old, but never older than what this
-          client has seen.
+          `"local"` asks a single node, which is cheaper. Its response may be a little old, but never older than what
+          this client has seen.
         - `revision`: read the record as it was at this revision. 0 is the newest.
 
         Raises `Refused` with the code `revision_compacted` if that revision is forgotten, or `revision_in_future` if
@@ -690,7 +690,7 @@ class Client:
         return RangeResult(first.revision, tuple(records), len(records))
 
     async def _pages(self, request: Range, page: RangeResult, timeout: float | None) -> AsyncGenerator[RangeResult]:
-        """Yield `page`, which is the answer to `request`, and the further pages of its range at the same revision."""
+        """Yield `page`, which is the response to `request`, and the further pages of its range at the same revision."""
         request = replace(request, revision=request.revision or page.revision)
         yield page
         while page.more:
@@ -824,7 +824,7 @@ class Client:
     async def export(self, export: int = 0, page: int = 0, *, limit: int = 0, address: str = "") -> ExportPage:
         """Return one page of all records, as they were when the export began. `backup` uses this.
 
-        The first call has `export` 0 and begins an export. The next calls have the `export` of its answer, and `page`
+        The first call has `export` 0 and begins an export. The next calls have the `export` of its response, and `page`
         1, 2, and so on. Only the node at `address` has those pages. Raises `Refused` with the code `export_ended` if it
         has dropped them.
         """
@@ -1265,7 +1265,7 @@ class Client:
 
     async def _read_at(self, request: Range, timeout: float | None) -> RangeResult:
         """Read at a revision that a linearizable read has returned. It is committed and never changes, so every node
-        that has reached it gives the same answer, without asking a majority. The leader has reached it; a replica may
+        that has reached it gives the same response, without asking a majority. The leader has reached it; a replica may
         lag."""
         result = await self._read(request, codec.ReadLevel.LOCAL, request.revision, timeout, Route.ANY)
         return expect(result, RangeResult)

@@ -185,7 +185,7 @@ class Lease(AsyncBlock):
 
 
 async def keep_alive(calls: LeaseCalls, lease: int) -> AsyncIterator[LeaseResult]:
-    """Keep an existing lease alive as long as the caller iterates. Yields each answer, the first one at once.
+    """Keep an existing lease alive as long as the caller iterates. Yields each response, the first one at once.
 
     Raises the error of the first keep-alive if that fails. Later it raises the error that ended the lease: `Refused`
     from the store, or `Unavailable` (`timeout`) if no keep-alive was answered for its whole time to live.

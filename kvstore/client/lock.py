@@ -244,7 +244,7 @@ class _Patience:
         self._trouble = ""  # why the store did not answer the last read; empty if it did
 
     async def answer(self, ask: Callable[[float], Awaitable[_T]]) -> _T:
-        """Return the answer to `ask(timeout_s)`, which must be a read. Raises `Unavailable` (`lock_lost`,
+        """Return the response to `ask(timeout_s)`, which must be a read. Raises `Unavailable` (`lock_lost`,
         `lock_held`)."""
         while True:
             left_s = self._left_s()

@@ -71,7 +71,7 @@ class LoopState:
     async def close(self) -> None:
         """Close the session and all connections. May be called twice.
 
-        A call that still waits for its answer ends with `Unavailable` (`closed`), or with `OutcomeUnknown` if a node
+        A call that still waits for its response ends with `Unavailable` (`closed`), or with `OutcomeUnknown` if a node
         may have received it.
         """
         if self._end_of_loop is not None:

@@ -1,7 +1,7 @@
 """The client for programs without asyncio, such as Flask, Django and scripts.
 
 Every call has the name, arguments, result and errors of the same call of `Client`. It blocks its thread until the
-answer comes. All threads of a process can share one `SyncClient`, with its connections and its batches.
+response comes. All threads of a process can share one `SyncClient`, with its connections and its batches.
 
 The asyncio client runs on an event loop in a thread of its own, which starts with the first call. After a fork, the
 child starts its own thread and session at its first call. (Servers that load the application and then fork their

@@ -349,7 +349,7 @@ class Stream:
             self._end(error_for(code, message))
 
     def _nonsense(self, what: str) -> None:
-        """The node has ended the watch with an answer that makes no sense. It would give the same answer again, so
+        """The node has ended the watch with a response that makes no sense. It would give the same response again, so
         report it."""
         link, self._link = self._link, None
         assert link is not None

@@ -1,7 +1,7 @@
 """`kvstore console`: a cluster in the browser. docs/store/console.md shows it.
 
 The console has no rights of its own. Each visitor signs in with an access key, and gets a client with that key. So the
-nodes decide what a visitor sees, and no visitor is shown an answer that came for another one.
+nodes decide what a visitor sees, and no visitor is shown a response that came for another one.
 
 | file | content |
 |---|---|

@@ -61,7 +61,7 @@ _NEEDS_TLS: Final = b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\nWrite
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 _log = logging.getLogger("kvstore.console")
-# A malformed request gets its answer. In the log, it would repeat what was sent, which may have a token.
+# A malformed request gets its response. In the log, it would repeat what was sent, which may have a token.
 _log.addFilter(lambda record: not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError)))
 
 

@@ -36,7 +36,7 @@ VIEW_WITHIN_S: Final = (
     1.5  # above `_STATUS_TIMEOUT_S` and `_RESPONSES_WITHIN_S` together, which a first sample may take
 )
 _FRESH_S: Final = 2 * SAMPLE_EVERY_S  # one sample may be late
-_RESPONSES_WITHIN_S: Final = 0.3  # a later answer counts for the next sample
+_RESPONSES_WITHIN_S: Final = 0.3  # a later response counts for the next sample
 _STATUS_TIMEOUT_S: Final = 0.7  # a busy node answers sooner. A dead one is down in the second sample after its death
 _PROBE_TIMEOUT_S: Final = defaults.TIMEOUT_S  # as long as programs wait. So the plots show how long they were held up
 _NO_LEASE: Final = LEASE_ID_MAX  # the store counts its own ids up from 1
@@ -69,7 +69,7 @@ class NodeView(Struct, frozen=True):
 
 
 class Sample(Struct, frozen=True):
-    """The statistics at one moment, `at_s` seconds after 1970. A figure is None if no answer came since the last
+    """The statistics at one moment, `at_s` seconds after 1970. A figure is None if no response came since the last
     sample.
 
     - `writes_per_s`: the transactions of all clients that changed something, by the leader's revision.
@@ -250,7 +250,7 @@ class _Sampler:
         return [status for node in self._nodes.values() if (status := node.status) is not None]
 
     async def _find_members(self) -> None:
-        """Ask any node for the members. Only the first sample waits for the answer."""
+        """Ask any node for the members. Only the first sample waits for the response."""
         asking = self._any_node.start(self._group)
         if not self._samples:
             await asking

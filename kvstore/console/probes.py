@@ -1,4 +1,4 @@
-"""A probe is a question to the store that is asked again and again. Nobody has to wait for its answer."""
+"""A probe is a question to the store that is asked again and again. Nobody has to wait for its response."""
 
 from __future__ import annotations
 

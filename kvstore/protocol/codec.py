@@ -114,7 +114,7 @@ class Hello(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 
 class Write(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=2):
-    """A mutation in a session. `acked_below`: the client will not ask again for the answer to a lower `seq`."""
+    """A mutation in a session. `acked_below`: the client will not ask again for the response to a lower `seq`."""
 
     id: int
     session: int
@@ -178,7 +178,7 @@ class TransferLeader(Struct, array_like=True, forbid_unknown_fields=True, frozen
 class Watch(Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=True, frozen=True, gc=False, tag=9):
     """Ask for the events of a key or range, from a revision on (0: from now on).
 
-    The answer is `Watching`. The events follow in frames with the same id, until a `Failure` or a `WatchCancel` ends
+    The response is `Watching`. The events follow in frames with the same id, until a `Failure` or a `WatchCancel` ends
     the watch. `future` allows a `from_revision` that the store has not reached yet. `window_bytes` is how many bytes of
     events the node may send before a `WatchCredit` gives some back.
 
@@ -199,14 +199,14 @@ class Watch(Struct, array_like=True, forbid_unknown_fields=True, omit_defaults=T
 
 
 class WatchCredit(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=10):
-    """The client has consumed `size_bytes` of events of watch `id`: the node may send as many more. No answer."""
+    """The client has consumed `size_bytes` of events of watch `id`: the node may send as many more. No response."""
 
     id: int
     size_bytes: int
 
 
 class WatchCancel(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=11):
-    """End watch `id`. There is no answer. Frames that are on their way may still arrive."""
+    """End watch `id`. There is no response. Frames that are on their way may still arrive."""
 
     id: int
 
@@ -219,12 +219,12 @@ class Intent(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
 
 
 RelayableFrame = Union[Write, Read, Intent, StatusRequest, MemberAdd, MemberPromote, MemberRemove, TransferLeader]
-"""A frame that has exactly one answer, so another node can pass it on."""
+"""A frame that has exactly one response, so another node can pass it on."""
 
 
 class Relayed(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=13):
-    """Pass a frame on to the leader, or to the member that has the address `to` for clients. The answer is that of the
-    frame. Send this only to a node whose status says that it `relays`."""
+    """Pass a frame on to the leader, or to the member that has the address `to` for clients. The response is that of
+    the frame. Send this only to a node whose status says that it `relays`."""
 
     frame: RelayableFrame
     to: str = ""

@@ -22,7 +22,7 @@ def parse_number(value: bytes) -> int:
             # int() also takes spaces, underscores, "+1" and "007". The store takes a number only as it prints it.
             if (b"%d" % number == value or value == b"-0") and INT64_MIN <= number <= INT64_MAX:
                 return number
-    # Stored answers have these words, so they never change (`state/txn.py`). The same holds for those of `sum_after`.
+    # Stored responses have these words, so they never change (`state/txn.py`). The same holds for those of `sum_after`.
     raise Refused("the value is no signed 64-bit decimal number", code="not_a_number")
 
 

@@ -209,9 +209,9 @@ REFUSED_CODES = frozenset(
         "backup_behind",  # a compaction would forget changes that a follower of backups has not saved yet
         "export_ended",  # the node from which a backup is read has closed its export
         "session_expired",  # unknown or expired session
-        "stale_sequence",  # the client has said before that it needs no answer to this request
+        "stale_sequence",  # the client has said before that it needs no response to this request
         "too_many_sessions",
-        "session_full",  # too many answers that the client has not acknowledged
+        "session_full",  # too many responses that the client has not acknowledged
         "conflict",  # others have changed what an optimistic transaction read
         "member_exists",
         "member_unknown",
@@ -242,7 +242,7 @@ UNAVAILABLE_CODES = frozenset(
         "membership_busy",  # one membership change at a time
         "not_a_member",  # only between nodes: one that joins is refused until it was added
         "transfer_failed",
-        "timeout",  # no answer came in time
+        "timeout",  # no response came in time
         "closed",
         "lock_held",  # others held the lock for as long as this caller would wait
         "lock_lost",  # the lease of the lock has ended

@@ -42,7 +42,7 @@ VALUE_BYTES_MAX = 1024 * 1024
 REQUEST_BYTES_MAX = 1536 * 1024
 RESULT_BYTES_MAX = 1024 * 1024
 TXN_OPERATIONS_MAX = 1024
-# The answers that the store keeps for one session, until the client acknowledges them.
+# The responses that the store keeps for one session, until the client acknowledges them.
 RESPONSES_MAX = 1024
 LEASE_TTL_MS_MIN = 1000  # the leader looks for expired leases once a second
 LEASE_TTL_MS_MAX = 10 * 365 * 24 * 3600 * 1000  # ten years: a record that should live longer needs no lease
@@ -93,7 +93,7 @@ BLOCK_COMMANDS_MAX = 100_000
 BLOCK_ARGUMENTS_MAX = 1_000_000
 # The records that one block writes and deletes. They take about 200 MB of memory until they are written.
 BLOCK_RECORDS_MAX = 250_000
-BLOCKS_MAX = 4_096  # a block that does not run still has a short answer, and all answers must fit into a frame
+BLOCKS_MAX = 4_096  # a block that does not run still has a short answer, and all responses must fit into a frame
 COMMANDS_ROOT_BYTES_MAX = 64
 DATABASES = 16  # as many as a Redis server has by default
 TXN_DEPTH_MAX = 8  # levels of nested transactions: more would only hide how many operations there are
@@ -656,7 +656,7 @@ class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
     - `watched`: if one of these keys has changed, none of the commands runs.
     - `at_ms`, `seed`: if a script has already run these commands on a copy of the records, its time, and the beginning
       of its random numbers. With the same ones, they now do the same. 0: the store chooses. The script has the replies
-      already, so the answer of a write with `at_ms` is empty.
+      already, so the response of a write with `at_ms` is empty.
     """
 
     database: int
@@ -682,7 +682,7 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     whatever happens to one of them does not affect the others.
 
     If a block writes a key during the turn of another client, the whole request waits. But with `defers`, only
-    the block that would wait is left out, and its answer says so (`kvstore/server/writes/intents.py`).
+    the block that would wait is left out, and its response says so (`kvstore/server/writes/intents.py`).
     """
 
     root: bytes
@@ -814,7 +814,7 @@ class TxnResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class SessionResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=16):
-    """The answer to OpenSession, CloseSession and KeepSession. `ttl_ms`: a session ends after this time without a
+    """The response to OpenSession, CloseSession and KeepSession. `ttl_ms`: a session ends after this time without a
     request."""
 
     session: int
@@ -826,14 +826,14 @@ class CompactResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=
 
 
 class DoneResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=21):
-    """The answer to a request that has no result of its own. `count` is the number of things it acted on."""
+    """The response to a request that has no result of its own. `count` is the number of things it acted on."""
 
     revision: int
     count: int = 0
 
 
 class LeaseResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=22):
-    """The answer to GrantLease and KeepLease."""
+    """The response to GrantLease and KeepLease."""
 
     revision: int
     lease: int
@@ -841,7 +841,7 @@ class LeaseResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class LeaseStatus(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=23):
-    """The answer to DescribeLease. `key_count` is the number of its records; `keys` is empty unless asked for.
+    """The response to DescribeLease. `key_count` is the number of its records; `keys` is empty unless asked for.
     `owner` is the number of the access key that has granted the lease."""
 
     lease: int
@@ -853,14 +853,14 @@ class LeaseStatus(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class LeaseList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=24):
-    """The answer to ListLeases. `more` is true if there are further leases after the last one."""
+    """The response to ListLeases. `more` is true if there are further leases after the last one."""
 
     leases: tuple[int, ...]
     more: bool = False
 
 
 class DigestResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=25):
-    """The answer to Digest. `last` is the last key of the page, or empty if it is the end of the range."""
+    """The response to Digest. `last` is the last key of the page, or empty if it is the end of the range."""
 
     revision: int
     digest: bytes
@@ -881,7 +881,7 @@ class BackupResult(Struct, frozen=True, gc=False):
 
 
 class ExportPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=26):
-    """The answer to Export. `revision` is that at which the export began. `size_bytes` is the size of all its records
+    """The response to Export. `revision` is that at which the export began. `size_bytes` is the size of all its records
     together. `more` is true if another page follows. `checksum` is that of the revision's `Fingerprint`."""
 
     revision: int
@@ -911,7 +911,7 @@ class Renewal(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
 
 class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=60):
-    """The answer to ReadChanges.
+    """The response to ReadChanges.
 
     - `revision`, `log_time_ms`: those of the store's last entry.
     - `clock_ms`: the time by the node's clock. `lag_ms`: how far log time is behind it, as after an outage.
@@ -940,21 +940,21 @@ class ChangesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class AccessList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=27):
-    """The answer to ListAccess. `more` is true if there are further keys after the last one."""
+    """The response to ListAccess. `more` is true if there are further keys after the last one."""
 
     keys: tuple[AccessKey, ...]
     more: bool = False
 
 
 class RevokedList(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=49):
-    """The answer to ListRevoked: for each name, the time before which its certificates are revoked."""
+    """The response to ListRevoked: for each name, the time before which its certificates are revoked."""
 
     before_s: dict[str, int]
 
 
 class CommandsResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=28):
-    """The answer to RunCommands: for each block, the replies of its commands, one after the other. If a block
-    did not run, its answer is one of those in `kvstore/redis/answers.py`."""
+    """The response to RunCommands: for each block, the replies of its commands, one after the other. If a block
+    did not run, its response is one of those in `kvstore/redis/answers.py`."""
 
     revision: int
     answers: tuple[bytes, ...]
@@ -989,7 +989,7 @@ class SlowRequest(Struct, array_like=True, frozen=True, gc=False):
 
 
 class NodeReport(Struct, array_like=True, frozen=True, tag=61):
-    """The answer to Report: what one node has measured and seen. Newer nodes may add fields at the end.
+    """The response to Report: what one node has measured and seen. Newer nodes may add fields at the end.
 
     - `clock_ms`: the time by the node's clock, in milliseconds since 1970.
     - `statistics`: numbers by name, such as `disk_free_bytes` or `backup_age_seconds`. An unknown one is left out.
@@ -1012,8 +1012,8 @@ class NodeReport(Struct, array_like=True, frozen=True, tag=61):
 
 
 class SizesPage(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=62):
-    """The answer to CountSizes. `groups` has for each group the number of its records, and the bytes of their keys and
-    values. Records without a group count under `b""`. `next_key` is the first key that was not counted, and
+    """The response to CountSizes. `groups` has for each group the number of its records, and the bytes of their keys
+    and values. Records without a group count under `b""`. `next_key` is the first key that was not counted, and
     `next_group` is its group. `next_key` is empty at the end of the range."""
 
     groups: dict[bytes, list[int]]

@@ -1,7 +1,7 @@
 """Finds the time that the wall clocks of a majority confirm. Pure: the caller passes its clocks' readings in.
 
 In a *round*, a node reads its own wall clock, and asks the other voters for theirs. Each of them reads its clock
-between the question and the answer. So the node knows a lower and an upper bound for each clock. The result has two
+between the question and the response. So the node knows a lower and an upper bound for each clock. The result has two
 times: a majority of the clocks is not before `low_ms`, and a majority is not after `high_ms`. If most clocks are right,
 the real time lies between the two. With three answers of three, both are the middle clock. With two of three, they are
 the two clocks.
@@ -21,11 +21,11 @@ EQUAL_MS = 25
 _PROMPT_MS = 200
 # Bounds widen by this share of their age. This is more than a monotonic clock runs fast or slow.
 DRIFT = 0.01
-# A result stays for this long if newer ones are less exact. The first answer of a round may be that of a wrong clock.
+# A result stays for this long if newer ones are less exact. The first response of a round may be that of a wrong clock.
 _KEPT_MS = 2_500
 # An older result does not count. The clocks or the voters may have changed since then.
 _VALID_MS = 5_000
-# Rounds that wait for answers. There is one round a second, and one for each new connection.
+# Rounds that wait for responses. There is one round a second, and one for each new connection.
 _ROUNDS_MAX = 16
 
 

@@ -54,8 +54,8 @@ PYSYNCOBJ_VERSION = "0.3.17"
 
 # Larger than our largest entry (1.5 MiB) with its batch, so the engine never splits an entry.
 APPEND_BYTES_MAX = 2 * 1024 * 1024
-# Peers hear of a commit after this time at the latest. It is longer than a client takes to send its next write after an
-# answer. A replica's local reads may be this much older.
+# Peers hear of a commit after this time at the latest. It is longer than a client takes to send its next write after a
+# response. A replica's local reads may be this much older.
 NOTICE_DELAY_S = 0.005
 
 _FOLLOWER, _CANDIDATE, _LEADER = 0, 1, 2

@@ -18,7 +18,7 @@ from kvstore.raft.fsm import StateMachine
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Environment, Log
 
-# Kept in the log behind the last flush, so that a peer that was away for a moment needs no snapshot.
+# Kept in the log behind the last flush, so that a peer that was unavailable for a moment needs no snapshot.
 LOG_TAIL_BYTES = 64 * 1024 * 1024
 
 

@@ -284,7 +284,7 @@ class Guard:
         ]
 
     def peer_up(self, peer: str) -> None:
-        """Note a new connection with a peer. Its refusals count again, because the answer to the last one
+        """Note a new connection with a peer. Its refusals count again, because the response to the last one
         may be lost."""
         self._refused.pop(peer, None)
 
@@ -366,7 +366,7 @@ class Guard:
 
     def _pre_vote_reply(self, peer: str, m: PreVoteReply, _now: float) -> list[Action]:
         if m.removed:
-            # Ignore the answer to an old question. Since then a leader may have spoken, or this name was
+            # Ignore the response to an old question. Since then a leader may have spoken, or this name was
             # another node's.
             is_asked = m.next_term == self.elections.pre_vote_term
             # After a restart, this node may not have applied the entry yet that made it a voter. But its log has it.

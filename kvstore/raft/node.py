@@ -754,7 +754,7 @@ class RaftNode:
         self._guard.set_applied_members(self.machine.members, self.node_id)
         if self._guard.applied_members == self._members:  # after an older one, the roster has nothing to learn
             self._apply_roster()
-            self._env.scheduler.call_soon(self._set_peers)  # after the answers of this turn were sent
+            self._env.scheduler.call_soon(self._set_peers)  # after the responses of this turn were sent
             # Only the state says that this entry is committed. Without a flush, a restart would forget that.
             self._flush.is_wanted = bool(self._members.number)
         if not was_member or self._guard.was_member or self._members.holds(self.config.name, self.node_id):

@@ -1,4 +1,4 @@
-"""The entries that this node has proposed as the leader and that have no answer yet.
+"""The entries that this node has proposed as the leader and that have no response yet.
 
 When the engine's tick has appended a proposal, it is found in the log by object identity, and gets an index and a term.
 When that index is applied, the proposal is answered. Each proposal is answered exactly once. The batcher limits them to

@@ -75,7 +75,7 @@ class ReadIndex:
         self._to_ask: list[Done] = []  # for the follower's next question
         self._asked: deque[_Asked] = deque()
         self._asked_of = ""
-        # The ids begin at a random number. So an answer to a question from before a restart matches no question after
+        # The ids begin at a random number. So a response to a question from before a restart matches no question after
         # it. Its index would be too old: a write may have been acknowledged in between.
         self._asked_id = chance.getrandbits(48)
 

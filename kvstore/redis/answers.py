@@ -1,4 +1,4 @@
-"""The answers to a block of commands that did not run. A reply of Redis never begins with a letter."""
+"""The responses to a block of commands that did not run. A reply of Redis never begins with a letter."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ REFUSED = b"refused "
 """The store refused the whole block. The text of the error follows."""
 
 STATISTICS = ((b"_STATISTICS",),)
-"""The commands of a read with which a gateway asks for statistics. The answer is a list in Redis's protocol: the bytes
-of all records of Redis keys, and for each database that has keys a list of its number, its keys, and those with a time
-to live. A database is left out, and the bytes are null, unless the client may read all that they count."""
+"""The commands of a read with which a gateway asks for statistics. The response is a list in Redis's protocol: the
+bytes of all records of Redis keys, and for each database that has keys a list of its number, its keys, and those with a
+time to live. A database is left out, and the bytes are null, unless the client may read all that they count."""
 
 DEFERRED = b"deferred "
 """The block writes a key for which another client has a turn. The key of its record follows. Send the block again, in a

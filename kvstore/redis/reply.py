@@ -36,7 +36,7 @@ class NoList:
 
 
 class Members(list[bytes]):
-    """The members of a set. They have an order, because all replicas must give the same answer."""
+    """The members of a set. They have an order, because all replicas must give the same response."""
 
 
 class Pairs(list[Any]):

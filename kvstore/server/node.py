@@ -1,7 +1,7 @@
 """`ServerNode` puts a node together: storage, state, consensus and listeners. All requests come in at `handle`.
 
 `handle(frame, reply)` takes a frame of the native protocol, from the native listener or from an embedded client. It
-calls `reply` exactly once with the answer, at once or later on the loop:
+calls `reply` exactly once with the response, at once or later on the loop:
 
 - the first frame of a connection goes to `Admission`, which finds out who the client is;
 - writes are checked here, and go to the batcher: without an admin key, through `Screening`. A follower answers
@@ -14,7 +14,7 @@ calls `reply` exactly once with the answer, at once or later on the loop:
 - status, membership and hand-over of leadership go to consensus.
 
 If a request is wrong in itself, its result is an `ErrorResult`. If it was not taken, or its outcome is unknown, the
-answer is a `Failure`.
+response is a `Failure`.
 
 **Start**: lock the directory, open consensus (which opens log and state), open the listeners. Only then claim the
 directory for this node and cluster, and answer requests. So a first start that fails leaves nothing that would stop the
@@ -85,7 +85,7 @@ if TYPE_CHECKING:
 
 # How long a stopping leader tries to hand over: a few election timeouts. If it fails, the others elect a leader.
 HAND_OVER_S = 2.0
-# How long a stopping node waits for the answers to proposed requests.
+# How long a stopping node waits for the responses to proposed requests.
 DRAIN_S = 2.0
 
 

@@ -1,4 +1,4 @@
-"""How a request is answered: the function that takes the answer, the client's connection, and the common errors."""
+"""How a request is answered: the function that takes the response, the client's connection, and the common errors."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class ClientConnection(Protocol):
         """Run `work` when there is room. If the connection closes before, `work` never runs."""
 
     def push(self, frame: codec.SentFrame) -> None:
-        """Send a frame that is not an answer, such as the events of a watch. Calls nothing back."""
+        """Send a frame that is not a response, such as the events of a watch. Calls nothing back."""
 
 
 def not_leading(raft: RaftNode) -> Unavailable:
@@ -69,7 +69,7 @@ def shutting_down() -> Unavailable:
 
 
 def refusal(request_id: int, error: KvError) -> codec.Answer:
-    """Return the answer to a request that is wrong in itself. It is a result, not a `Failure`."""
+    """Return the response to a request that is wrong in itself. It is a result, not a `Failure`."""
     result = model.ErrorResult(error.code, error.message, error.operation)
     return codec.Answer(request_id, Raw(codec.encode_result(result)))
 

@@ -2,9 +2,9 @@
 
 The clock is not read for each request, because that would make all of them dearer. These are timed:
 
-- a log entry, from the arrival of its first write to its answers. It shows as the largest write of each client in it;
+- a log entry, from the arrival of its first write to its responses. It shows as the largest write of each client in it;
 - the question to the leader that linearizable reads share. It shows as the first of these reads;
-- each read of a range, and each other read that may be long, from its turn to its answer.
+- each read of a range, and each other read that may be long, from its turn to its response.
 """
 
 from __future__ import annotations

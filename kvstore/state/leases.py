@@ -205,7 +205,7 @@ class Leases:
         return None
 
     def describe(self, request: model.DescribeLease, log_time_ms: int) -> model.LeaseStatus:
-        """Return the answer to the request. Raises `Refused`: `lease_not_found`, `result_too_large`."""
+        """Return the response to the request. Raises `Refused`: `lease_not_found`, `result_too_large`."""
         lease = self.by_id.get(request.lease)
         if lease is None:
             raise not_found(request.lease)

@@ -110,14 +110,14 @@ _COMMANDS_REQUESTS = 8
 # longer by this time. One entry in five seconds costs an idle cluster almost nothing.
 SILENCE_MS = 5_000
 
-# The answers to one entry are in memory together, and those in sessions are stored in one record. A full entry of usual
-# requests has about 100 KiB of answers. Only requests that ask for large records reach this limit.
+# The responses to one entry are in memory together, and those in sessions are stored in one record. A full entry of
+# usual requests has about 100 KiB of responses. Only requests that ask for large records reach this limit.
 RESPONSES_BYTES_PER_ENTRY_MAX = 32 * 1024 * 1024
 
 # The leases in a page of changes. With the largest record, they still fit into a frame.
 RENEWALS_PER_PAGE = 20_000
 
-# The work of a simple request, with its session and its answer.
+# The work of a simple request, with its session and its response.
 _REQUEST_US = 5
 # The same with the part that `Work` does not count: to decode the request, and to store its record.
 _WHOLE_REQUEST_US = 20
@@ -460,7 +460,7 @@ class Machine:
             self._members = members
 
     def _administer(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
-        """Execute a request that is not an operation, and return its answer. `at` is the end of a new id."""
+        """Execute a request that is not an operation, and return its response. `at` is the end of a new id."""
         request = item.request
         sessions, owner = self._sessions, view.leases.rights.number
         if isinstance(request, KeepSession):
@@ -551,7 +551,7 @@ class Machine:
         return ReadView(self._records, self._leases, self._access, self._version)
 
     def prefetch(self, requests: Iterable[model.Read]) -> None:
-        """Read the records of several requests together. This makes them cheaper and changes no answer.
+        """Read the records of several requests together. This makes them cheaper and changes no response.
 
         Raises `StorageFailed`.
         """
@@ -581,7 +581,7 @@ class Machine:
         return _denied(rights, request) or self.extension.refusal(request, rights, is_screening=True)
 
     def kept_response(self, write: codec.Write, actor: int) -> bytes | None:
-        """Return the answer that an earlier attempt of this write has got, or None."""
+        """Return the response that an earlier attempt of this write has got, or None."""
         session, rights = self._sessions.by_id.get(write.session), self._access.rights(actor)
         if session is None or rights is None or session.owner != rights.number:
             return None

@@ -195,7 +195,7 @@ class Records:
     def prefetch(self, keys: Iterable[bytes]) -> int:
         """Read records that `get` will soon be asked for. Together they cost about half of what they cost one by one.
 
-        Returns how many bytes it has read. Changes no answer. Raises `StorageFailed`.
+        Returns how many bytes it has read. Changes no response. Raises `StorageFailed`.
         """
         hot, cold = self._hot, self._cold
         wanted = set(keys).difference(hot).difference(cold)

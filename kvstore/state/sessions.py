@@ -3,17 +3,17 @@
 The id of a session is (log index << 16) | position of its request in the entry, so no id is used twice. A mutation
 carries (session, seq, acked_below). It is not executed in these cases:
 
-- `seq` was answered before: it gets the same answer again;
+- `seq` was answered before: it gets the same response again;
 - `seq` is below an `acked_below` that the client has sent: `stale_sequence`;
 - the session is unknown, has ended, or belongs to another access key: `session_expired`;
-- the session keeps too many answers that the client has not acknowledged: `session_full`.
+- the session keeps too many responses that the client has not acknowledged: `session_full`.
 
-Any other request is executed, in whatever order the `seq` arrive. Its answer is kept until the client acknowledges it.
-A session may end when `TTL_MS` of log time have passed since its last request. It ends by an `ExpireSessions` or a
+Any other request is executed, in whatever order the `seq` arrive. Its response is kept until the client acknowledges
+it. A session may end when `TTL_MS` of log time have passed since its last request. It ends by an `ExpireSessions` or a
 `CloseSession` in the log, so at the same entry on every replica.
 
-Each access key has a share of the sessions, and of the memory for their answers (`kvstore/shares.py`). The sessions of
-a key that was removed end with the next `ExpireSessions`.
+Each access key has a share of the sessions, and of the memory for their responses (`kvstore/shares.py`). The sessions
+of a key that was removed end with the next `ExpireSessions`.
 
 **On the disk.** Sessions live in memory. Each log entry writes one `o` record, which says what its requests did to
 sessions. Each entry may also write a few whole sessions (`s`), beginning with those that changed longest ago. An `o`
@@ -47,10 +47,10 @@ from kvstore.state.txn import refused
 
 TTL_MS = 60_000
 SESSIONS_MAX = 100_000
-# Checked before a request is executed. So its answer, of at most about 1 MiB, may go beyond this.
+# Checked before a request is executed. So its response, of at most about 1 MiB, may go beyond this.
 RESPONSES_BYTES_MAX = 4 * 1024 * 1024
-# The answers of all sessions, each with the memory that Python needs for it. A busy client has about 1 MiB. Admin keys
-# have no such limit: they would need the next answer to make room.
+# The responses of all sessions, each with the memory that Python needs for it. A busy client has about 1 MiB. Admin
+# keys have no such limit: they would need the next response to make room.
 ALL_RESPONSES_BYTES_MAX = 512 * 1024 * 1024
 _RESPONSE_OVERHEAD_BYTES = 100
 POSITION_BITS = 16
@@ -101,7 +101,8 @@ class Session:
         return self.size_bytes + _RESPONSE_OVERHEAD_BYTES * len(self.answers)
 
     def acknowledge(self, acked_below: int) -> int:
-        """Forget every answer below `acked_below`, and return the bytes of memory that they took. O(these answers)."""
+        """Forget every response below `acked_below`, and return the bytes of memory that they took. O(these
+        responses)."""
         responses, freed_bytes = self.answers, 0
         below: Iterable[int] = range(self.acked_below, acked_below)
         if acked_below - self.acked_below > len(responses):
@@ -159,7 +160,7 @@ class Sessions:
         self._ended = []
 
     def admit(self, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
-        """Return the session in which to execute a request, or the answer if it must not be executed. `owner` is the
+        """Return the session in which to execute a request, or the response if it must not be executed. `owner` is the
         access key of the client. With `has_share`, it may use only its share."""
         session = self.by_id.get(item.session)
         if session is None or session.owner != owner:
@@ -182,7 +183,7 @@ class Sessions:
         return response
 
     def settle(self, session: Session, item: BatchItem, response: bytes) -> None:
-        """Keep the answer of an admitted request that was executed."""
+        """Keep the response of an admitted request that was executed."""
         seq = item.seq
         session.answers[seq] = response
         session.size_bytes += len(response)

@@ -122,7 +122,7 @@ def _may_be_shared(lease: int) -> bool:
 
 
 def too_much_work(view: Overlay) -> bytes:
-    """Return the answer to a request that has raised `TooMuchWork`. It may be `SENT_BACK`."""
+    """Return the response to a request that has raised `TooMuchWork`. It may be `SENT_BACK`."""
     error = view.budget.too_much_work()
     return refused(error) if isinstance(error, Refused) else SENT_BACK
 

@@ -5,7 +5,7 @@ queue, for ever. Here each cause of waste has a debt: a range of keys, and the w
 in bytes that a compaction rewrites in the same time. When a debt is as large as the files of its range, the range is
 compacted. So compactions cost about as much as the waste that they end, however large the store is.
 
-No request waits for this, and no answer depends on it.
+No request waits for this, and no response depends on it.
 """
 
 from __future__ import annotations
@@ -44,7 +44,8 @@ class Compactor:
         self._is_running, self._ask_at = False, 0.0
 
     def is_running(self) -> bool:
-        """Return whether RocksDB flushes or compacts, for a debt or by itself. The answer may be `_ASK_EVERY_S` old."""
+        """Return whether RocksDB flushes or compacts, for a debt or by itself. The response may be `_ASK_EVERY_S`
+        old."""
         now = time.monotonic()
         if now >= self._ask_at:
             self._ask_at = now + _ASK_EVERY_S

@@ -2,7 +2,7 @@
 
 Nodes and clients use this. Rules:
 - A name is looked up again for each connection, because its address may change. Connections that are opened at the same
-  time, or within `FRESH_S` after a look-up, share its answer.
+  time, or within `FRESH_S` after a look-up, share its response.
 - Each look-up has a thread of its own. So a slow one delays neither the loop, nor other names, nor the end of the
   process. (The loop has only a few threads, and a process waits for them when it ends.)
 - The time for connecting begins after the look-up. A look-up ends when the system's resolver gives up. The caller may

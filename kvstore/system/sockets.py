@@ -14,7 +14,7 @@ import sys
 from ipaddress import ip_address
 from typing import Protocol
 
-# The system asks the other end after 15 s without data, then every 5 s. The third question without an answer is the
+# The system asks the other end after 15 s without data, then every 5 s. The third question without a response is the
 # last, so the connection ends after 30 s.
 KEEP_ALIVE_IDLE_S = 15
 KEEP_ALIVE_INTERVAL_S = 5

@@ -196,13 +196,13 @@ def access(
 @click.option("--seed", type=int, default=1, show_default=True, help="The same seed gives the same data.")
 @click.option("--json", "as_json", is_flag=True, help="Print only a summary, as one JSON object.")
 def seed(endpoints: str, users_endpoints: str, products: int, users: int, seed: int, as_json: bool) -> None:
-    """Load test data: a catalogue with pictures, and customers. A shop without tables of tax and shipping also gets
+    """Load test data: a catalogue with images, and customers. A shop without tables of tax and shipping also gets
     those of a shop in Germany, and the coupons WELCOME10 and FIVE.
 
     It writes products with the access key of the order service (--endpoints). It writes accounts with the access key of
     the user service (--users-endpoints), and needs USERS_MASTER_KEY for them.
 
-    Existing products and accounts stay as they are. Only if one of these products has no picture, it gets one. So you
+    Existing products and accounts stay as they are. Only if one of these products has no image, it gets one. So you
     can run the command again, for example after an interrupted run.
 
     All these customers have the password in SEED_PASSWORD. They share one, because hashing a password is slow on
@@ -335,7 +335,7 @@ def demo(
 def shoppers(endpoints: str, users_endpoints: str, as_json: bool, **options: Any) -> None:
     """Simulate customers and staff, as a test.
 
-    They use running services over HTTP. The command checks every answer. At the end it reads all acknowledged orders
+    They use running services over HTTP. The command checks every response. At the end it reads all acknowledged orders
     again, and checks that none is lost. It creates accounts, products and orders, so never run it against a real shop.
     It uses only the store of the user service, to create an account for staff as `create-staff` does.
 

@@ -128,7 +128,7 @@ def _tell(report: Report, is_dry_run: bool, as_json: bool) -> None:
 
 
 async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
-    """Write the catalogue into a file, and its pictures into a folder. The file gets its name when all is complete.
+    """Write the catalogue into a file, and its images into a folder. The file gets its name when all is complete.
     Raises `KvError`, `OSError`."""
     unfinished, hashes = path.with_name(f"{path.name}.part"), set[str]()
 
@@ -143,7 +143,7 @@ async def run_export(endpoints: str, path: Path, images: Path | None) -> None:
             async for part in export(store, name_image):
                 file.write(part)
         for one, size in ((one, size) for one in hashes for size in SIDES):
-            # Staff may have removed the picture since.
+            # Staff may have removed the image since.
             if images is not None and (record := await store.get(image_file_key(one, size))):
                 with _new(images / file_name(one, size)) as file:
                     file.write(record.value)

@@ -26,7 +26,7 @@ from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
 
 # CLDR also has two-letter codes for groups of countries, for parts of a country, and for tests. They are left out here.
-# The remaining codes are those of ISO 3166-1, and XK: ISO has no code for Kosovo, but people there get mail.
+# The remaining codes are those of ISO 3166-1, and XK: ISO has no code for Kosovo, but people there get email.
 _NOT_COUNTRIES: Final = frozenset(["AC", "CP", "CQ", "DG", "EA", "EU", "EZ", "IC", "QO", "TA", "UN", "XA", "XB", "ZZ"])
 COUNTRIES: Final = frozenset(filter(re.compile(r"[A-Z]{2}").fullmatch, Locale("en").territories)) - _NOT_COUNTRIES
 

@@ -1,4 +1,4 @@
-"""The answers about carts."""
+"""The responses about carts."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ class QuoteProblem(StrEnum):
 
 class CartLineBody(Struct, frozen=True, omit_defaults=True):
     """One product in a cart. `name`, `unit_price` and `currency` are those of this moment. `total` is unit price ×
-    quantity, or null if the product has no price in the cart's currency. `available` is the number of pieces that can
-    be ordered now, or null if the stock is not counted. If the product has a picture, `picture` is its hash. If it is
+    quantity, or null if the product has no price in the cart's currency. `available` is the number of units that can
+    be ordered now, or null if the stock is not counted. If the product has an image, `picture` is its hash. If it is
     not for sale, there is no `product_id`.
 
     The problems `product_changed` and `mixed_currencies` mean that the shop has changed the product since it was put

@@ -83,7 +83,7 @@ class CreditResult(Struct, frozen=True):
 
 
 def response_id(request_id: str) -> str:
-    """Return the id under which the answer to a signed request is signed. So it fits no other request."""
+    """Return the id under which the response to a signed request is signed. So it fits no other request."""
     return f"answer-{request_id}"
 
 

@@ -1,8 +1,8 @@
 """Email addresses: which texts are valid, and how different spellings of one address are matched.
 
 `checked_email` checks the address of a customer. It returns a bare address, without a display name, comments or
-quotes. This address is stored, shown, and used for mails. So a mail cannot reach another mailbox than the one that was
-checked.
+quotes. This address is stored, shown, and used for emails. So an email cannot reach another mailbox than the one that
+was checked.
 
 `normalise_email` returns the same name for all spellings of an address. Two accounts cannot have the same name, and
 attempts to sign in are counted by it. It accepts any text, because people type anything to sign in.
@@ -55,7 +55,7 @@ def normalise_email(email: str) -> str:
 
 
 def mailbox_of(email: str) -> str:
-    """Return the normalised address without the part from + to @. Mails to `ada+a@…` and `ada+b@…` reach the same
+    """Return the normalised address without the part from + to @. Emails to `ada+a@…` and `ada+b@…` reach the same
     person, so they are counted together."""
     local, at, domain = normalise_email(email).rpartition("@")
     return f"{local.partition('+')[0] or local}{at}{domain}"
@@ -89,7 +89,7 @@ def _validated(email: str) -> ValidatedEmail:
     """Parse the address, without asking a name server. Domains in `.test` are allowed, for trying the shop out."""
     # Japanese keyboards type ＠ and full-width letters.
     text = unicodedata.normalize("NFKC", email.strip())
-    # Mail libraries decode `=?utf-8?q?ada?=` to `ada` (RFC 2047). So the mail would reach another mailbox.
+    # Email libraries decode `=?utf-8?q?ada?=` to `ada` (RFC 2047). So the email would reach another mailbox.
     if "=?" in text:
         raise EmailNotValidError("An email address cannot contain =?.")
     return validate_email(text, check_deliverability=False, strict=True, test_environment=True)

@@ -116,7 +116,7 @@ class Summary(Struct, frozen=True):
 
 
 class LineKind(StrEnum):
-    """The subject of a line: pieces of a product, shipping, or an amount that names no pieces."""
+    """The subject of a line: units of a product, shipping, or an amount that names no units."""
 
     GOODS = "goods"
     SHIPPING = "shipping"

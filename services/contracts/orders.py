@@ -1,4 +1,4 @@
-"""The answers about orders and their parts, as customers and staff see them."""
+"""The responses about orders and their parts, as customers and staff see them."""
 
 from __future__ import annotations
 
@@ -69,7 +69,7 @@ class Disputes(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class LineItem(Struct, frozen=True, gc=False):
-    """Some pieces of one product."""
+    """Some units of one product."""
 
     sku: str
     quantity: int
@@ -85,7 +85,7 @@ def added(*parts: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
 
 
 def without(lines: tuple[LineItem, ...], less: tuple[LineItem, ...]) -> tuple[LineItem, ...]:
-    """Return `lines` without the pieces of `less`. Each product may be in `less` only once."""
+    """Return `lines` without the units of `less`. Each product may be in `less` only once."""
     gone = {one.sku: one.quantity for one in less}
     left = (LineItem(one.sku, one.quantity - gone.get(one.sku, 0)) for one in lines)
     return tuple(one for one in left if one.quantity > 0)
@@ -115,7 +115,7 @@ class FulfilmentStatus(StrEnum):
 
 class OrderLineBody(Struct, frozen=True):
     """One product in an order. Name and price are those of the moment when the order was placed. `shipped`,
-    `delivered`, `cancelled` and `returned` are numbers of pieces. `total` is what the customer pays for the line: after
+    `delivered`, `cancelled` and `returned` are numbers of units. `total` is what the customer pays for the line: after
     its `discount`, and with its `tax`. `rate` is the tax rate, in thousandths of a percent."""
 
     sku: str
@@ -173,7 +173,7 @@ class GuestOrderBody(Struct, frozen=True):
 
 
 class ContactBody(Struct, frozen=True):
-    """All personal data of an order. `email` and `language` are those for its mails. If `bill_to` is null, the invoice
+    """All personal data of an order. `email` and `language` are those for its emails. If `bill_to` is null, the invoice
     has the delivery address. `name` is the buyer's, if it was given."""
 
     order_id: int
@@ -210,9 +210,9 @@ class WaitsFor(StrEnum):
 
     - `transfer`: the customer has chosen a bank transfer, and staff have not marked it as paid.
     - `capture`: it is confirmed, and less is captured than is owed.
-    - `shipment`: it is confirmed, is paid or paid on delivery, and is not on hold, and has unrefunded pieces to ship.
-    - `cancellation`: it is confirmed, and has unshipped pieces that were refunded. Only a cancellation frees them.
-    - `delivery`: it has shipped pieces that are not delivered.
+    - `shipment`: it is confirmed, is paid or paid on delivery, and is not on hold, and has unrefunded units to ship.
+    - `cancellation`: it is confirmed, and has unshipped units that were refunded. Only a cancellation frees them.
+    - `delivery`: it has shipped units that are not delivered.
     - `return_decision`: it has a return that is requested.
     - `return_goods`: it has a return that is approved or partially received.
     """
@@ -250,7 +250,7 @@ class OrderListBody(Struct, frozen=True):
 
 
 class PackingSlipBody(Struct, frozen=True):
-    """The goods and the address of a parcel. `lines` are the pieces that can be shipped now. If all is shipped, they
+    """The goods and the address of a parcel. `lines` are the units that can be shipped now. If all is shipped, they
     are those of the newest parcel, and `is_shipped` is true. They are empty if the order must not be shipped now."""
 
     order: OrderBody
@@ -335,7 +335,7 @@ class PaymentBody(Struct, frozen=True):
 
 class RefundLine(Struct, frozen=True, gc=False, rename={"is_cancelled": "cancelled"}):
     """The part of a refund that is for one line of the order. `amount` is in minor units, with tax. `quantity` is the
-    number of pieces, or 0 if only the price is reduced. `cancelled`: the pieces are not shipped."""
+    number of units, or 0 if only the price is reduced. `cancelled`: the units are not shipped."""
 
     sku: str
     quantity: int
@@ -372,8 +372,8 @@ class RefundBody(Struct, frozen=True, rename={"attempt": "payment", "is_goodwill
 
 
 class ShipmentBody(Struct, frozen=True):
-    """A parcel. `lines` are the pieces that were sent, and `missing` those that got lost. `reason` says why goods did
-    not arrive. `restocked` are the pieces that came back and can be sold again. `carrier` and `tracking` may be
+    """A parcel. `lines` are the units that were sent, and `missing` those that got lost. `reason` says why goods did
+    not arrive. `restocked` are the units that came back and can be sold again. `carrier` and `tracking` may be
     empty."""
 
     order_id: int
@@ -390,7 +390,7 @@ class ShipmentBody(Struct, frozen=True):
 
 
 class ReturnBody(Struct, frozen=True, rename={"refund_number": "refund"}):
-    """Goods that a customer sends back. `lines` are the pieces that the customer announced, and `received` those that
+    """Goods that a customer sends back. `lines` are the units that the customer announced, and `received` those that
     arrived. `restocked` are those that can be sold again; the others were scrapped. `refund` is the number of the
     newest refund for the return."""
 
@@ -439,7 +439,7 @@ class OrderAction(StrEnum):
 
 class ActionBody(Struct, frozen=True, omit_defaults=True):
     """An action that the caller can take now. `number` is the payment, refund, shipment or return that it is about.
-    `lines` are the most pieces that the command can name, and `amount` is the most money, in minor units. A field is
+    `lines` are the most units that the command can name, and `amount` is the most money, in minor units. A field is
     left out if the action does not have it. A refund can name an amount for each of its `lines`, also if the quantity
     is 0, and at most `shipping` of the shipping costs."""
 

@@ -60,7 +60,7 @@ class Quote(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class QuotedLine(Protocol):
-    """A line of an order, as a record or as an answer. `total` is what the customer pays for it, with `tax`."""
+    """A line of an order, as a record or as a response. `total` is what the customer pays for it, with `tax`."""
 
     @property
     def quantity(self) -> int: ...
@@ -101,25 +101,25 @@ def part_of(whole: Taxed, before: int, amount: int) -> Taxed:
 
 
 def whole_line(line: QuotedLine) -> Taxed:
-    """Return what all pieces of a line cost."""
+    """Return what all units of a line cost."""
     return Taxed(line.rate, line.total - line.tax, line.tax, line.total)
 
 
 def first_units(line: QuotedLine, count: int) -> int:
-    """Return what the customer pays for the first `count` pieces of a line, with tax and after the discount."""
+    """Return what the customer pays for the first `count` units of a line, with tax and after the discount."""
     return half_up(line.total * count, line.quantity)
 
 
 def units_of(line: QuotedLine, before: int, count: int) -> Taxed:
-    """Return what `count` pieces of a line cost. `before` is the number of pieces that earlier parts have taken. All
+    """Return what `count` units of a line cost. `before` is the number of units that earlier parts have taken. All
     parts together are exactly the line, however it is cut."""
     taken = first_units(line, before)
     return part_of(whole_line(line), taken, first_units(line, before + count) - taken)
 
 
 def price_without(total: int, gone: Iterable[tuple[QuotedLine, int]]) -> int:
-    """Return what is left of an order's `total`. `gone` has each line with the number of its pieces that the customer
-    does not keep. Shipping costs stay until the last piece is gone."""
+    """Return what is left of an order's `total`. `gone` has each line with the number of its units that the customer
+    does not keep. Shipping costs stay until the last unit is gone."""
     is_all_gone = None
     for line, count in gone:
         total -= first_units(line, count) if count else 0

@@ -1,4 +1,4 @@
-"""The shop's name, logo and legal texts. The order service keeps them, and the pages and all mails show them."""
+"""The shop's name, logo and legal texts. The order service keeps them, and the pages and all emails show them."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from services.shared.store.sealing import Personal
 NAME_CHARS_MAX: Final = 60  # it fits into the head of a page on a phone, in two lines
 TEXT_CHARS_MAX: Final = 60_000  # some twenty printed pages
 FRESH_S: Final = 10.0  # each process shows a new name or logo after about this time
-_RESPONSE_WITHIN_S: Final = 2.0  # then a page or a mail does without the answer
+_RESPONSE_WITHIN_S: Final = 2.0  # then a page or an email does without the response
 _BODY_BYTES_MAX: Final = 4096
 
 log = structlog.get_logger("services")
@@ -45,7 +45,7 @@ class ShopBody(Struct, frozen=True):
         return f"/logo?v={self.logo}" if self.logo else ""
 
     def in_emails(self, shop_url: str) -> dict[str, str]:
-        """Return the values for the templates of mails. Without a name, a mail has that of its sender."""
+        """Return the values for the templates of emails. Without a name, an email has that of its sender."""
         values = {"shop_name": self.name, "shop_logo": self.logo and shop_url + self.logo_path}
         return {name: value for name, value in values.items() if value}
 
@@ -80,7 +80,7 @@ class Budget(Struct, frozen=True):
 
 
 class MailDelivery(StrEnum):
-    """Where mails go: nowhere, into files on the machine, or to a mail server."""
+    """Where emails go: nowhere, into files on the machine, or to a mail server."""
 
     OFF = "off"
     FILES = "files"
@@ -88,7 +88,7 @@ class MailDelivery(StrEnum):
 
 
 class TestMailBody(Struct, frozen=True):
-    """The result of a test mail. `failure` says why the server has not taken it, or is empty."""
+    """The result of a test email. `failure` says why the server has not taken it, or is empty."""
 
     sent_at: Timestamp
     failure: str
@@ -167,8 +167,8 @@ class SetupBody(Struct, frozen=True):
     - `has_tax`: each country has a rate for each tax class that is for sale, or is listed for export. Or there are no
       rates, and the seller's details say why no tax is due.
     - `providers`: the names of the ways to pay. With `test_providers`, anybody can order without real money.
-    - `test_mail`: the newest test mail through the present server and sender, or null.
-    - `shop_url`: where the links in mails lead.
+    - `test_mail`: the newest test email through the present server and sender, or null.
+    - `shop_url`: where the links in emails lead.
     - `texts`: the legal texts that exist in at least one language.
     - `survey`: which variants cannot be bought, and why. In a large shop, its stock may be a minute old.
     """
@@ -209,7 +209,7 @@ class KnownShop:
         """Return the name and the logo. If they are older than `FRESH_S`, try to read them again first."""
         async with self._reading:
             if time.monotonic() - self._read_s >= FRESH_S and not await self.refresh():
-                self.take(self.shop)  # otherwise each waiting mail would wait for the service too
+                self.take(self.shop)  # otherwise each waiting email would wait for the service too
         return self.shop
 
     async def refresh(self) -> bool:
@@ -221,7 +221,7 @@ class KnownShop:
 
 
 async def ask_for_shop(orders_url: str) -> ShopBody | None:
-    """Return the name and the logo from the order service, or None if it is away or `orders_url` is empty."""
+    """Return the name and the logo from the order service, or None if it is unavailable or `orders_url` is empty."""
     if not orders_url:
         return None
     try:

@@ -1,4 +1,4 @@
-"""The answers about accounts and sessions."""
+"""The responses about accounts and sessions."""
 
 from __future__ import annotations
 

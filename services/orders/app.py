@@ -1,8 +1,8 @@
 """The order service over HTTP: products, stock, carts, orders, payments, shipments, returns. Its page `/docs` shows
 every endpoint.
 
-If the path of a request names an unknown product, the answer is 404. If the body of an order names one, the answer is
-422 with a pointer to the line.
+If the path of a request names an unknown product, the response is 404. If the body of an order names one, the response
+is 422 with a pointer to the line.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     return_origins: Sequence[str] = ()  # where a `return_url` may lead, besides the shop's own pages
     pay_within_s: float = PAY_WITHIN_S
     limits: Limits = Limits()
-    mailer: Mailer | None = None  # without one, new orders get no mails
+    mailer: Mailer | None = None  # without one, new orders get no emails
     templates: Templates = Templates()
     allowance: Allowance | None = None
     webhook_networks: Networks = ()

@@ -101,7 +101,7 @@ def main(
     """Run the order service: from products to returns.
 
     It serves products, stock, carts, orders, payments, shipments and returns. It needs a store, a `worker`, and a
-    payment provider. It takes the tokens of the user service, and goes on while that is away. To try it, type
+    payment provider. It takes the tokens of the user service, and goes on while that is unavailable. To try it, type
     `make run`, and open http://127.0.0.1:8002/docs.
 
     \b

@@ -11,8 +11,8 @@ The usual payment needs one request to the provider, one transaction, and no rea
 (`draft.py`). The transaction compares that the order is still the same.
 
 Only one worker at a time does the job of a payment. But the customer may cancel the order at the same time, for
-example. Then the payment's state has changed when the answer of the provider comes. So the handler writes nothing, and
-the job is tried again at once.
+example. Then the payment's state has changed when the response of the provider comes. So the handler writes nothing,
+and the job is tried again at once.
 """
 
 from __future__ import annotations
@@ -127,7 +127,7 @@ PARK_REASONS: Final = {
 # Each poll fails only if somebody changed the order while the provider was asked about the charge.
 _POLLS_MAX: Final = 8
 # Looks that fail within this time share one new job, which is due at the end of it. Otherwise each webhook and each
-# customer who comes back from the bank would leave a job while the provider is away.
+# customer who comes back from the bank would leave a job while the provider is unavailable.
 POLL_AGAIN_MS: Final = 10_000
 # A request of at most this age is sent without asking the provider about it first. Another worker may have sent it, but
 # the provider still knows its key if it keeps keys for `_KEYS_KEPT_MS`. The difference allows for clocks and pauses.
@@ -241,7 +241,7 @@ class OrderJobs:
 
     async def _reconcile(self, run: JobRun, order_id: int, attempt: int, refund_number: int = 0) -> None:
         """Find out whether money moved at the provider without the shop. The order must not change between the read of
-        the order and the provider's answer. Otherwise a change by the shop would look like one by somebody else.
+        the order and the provider's response. Otherwise a change by the shop would look like one by somebody else.
         `refund_number` is a refund of which the provider has news."""
         for _ in range(_POLLS_MAX):
             found = await self._orders.read(order_id)
@@ -256,7 +256,7 @@ class OrderJobs:
             except Again:
                 if not run.job.once or run.job.arguments.get("is_regular"):
                     raise
-                # The provider sends a webhook only once, so ask until there is an answer. (The reconciliation needs no
+                # The provider sends a webhook only once, so ask until there is a response. (The reconciliation needs no
                 # retry: it comes again anyway.)
                 again_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
                 await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=again_ms)])
@@ -382,7 +382,7 @@ class OrderJobs:
         return found
 
     async def _present_charge(self, payment: Payment) -> Charge | None:
-        """Return the charge of a payment that was authorised, or None if the provider's answer does not tell."""
+        """Return the charge of a payment that was authorised, or None if the provider's response does not tell."""
         found = await self._present_result(payment)
         if isinstance(found, Succeeded):
             return found.charge

@@ -14,7 +14,7 @@ Rules
    and its end undo each other, so they are not applied a second time.
 3. An event of an unknown type is acknowledged, and has no effect.
 4. `orders/user-events` has the id of the event up to which none is missing. Each request names the last event that we
-   have acknowledged. If that is a later one, our store was restored, and the answer asks for the events in between.
+   have acknowledged. If that is a later one, our store was restored, and the response asks for the events in between.
    The user service also asks while it has nothing to send (`services/shared/events/rounds.py`).
 """
 

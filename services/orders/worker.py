@@ -133,7 +133,7 @@ async def _check_master_key(store: kvstore.Client) -> None:
 
 
 async def _begin_rounds(store: kvstore.Client, providers: Sequence[Provider]) -> None:
-    """Begin the reconciliation of payments. If the store is away, wait for it."""
+    """Begin the reconciliation of payments. If the store is unavailable, wait for it."""
     while True:
         try:
             await begin_rounds(store)

@@ -49,7 +49,7 @@ class Streams:
         changes: AsyncGenerator[None, None],
         remember: Callable[[web.StreamResponse], None],
     ) -> web.StreamResponse:
-        """Send the page at once, and then whenever `changes` yields. `remember` adds the cookie to the answer. Raises
+        """Send the page at once, and then whenever `changes` yields. `remember` adds the cookie to the response. Raises
         `Refusal` if the stream cannot begin."""
         request, visit.is_stream = visit.request, True
         visitor = visit.user.user_id if visit.user is not None else counted_client(request)

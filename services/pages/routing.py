@@ -15,12 +15,12 @@ has sent it.
 
 **Typing is never lost**, and a page needs no code for that:
 
-| what has happened | the answer to the form |
+| what has happened | the response to the form |
 |---|---|
 | it is refused | the page, with all that was typed |
 | its token is old, but it is from our page in this browser | the same. Nothing is done |
 | its author is no longer signed in | the page to sign in, and then the same (`held_forms.py`) |
-| a service is away, or a limit is reached | a button that sends the same form again |
+| a service is unavailable, or a limit is reached | a button that sends the same form again |
 | the page no longer has the form, or cannot be shown | a list of what was typed, to copy it |
 """
 
@@ -66,9 +66,9 @@ SECOND_FACTOR_PAGE: Final = "/account/second-factor"
 _FIELDS_MAX: Final = 2 * LINES_MAX + 20  # the receipt of a return has two for each line, and a few of its own
 # The name of such a field has a SKU, with three characters for a byte. The cart of a guest is much smaller.
 _USERS_FORM_BYTES_MAX: Final = BODY_BYTES_MAX + 2 * LINES_MAX * 3 * SKU_BYTES_MAX
-_PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 22 fields, and 250 pictures
+_PARTS_MAX: Final = 1000  # of a form with files. The editor has 15 variants of 22 fields, and 250 images
 _TEXTS_BYTES_MAX: Final = 2**20  # all fields of such a form. The longest description has 400 KB
-_UPLOAD_TIMEOUT_S: Final = 120.0  # the largest picture, at 70 KB a second
+_UPLOAD_TIMEOUT_S: Final = 120.0  # the largest image, at 70 KB a second
 _UPLOADS_MAX: Final = 8  # at once; each holds up to the `upload_bytes_max` of its page
 _SIGN_IN_BYTES: Final = 4096  # the other fields of the form to sign in
 _TOKEN_REFUSED: Final = frozenset({"invalid_token", "token_expired", "authentication_required"})
@@ -86,7 +86,7 @@ class Who(Enum):
 
 
 class Page(Struct, frozen=True):
-    """One declaration. If `is_file` is true, the answer is for caches, and never changes the cookie.
+    """One declaration. If `is_file` is true, the response is for caches, and never changes the cookie.
     `upload_bytes_max` is for all files of a form together."""
 
     path: str
@@ -99,7 +99,7 @@ class Page(Struct, frozen=True):
 
 
 def redirect(address: str) -> web.Response:
-    """Return the answer that sends the browser to another address."""
+    """Return the response that sends the browser to another address."""
     return web.Response(status=303, headers={"Location": address})
 
 
@@ -161,7 +161,8 @@ class Router:
         # A stranger's site can give its own name the address 127.0.0.1. Then its scripts could press the buttons.
         if self._site.is_demo and not is_own_host(request):
             raise Refusal("wrong_host", 421)
-        # Through a proxy, anybody can send such a name. The demo's mails have links that give accounts and orders away.
+        # Through a proxy, anybody can send such a name. The demo's emails have links that give accounts and orders
+        # away.
         if self._site.is_demo and request.path.startswith("/demo") and FORWARDED_FOR in request.headers:
             raise Refusal("wrong_host", 421)
         if page.is_file:
@@ -170,7 +171,7 @@ class Router:
             if self._limit is not None:
                 self._limit.take(visit.user.user_id if visit.user is not None else counted_client(request))
         finally:
-            if request.method == "POST":  # also beyond the limit, so that the answer can have what was typed
+            if request.method == "POST":  # also beyond the limit, so that the response can have what was typed
                 await self._read_form(page, visit)
 
     async def _answer(self, page: Page, visit: Visit) -> web.Response:
@@ -291,7 +292,7 @@ async def _take_link(visit: Visit) -> None:
 
 
 async def _run(page: Page, visit: Visit) -> web.Response:
-    """Do the action of the form, if there is one, and return the answer. Raises `Refusal`."""
+    """Do the action of the form, if there is one, and return the response. Raises `Refusal`."""
     if visit.is_others_form:
         raise Refusal("authentication_required", 401)
     _check_who(page, visit)

@@ -31,13 +31,13 @@ class Wait(Struct, frozen=True):
 
 
 def _to_ship(order: OrderBody) -> int:
-    """Return how many pieces of a confirmed order are not shipped yet."""
+    """Return how many units of a confirmed order are not shipped yet."""
     units = sum(line.quantity - line.cancelled - line.shipped for line in order.lines)
     return units if order.state is OrderState.CONFIRMED else 0
 
 
 def owed(order: OrderBody) -> int:
-    """Return the price of the pieces that were not cancelled, with shipping, in minor units."""
+    """Return the price of the units that were not cancelled, with shipping, in minor units."""
     return price_without(order.total, [(line, line.cancelled) for line in order.lines])
 
 

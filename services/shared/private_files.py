@@ -1,6 +1,6 @@
 """Files that only their owner can use, and the secrets in them.
 
-Mails, payments and logs are private from the moment at which their files are made, whatever the umask is.
+Emails, payments and logs are private from the moment at which their files are made, whatever the umask is.
 (kvstore/system/private.py does the same for the store. Services may not import it.)
 
 A secret never comes from the command line, because everybody on the machine can read that. It comes from an environment

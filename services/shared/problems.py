@@ -1,8 +1,8 @@
 """The error answers of the services: RFC 9457 bodies, each with a stable code.
 
-Code below a handler raises `Problem(code, detail)`. The application (`shared/serving/app.py`) turns it into the answer.
-`PROBLEMS` lists all codes; no other code can be raised. `retryable` tells a program that the same request may succeed
-if it is sent again later, unchanged.
+Code below a handler raises `Problem(code, detail)`. The application (`shared/serving/app.py`) turns it into the
+response. `PROBLEMS` lists all codes; no other code can be raised. `retryable` tells a program that the same request may
+succeed if it is sent again later, unchanged.
 """
 
 from __future__ import annotations
@@ -178,7 +178,7 @@ class ProblemBody(Struct, frozen=True):
 class Problem(Exception):
     """An error that ends a request with a problem body. `code` must be one of `PROBLEMS`. `detail` is for people. Of
     `errors`, the first `ERRORS_MAX` are told. If `is_kept` is false, an idempotent command does not store this problem
-    as its answer (`shared/store/idempotency.py`)."""
+    as its response (`shared/store/idempotency.py`)."""
 
     def __init__(
         self,
@@ -217,7 +217,7 @@ class Problem(Exception):
 
 
 class ProblemType(Struct, frozen=True):
-    """The answer of `GET /problems/{code}`. The `type` of each problem is such an address."""
+    """The response of `GET /problems/{code}`. The `type` of each problem is such an address."""
 
     code: str
     title: str

@@ -1,7 +1,7 @@
 """The user service over HTTP: accounts, sessions, roles. Its page `/docs` shows every endpoint.
 
-Registration tells the caller if an email is taken (409): it sends no mail, so the answer is the only place to say it.
-Signing in and asking for a new password never tell whether an account exists.
+Registration tells the caller if an email is taken (409): it sends no email, so the response is the only place to say
+it. Signing in and asking for a new password never tell whether an account exists.
 """
 
 from __future__ import annotations

@@ -1,21 +1,21 @@
-"""Mails as durable jobs: a transaction writes the job, and a worker sends the mail.
+"""Emails as durable jobs: a transaction writes the job, and a worker sends the email.
 
-A job only names the kind of mail and the user. The worker draws the token, and stores its hash (`mailed/…`) before it
-sends the mail. So no record contains a token. If a worker dies or the mailer fails, the mail is sent again with a new
-token. The first token stays valid, because the first mail may have arrived. A token's time begins when it is drawn,
-so a mail that is late still has a link that works.
+A job only names the kind of email and the user. The worker draws the token, and stores its hash (`mailed/…`) before it
+sends the email. So no record contains a token. If a worker dies or the mailer fails, the email is sent again with a new
+token. The first token stays valid, because the first email may have arrived. A token's time begins when it is drawn,
+so an email that is late still has a link that works.
 
-A job never names an address. The mail goes to the account's email. There are two exceptions, and the account's own
+A job never names an address. The email goes to the account's email. There are two exceptions, and the account's own
 records have their addresses: the new email that is to be confirmed, and the former one, which gets a notice.
 
-If the account was secured since somebody asked for a token (`sessions.py`), no token is mailed.
+If the account was secured since somebody asked for a token (`sessions.py`), no token is emailed.
 
-Asking for a mail does not tell whether an account exists. For an unknown email, the service writes a job for user 0,
+Asking for an email does not tell whether an account exists. For an unknown email, the service writes a job for user 0,
 and the worker does nothing.
 
-Anybody can register with another person's email. So a stranger can let the shop send mails to somebody. Two rules keep
+Anybody can register with another person's email. So a stranger can let the shop send emails to somebody. Two rules keep
 that harmless:
-- A mail has nothing that a user has written: see `EmailMessage`.
+- An email has nothing that a user has written: see `EmailMessage`.
 - Each mailbox gets only some. Requests for further tokens are refused (`EMAIL_ACCOUNT`). Further notices are dropped
   (`EMAIL_NOTICE`), because the change that they tell of has happened already. Notices about the second factor are never
   dropped: no stranger can cause them, and a thief must not be able to hide them behind others. Requests for a
@@ -59,11 +59,11 @@ from services.users.throttle import EMAIL_ACCOUNT, EMAIL_NOTICE, AttemptCounter,
 
 KIND: Final = "users.mail"
 
-# Purposes of a mail.
+# Purposes of an email.
 RESET: Final = "password-reset"
 CONFIRM_EMAIL: Final = "email-change"
 VERIFY_EMAIL: Final = "email-verification"
-NOTICE_PASSWORD: Final = "password-changed"  # noqa: S105  # a kind of mail, not a secret
+NOTICE_PASSWORD: Final = "password-changed"  # noqa: S105  # a kind of email, not a secret
 NOTICE_EMAIL: Final = "email-changed"
 NOTICE_FACTOR: Final = "second-factor-changed"
 NOTICE_CODES: Final = "wrong-codes"
@@ -76,8 +76,8 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
     **{purpose: {} for purpose in (NOTICE_PASSWORD, NOTICE_EMAIL, NOTICE_FACTOR, NOTICE_CODES)},
 }
 
-TOKEN_TTL_S: Final = 1800  # long enough to find the mail, and no longer
-# An address that is not the account's email is kept this long for its mail. While the mail server is down, the job is
+TOKEN_TTL_S: Final = 1800  # long enough to find the email, and no longer
+# An address that is not the account's email is kept this long for its email. While the mail server is down, the job is
 # parked, and staff may need a long weekend to retry it.
 OTHER_EMAIL_KEPT_S: Final = 7 * 24 * 3600
 _LEASE_FILLS_S: Final = 1800.0
@@ -87,14 +87,14 @@ log = structlog.get_logger("services.users")
 
 
 def email_job(purpose: str, user_id: int, secured: int = 0, email_id: str = "") -> kvstore.Put:
-    """Return the write of a job that sends a mail. If the mail has a token, give the present revision of
+    """Return the write of a job that sends an email. If the email has a token, give the present revision of
     `secured/{user}`."""
     subject = f"{purpose}/{user_id}/{email_id or secrets.token_hex(8)}"
     return jobs.put(Service.USERS, KIND, subject, purpose=purpose, user=user_id, secured=secured)
 
 
 def ask_for_email(txn: kvstore.Transaction, purpose: str, user_id: int, secured: int = 0) -> None:
-    """Write within `txn` a job that sends a mail: see `email_job`."""
+    """Write within `txn` a job that sends an email: see `email_job`."""
     write(txn, [email_job(purpose, user_id, secured)])
 
 
@@ -111,13 +111,13 @@ def _former_key(job: Job) -> bytes:
 
 
 def split_token(token: str) -> tuple[str, str]:
-    """Split a mailed token into the user's id and the hash of its secret. Both are empty if it is not a token."""
+    """Split a emailed token into the user's id and the hash of its secret. Both are empty if it is not a token."""
     user, _, secret = token.strip().partition(".")
     return (user, secret_hash(secret)) if secret else ("", "")
 
 
 class Mailing:
-    """Sends the mails of durable jobs. Make one per process."""
+    """Sends the emails of durable jobs. Make one per process."""
 
     def __init__(
         self,
@@ -128,7 +128,8 @@ class Mailing:
         clock_ms: Callable[[], int],
         orders_url: str = "",
     ) -> None:
-        """The order service at `orders_url` knows the shop's name and logo. Mails also leave while it is away."""
+        """The order service at `orders_url` knows the shop's name and logo. Emails also leave while it is
+        unavailable."""
         self._known = KnownShop(partial(ask_for_shop, orders_url))
         self._store = store
         self._mailer = mailer
@@ -157,7 +158,7 @@ class Mailing:
         return await self._has_room(EMAIL_NOTICE, message.to, message.kind, message.id)
 
     async def _has_room(self, rule: Rule, to: str, kind: str, email_id: str) -> bool:
-        """Count a mail by `rule`, and return whether the mailbox of `to` may still get it."""
+        """Count an email by `rule`, and return whether the mailbox of `to` may still get it."""
         try:
             counter = AttemptCounter(rule, await mailbox_name(self._store, to))
             await self._throttle.count_attempt("mail_throttled", [counter])
@@ -167,7 +168,7 @@ class Mailing:
         return True
 
     async def _mail(self, job: Job) -> EmailMessage | None:
-        """Return the mail, or None if there is nothing to send. Raises `NotSent`."""
+        """Return the email, or None if there is nothing to send. Raises `NotSent`."""
         personal, purpose, user_id = (
             personal_data(self._store, Service.USERS),
             job.arguments["purpose"],

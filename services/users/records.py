@@ -9,7 +9,7 @@
 | `known-address/{user}` | `KnownAddresses`: network addresses with the right password | at erasure |
 | `address/{user}/{inverted id}` | `Address`: a postal address | by its owner, or at erasure |
 | `session/{user}/{session}` | `Session` | when it ends; 30 days after its last refresh |
-| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of a mailed token | when used; within two hours |
+| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of a emailed token | when used; within two hours |
 | `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; after a week |
 | `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; after a week |
 | `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | four hours after the last attempt |
@@ -69,8 +69,8 @@ MAILED: Final = b"users/mailed/"
 
 class User(Struct, frozen=True, tag_field="v", tag=1):
     """An account. `password_hash` never leaves the service. It is encrypted too, so that nobody can try passwords on a
-    stolen backup. `is_email_confirmed` is true if the password was set by somebody who could read the mails to `email`.
-    Otherwise a stranger may have registered with this address, and may still know the password."""
+    stolen backup. `is_email_confirmed` is true if the password was set by somebody who could read the emails to
+    `email`. Otherwise a stranger may have registered with this address, and may still know the password."""
 
     id: int
     email: Personal[str]
@@ -84,8 +84,8 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
     password_changed_ms: int = 0
     is_email_confirmed: bool = False
     second_factor_ms: int = 0  # when the present one was enrolled, or 0
-    is_email_verified: bool = False  # somebody has used a link that was mailed to `email`
-    language: str = "en"  # of the mails
+    is_email_verified: bool = False  # somebody has used a link that was emailed to `email`
+    language: str = "en"  # of the emails
 
     @property
     def has_second_factor(self) -> bool:
@@ -141,8 +141,8 @@ class Session(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class EmailedToken(Struct, frozen=True, tag_field="v", tag=1):
-    """The purpose of a token that was mailed to `email`. `secured` is the revision of `secured/{user}` when somebody
-    asked for the mail, or 0. The token is good as long as it is the present one."""
+    """The purpose of a token that was emailed to `email`. `secured` is the revision of `secured/{user}` when somebody
+    asked for the email, or 0. The token is good as long as it is the present one."""
 
     purpose: str
     email: Personal[str]

@@ -58,7 +58,7 @@ class Settings(Struct, frozen=True, kw_only=True):
     demands_second_factor: bool = True  # of staff and admins
     mailer: Mailer = FileMailer(EMAIL_DIRECTORY)
     templates: Templates = Templates()
-    orders_url: str = ""  # for the shop's name and logo in mails
+    orders_url: str = ""  # for the shop's name and logo in emails
     retention: Retention = Retention()
     allowance: Allowance | None = None
     erased_list: Path | None = None

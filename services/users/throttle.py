@@ -1,4 +1,4 @@
-"""Throttles for sign-ins, registrations and mails. The counters are in the store, so all processes count together.
+"""Throttles for sign-ins, registrations and emails. The counters are in the store, so all processes count together.
 
 Each attempt raises a counter's level by one. The level sinks by one every `leak_s`. The first `free` attempts have no
 pause. From then on, each attempt doubles the pause until the next one, up to `pause_max_s`. An attempt within a pause
@@ -10,7 +10,7 @@ A sign-in has three counters:
 - **for the account and the address**: somebody who guesses from one address soon has to wait, and nobody else does.
 - **for the account, from all addresses**: it slows down an attack from many addresses to one guess in `pause_max_s`. It
   does not apply to addresses from which the right password came before (`known-address/`). So an attack does not lock
-  out the owner at a usual place. From a new place, the owner can reset the password by mail.
+  out the owner at a usual place. From a new place, the owner can reset the password by email.
 - **for the address, over all accounts**: it slows down somebody who tries one password on many accounts.
 
 Attempts with an unknown email count in the same way. Counters name an account and a network address by pseudonyms.
@@ -69,11 +69,11 @@ SIGN_IN_PAIR: Final = Rule("sign-in-account-address", 5, 600.0, 1.0, 900.0)
 SIGN_IN_ACCOUNT: Final = Rule("sign-in-account", 30, 60.0, 1.0, 30.0)
 # Many people share the address of an office or a mobile carrier, but they do not mistype 100 passwords in an hour.
 SIGN_IN_ADDRESS: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
-# Some 100 guesses a day, each with a chance of three in a million. The owner is warned by mail long before that helps.
+# Some 100 guesses a day, each with a chance of three in a million. The owner is warned by email long before that helps.
 SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
-# A stranger can send at most some 50 mails a day to a `mailbox_name`. Every mail has a token that works for as long as
-# the longest pause. So somebody who keeps asking for mails in the owner's name does not lock the owner out.
+# A stranger can send at most some 50 emails a day to a `mailbox_name`. Every email has a token that works for as long
+# as the longest pause. So somebody who keeps asking for emails in the owner's name does not lock the owner out.
 EMAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 # Notices without a token, such as "your password was changed": five at once, and then one an hour.
 EMAIL_NOTICE: Final = Rule("mail-notice", 5, 1200.0, 600.0, 3600.0)
@@ -180,8 +180,9 @@ async def reset_name(store: kvstore.Client, email: str) -> str:
 
 
 async def mailbox_name(store: kvstore.Client, email: str) -> str:
-    """Return the pseudonym by which the mails to an email count. All of `ada+…@` count together, but apart from `ada@`.
-    Anybody can invent such an address. Its mails are of no use to the account `ada@`, so they must not use up hers."""
+    """Return the pseudonym by which the emails to an email count. All of `ada+…@` count together, but apart from
+    `ada@`. Anybody can invent such an address. Its emails are of no use to the account `ada@`, so they must not use up
+    hers."""
     name = index_name(email)
     mailbox = mailbox_of(name)
     return await account_name(store, mailbox if mailbox == name else f"+ {mailbox}")

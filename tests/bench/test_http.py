@@ -83,7 +83,7 @@ def test_options() -> None:
 # --- wrk and its script -----------------------------------------------------------------------------------------------
 
 
-REQUESTS_MIN = 50  # a test gives a wrong answer to one request in twenty
+REQUESTS_MIN = 50  # a test gives a wrong response to one request in twenty
 
 
 def everyone() -> People:
@@ -92,7 +92,7 @@ def everyone() -> People:
 
 
 class Seen:
-    """The requests that a server received, and its answers."""
+    """The requests that a server received, and its responses."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, str, str, str]] = []
@@ -173,7 +173,7 @@ async def test_any_other_answer_fails_the_run(
     seen: tuple[Seen, str], load: Callable[..., Awaitable[object]], answer: Callable[[], web.Response], told: str
 ) -> None:
     turns = iter(range(1_000_000))
-    # One wrong answer in twenty is enough.
+    # One wrong response in twenty is enough.
     seen[0].answer = lambda: answer() if next(turns) % 20 == 10 else web.Response(status=201)
     with pytest.raises(BenchError, match=told):
         await load("order", SKU, "ab" * 12)

@@ -38,7 +38,7 @@ C3,85A,Mug,-1,2.55,17.0
 
 
 async def sell_once(*answers: tuple[int, dict[str, Any]], polls: bool = True) -> tuple[Buyers, list[web.Request]]:
-    """Let one buyer buy from a shop that gives these answers."""
+    """Let one buyer buy from a shop that gives these responses."""
     requests: list[web.Request] = []
 
     async def answer(request: web.Request) -> web.Response:

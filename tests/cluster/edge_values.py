@@ -69,7 +69,7 @@ _ALWAYS = {
 _AT_ONCE = 6
 # A process that sleeps at this many looks is serving or waiting. A process that waits for a processor does not sleep.
 _LOOK_S, _ASLEEP_LOOKS = 0.02, 20
-_WORK_TICKS_MAX = 100  # a second of processor time: the value has worked, and only asks for much work
+_WORK_TICKS_MAX = 100  # a second of CPU time: the value has worked, and only asks for much work
 
 
 @dataclass(frozen=True)

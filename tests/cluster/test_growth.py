@@ -18,7 +18,7 @@ REST_S = length(short=0.01, long=0.0)  # between two writes. Without it, the wri
 
 
 class Load:
-    """Writers that count, each on a key of its own and on a common one, and the longest time without an answer."""
+    """Writers that count, each on a key of its own and on a common one, and the longest time without a response."""
 
     def __init__(self, kv: Client) -> None:
         self._kv = kv

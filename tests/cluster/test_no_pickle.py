@@ -1,8 +1,9 @@
 """Nothing is ever unpickled, from disk or network. A cluster goes through its whole life in processes in which
 unpickling writes a mark.
 
-There are writes, membership changes, the loss of a leader, restarts from disk, a snapshot to a node that was away, and
-pickles from peers and clients. `tests/kvstore/raft/test_engine.py` checks which private names of pysyncobj are used.
+There are writes, membership changes, the loss of a leader, restarts from disk, a snapshot to a node that was
+unavailable, and pickles from peers and clients. `tests/kvstore/raft/test_engine.py` checks which private names of
+pysyncobj are used.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ from tests.cluster.programs.no_pickle_node import MARKER
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import ROOT, Cluster, until
 
-# Enough for several flushes. After each, the log is cut, so with small limits a node that was away needs a snapshot.
+# Enough for several flushes. After each, the log is cut, so with small limits a node that was unavailable needs a
+# snapshot.
 MISSED_WAVES, MISSED_PUTS, MISSED_BYTES = 20, 50, 1000
 
 

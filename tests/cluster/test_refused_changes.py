@@ -1,4 +1,4 @@
-"""When `join`, `leave`, `transfer-leader` or `member` is refused, nothing changes. And a member's answers come
+"""When `join`, `leave`, `transfer-leader` or `member` is refused, nothing changes. And a member's responses come
 only from that member."""
 
 from __future__ import annotations
@@ -100,7 +100,7 @@ async def test_an_unreachable_member_gets_no_vote_and_no_other_node_answers_for_
 
     errors: dict[str, Any] = {}
 
-    async def there() -> bool:  # the command gives a node one second for its answer, which a busy machine may need
+    async def there() -> bool:  # the command gives a node one second for its response, which a busy machine may need
         _, out, _ = await ran(cluster, "status", "-o", "json")
         shown = json.loads(out)
         errors.update({node["member"]["name"]: node["error"] for node in shown})

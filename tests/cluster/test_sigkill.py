@@ -5,7 +5,7 @@ began. At the end, every acknowledged write is there, nothing took effect twice 
 nodes have the same state.
 
 The nodes have small limits (`small_limits.py`). So they flush, cut their logs, and send snapshots to nodes that
-were away for too long.
+were unavailable for too long.
 
 The seed decides who is killed and when, but the machine's speed also matters. With `pytest -s`, figures are printed:
 kills, throughput, and for each killed leader the time until a write that began after the kill was acknowledged.

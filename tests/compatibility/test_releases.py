@@ -137,7 +137,7 @@ async def _sells(paid: PaidShop, facts: Facts) -> None:
 
 
 def _as_then(now: Any, then: Any) -> Any:
-    """Return an answer without the fields that were added since the release."""
+    """Return a response without the fields that were added since the release."""
     if isinstance(now, dict) and isinstance(then, dict):
         return {name: _as_then(value, then[name]) for name, value in now.items() if name in then}
     if isinstance(now, list) and isinstance(then, list) and len(now) == len(then):

@@ -202,7 +202,7 @@ async def test_copies_of_a_payment_make_only_one_charge(tmp_path: Path) -> None:
         assert len({response for response, _ in responses}) == 1
         assert Counter(replayed for _, replayed in responses) == {False: 1, True: 50}
         assert (await psp.counted("books")) == {"charges": 1, "refunds": 0, "operations": 1}
-        # Copies of later requests get their own answers. The answer to the first request stays the same.
+        # Copies of later requests get their own responses. The response to the first request stays the same.
         charge = json.loads(responses[0][0])["charge"]["id"]
         capture = Capture(key=of(payment, Operation.CAPTURE), charge=charge, amount=400, currency="EUR")
         refund = Refund(key=of(payment, Operation.REFUND), charge=charge, amount=300, currency="EUR")
@@ -359,7 +359,7 @@ def test_the_seed_decides_the_failures() -> None:
 
 
 async def test_with_all_failures_there_is_still_one_charge_per_key(tmp_path: Path) -> None:
-    """The caller follows the rules: it asks again until it gets an answer."""
+    """The caller follows the rules: it asks again until it gets a response."""
     rates = dict.fromkeys(OF_RESPONSES, 0.08) | {"decline": 0.2}
     async with Psp(tmp_path, seed=3, rates=rates, hold_ms=20, late_ms=20, slow_ms=20) as psp:
 

@@ -213,7 +213,7 @@ async def test_an_order_that_is_not_listed_is_lost() -> None:
 
 async def test_an_order_that_nobody_placed_is_an_error() -> None:
     async with told([order_body(9), order_body(8), order_body()]) as it:
-        it.ledger.asks(it.account, {"cup": 2})  # and got no answer, so one of the two orders may be its result
+        it.ledger.asks(it.account, {"cup": 2})  # and got no response, so one of the two orders may be its result
         await it.ledger.read_back([it.account])
         assert [story.partition(":")[0] for story in it.tally.stories] == ["order_unasked"]
 

@@ -24,7 +24,7 @@ CLOSE_SESSION = [17]
 
 
 class Unlucky(Client):
-    """Loses the answer to its next transaction that takes effect, and then calls `meanwhile`."""
+    """Loses the response to its next transaction that takes effect, and then calls `meanwhile`."""
 
     meanwhile: Any = None
 

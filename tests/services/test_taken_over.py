@@ -137,7 +137,7 @@ async def test_the_secrets_of_one_program_give_no_account(pages: Pages, program:
     forged.append(jwt.encode(claims, "", "none", {"kid": real}))
     await assert_no_account(shop, admin, forged)
 
-    # Write a job that mails the admin's code to the thief, or an event that users would believe.
+    # Write a job that emails the admin's code to the thief, or an event that users would believe.
     arguments: dict[str, Any] = {"purpose": RESET, "user": admin.id, "secured": 0, "to": "thief@example.com"}
     job = jobs.put(Service.USERS, KIND, "stolen", **arguments)
     assert await refusal_of(thief.txn(success=[job])) == "access_denied"

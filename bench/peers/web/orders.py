@@ -93,7 +93,7 @@ class Orders:
         return self._check.caller(request.headers.get("authorization"))
 
     async def scope(self, request: Request, path: str) -> tuple[int, str] | Response:
-        """Return the customer's id and the name of the idempotency record, or the answer that refuses the request."""
+        """Return the customer's id and the name of the idempotency record, or the response that refuses the request."""
         try:
             caller = await self.caller(request)
         except Refused as refusal:
@@ -174,7 +174,7 @@ class Orders:
         return stored_response(found, wanted.fingerprint, is_replay=True)
 
     async def _store(self, *order: object) -> Any:
-        """Return the earlier answer to the request, or None if the order is placed. Raises as `place_order` does."""
+        """Return the earlier response to the request, or None if the order is placed. Raises as `place_order` does."""
         return await self._pool.fetchrow(_PLACE, *order)
 
     async def _read(self, skus: list[str]) -> list[Product] | None:
@@ -199,7 +199,7 @@ def fingerprint_of(body: object) -> str:
 
 
 def stored_response(found: Any, fingerprint: str, *, is_replay: bool) -> Response:
-    """Return the answer in an idempotency record, unless the record belongs to a request with another body."""
+    """Return the response in an idempotency record, unless the record belongs to a request with another body."""
     if found["found_fingerprint"] != fingerprint:
         return problem(422, "idempotency_key_reused")
     headers = {"Location": found["found_location"], **({"Idempotent-Replayed": "true"} if is_replay else {})}

@@ -5,7 +5,7 @@
 | `POST /v1/orders`, with or without `payment` | one for a batch of orders |
 | `POST /v1/orders/{id}/payments` | one for a batch of payments |
 | `GET /v1/orders/{id}` | one for a batch of reads |
-| `POST /v1/webhooks/sandbox` | none if the event repeats an answer to the worker, otherwise one |
+| `POST /v1/webhooks/sandbox` | none if the event repeats a response to the worker, otherwise one |
 
 No request calls the provider: `worker.py` does. The routes are plain ones, and msgspec checks the bodies. That is
 faster than FastAPI's injection of arguments. `BENCH_SHOP_KEY` is the key that encrypts addresses, in hexadecimal.
@@ -123,7 +123,7 @@ class Sales(Orders):
             webhook = await self._provider.verify(request.headers, await request.body(), time.time())
         except InvalidWebhook:
             return problem(400, "invalid_webhook")
-        # The job that sent a request stays until its answer is stored. So a copy of that answer tells nothing new.
+        # The job that sent a request stays until its response is stored. So a copy of that answer tells nothing new.
         for event in webhook.events:
             if event.news is News.ANSWER:
                 continue

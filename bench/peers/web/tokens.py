@@ -30,7 +30,7 @@ class Caller(NamedTuple):
 
 
 class Refused(Exception):
-    """The answer is 401. The text is the problem's code."""
+    """The response is 401. The text is the problem's code."""
 
 
 class TokenCheck:

@@ -26,7 +26,7 @@ def create_app() -> Flask:
 
 
 def build(redis: Any) -> Flask:
-    # `Any`, because the types of redis-py cover the answers for all of its settings.
+    # `Any`, because the types of redis-py cover the responses for all of its settings.
 
     app = Flask(__name__)
     check = TokenCheck(audience=Audience.USERS)

@@ -2,7 +2,7 @@
 
 It claims jobs in batches (`FOR UPDATE SKIP LOCKED`), calls the provider through our own adapter, and stores the results
 in batches. One call authorises and captures. Each stored intent counts as possibly sent: the same key is sent until the
-provider's answer is stored, and until then the order neither expires nor takes another payment.
+provider's response is stored, and until then the order neither expires nor takes another payment.
 
 It polls, and does not LISTEN. A commit with NOTIFY takes a lock of the whole database, and under load nearly every poll
 finds jobs.

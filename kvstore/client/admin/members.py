@@ -17,7 +17,7 @@ async def probe_quorum(client: Client, *, timeout: float | None = None) -> None:
     try:
         await client.get(_PROBED_KEY, timeout=timeout)
     except Refused as refused:
-        if refused.code != "access_denied":  # this is an answer as well
+        if refused.code != "access_denied":  # this is a response as well
             raise
 
 

@@ -1,13 +1,13 @@
 """A durable queue: work that stays in the store until it is done.
 
-    mails = kvstore.Queue(b"mails/")
+    emails = kvstore.Queue(b"mails/")
     await kv.txn(success=[kvstore.Put(b"user/1", b"Ada"), mails.put("welcome", "1")])
 
     async def welcome(run: kvstore.JobRun) -> None:
         await send_mail(run.job.subject)
         await run.finish(success=[kvstore.Put(b"welcomed/1", b"")])
 
-    await kvstore.Worker(kv, mails, {"welcome": welcome}).run()
+    await kvstore.Worker(kv, emails, {"welcome": welcome}).run()
 
 - A job is written in the transaction of its cause. So it exists if and only if its cause does.
 - A job ends in the transaction of its effect. So this effect happens once, whichever process dies.

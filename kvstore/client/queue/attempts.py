@@ -192,7 +192,8 @@ class JobRun:
                 await body(txn)
             except KvError as error:
                 # Only the transaction's own reads prove an outage. A lock that is held, or another cluster that is
-                # away, must count as a failure. Otherwise a few such jobs would keep all places of the worker for ever.
+                # unavailable, must count as a failure. Otherwise a few such jobs would keep all places of the worker
+                # for ever.
                 if error is txn._read_error or (isinstance(error, Refused) and not error.is_passing):
                     raise
                 raise RuntimeError(f"the handler raised {type(error).__name__}: {error}") from error

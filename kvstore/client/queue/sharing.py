@@ -52,7 +52,7 @@ class Member:
         self._failures = 0  # how often the worker could not work, since it last worked for a while
         self._next_try_s = 0.0  # on the loop's clock
         self._lease = self._share = 0
-        self._is_needed = False  # all members are away
+        self._is_needed = False  # all members are unavailable
         self._value = b""  # of the member's record
         self._opened: dict[int, Compare] = {}  # the last fence of each partition. None is opened twice
         self._unbalanced_since_ms: int | None = None

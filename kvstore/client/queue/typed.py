@@ -151,8 +151,8 @@ class QueueLayout(Generic[T]):
 class TypedQueue(Generic[T]):
     """A durable queue whose jobs are values of one type. `Client.queue` returns one.
 
-        mails = kv.queue("mails", Mail)
-        await mails.put(Mail("ada@example.com"))
+        emails = kv.queue("mails", Email)
+        await mails.put(Email("ada@example.com"))
 
         async def send(txn, job):
             await send_mail(job.value, idempotency_key=job.id)
@@ -188,7 +188,7 @@ class TypedQueue(Generic[T]):
     def put_op(self, value: T, *, delay_s: float = 0.0) -> Put:
         """Return the operation that adds a job, for `txn`. The arguments and errors are those of `put`.
 
-            await kv.txn(success=[kvstore.Put("user/1", "Ada"), mails.put_op(Mail("ada@example.com"))])
+            await kv.txn(success=[kvstore.Put("user/1", "Ada"), mails.put_op(Email("ada@example.com"))])
 
         Each operation has an id of its own, so call this once for each job.
         """
@@ -208,7 +208,8 @@ class TypedQueue(Generic[T]):
         lease_s: float = LEASE_S,
         stop_s: float = STOP_S,
     ) -> None:
-        """Call `handler(txn, job)` for each job, until this call is cancelled. If the store is away, wait for it.
+        """Call `handler(txn, job)` for each job, until this call is cancelled. If the store is unavailable, wait for
+        it.
 
         The handler is the body of a transaction, as in `run_transaction`. Its commit also ends the job. So what the
         handler writes with `txn` happens exactly once. Anything else that it does may happen again: after a conflict,

@@ -63,7 +63,7 @@ class Worker:
             await send_mail(run.job.subject)
             await run.finish()
 
-        await kvstore.Worker(kv, mails, {"welcome": welcome}).run()
+        await kvstore.Worker(kv, emails, {"welcome": welcome}).run()
 
     - `handlers`: one for each kind of job in the queue. It calls `JobRun.finish`, or raises `Again` or `Park`.
       It needs a time limit of its own: a handler that hangs keeps its place and its partition until the worker stops.
@@ -149,7 +149,7 @@ class Worker:
         return min((ms for ms in times if ms is not None), default=None)
 
     async def run(self) -> None:
-        """Work until cancelled. If the store is away, wait for it.
+        """Work until cancelled. If the store is unavailable, wait for it.
 
         After the cancellation, running jobs have `stop_s` to end. A second cancellation cuts them off at once. If this
         is the main thread and the program has no handler for SIGTERM, that signal stops the worker in the same way,

@@ -133,7 +133,7 @@ class Attempts:
         self._wait_s = until - loop.time()
 
     def end_turn(self, commit: WriteCall | None = None) -> None:
-        """Tell the leader that the turn is over, and let `commit` go first. Does not wait for the answer."""
+        """Tell the leader that the turn is over, and let `commit` go first. Does not wait for the response."""
         turn, self._turn = self._turn, None
         if turn is not None:
             _end(self._client, turn, commit)
@@ -230,7 +230,7 @@ class WriteIntent:
     def read(self, request: RunCommands, timeout_s: float) -> asyncio.Future[CommandsResult]:
         """Send a read that the leader answers without asking a majority. Raises what `Client.run_commands` raises.
 
-        If the leader was replaced since the turn began, the answer may be old. So check its revisions afterwards.
+        If the leader was replaced since the turn began, the response may be old. So check its revisions afterwards.
         """
         call = self._client._begin_read(request, codec.ReadLevel.LOCAL, 0, timeout_s, Route.ANY)
         return cast("asyncio.Future[CommandsResult]", call.future)
@@ -242,7 +242,7 @@ class WriteIntent:
         return cast("asyncio.Future[CommandsResult]", call.future)
 
     def end(self, commit: WriteCall | None = None) -> None:
-        """End the turn, if there is one. Does not wait for the answer."""
+        """End the turn, if there is one. Does not wait for the response."""
         parts, self._parts, self.keys = self._parts, [], set()
         for part in parts:
             _end(self._client, part, commit, self._was_needed)

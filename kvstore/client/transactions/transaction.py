@@ -116,7 +116,7 @@ class Transaction(AsyncBlock):
         self.conflicted = False
         """True if the commit failed because another client was faster. A new attempt may succeed."""
         self.result: TxnResult | None = None
-        """The answer to the commit, with one result for each key that was written, in the order of the first writes.
+        """The response to the commit, with one result for each key that was written, in the order of the first writes.
         The results of the appends follow. None before the commit, and if nothing was written."""
 
     @property

@@ -1,11 +1,11 @@
-"""A call: one request, sent as often as needed until its answer comes or its deadline ends.
+"""A call: one request, sent as often as needed until its response comes or its deadline ends.
 
 Each sending of the request is an *attempt*. An attempt is *in doubt* if it may have taken effect, and nobody knows. The
 end of an attempt decides what happens next:
 
 | the attempt ended with | it | then the call |
 |---|---|---|
-| an answer or a refusal | is done | ends |
+| a response or a refusal | is done | ends |
 | `not_leader`, `overloaded`, `storage_failed`, `shutting_down` … | took no effect | sends again |
 | `outcome_unknown`, or a lost connection | is in doubt | sends again; for writes, the session makes that safe |
 | `session_expired` | took no effect | gets a new session. If an earlier attempt is in doubt, the outcome is unknown |
@@ -106,7 +106,7 @@ class Call:
         moment."""
 
     def late(self, what: str, code: str) -> KvError:
-        """Return the error for a call that ends without an answer, because of its deadline or because the client
+        """Return the error for a call that ends without a response, because of its deadline or because the client
         closes."""
         return Unavailable(self._message(what), code=code)
 
@@ -139,7 +139,7 @@ class Call:
         self.fail(self.late("no answer in time", self.reason().code or "timeout"))
 
     def drop(self) -> None:
-        """The caller no longer waits for the answer."""
+        """The caller no longer waits for the response."""
         self._release()
         self.future.cancel()
 
@@ -206,7 +206,7 @@ class Call:
         if type(frame) is Answer:
             try:
                 result = codec.decode_result(frame.result)
-            except Refused as error:  # the node did something, but the answer cannot be read
+            except Refused as error:  # the node did something, but the response cannot be read
                 self.last_code, self.last_error = "", str(error)
                 self.in_doubt = True
                 if link is not None:

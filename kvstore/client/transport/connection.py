@@ -1,6 +1,6 @@
 """The interface between the client and a node, and its implementation over TCP.
 
-A `Connector` opens channels. A `Channel` carries frames to one node, and the answers back. An embedded store and the
+A `Connector` opens channels. A `Channel` carries frames to one node, and the responses back. An embedded store and the
 simulated network have a `Connector` of their own, so the layers above know nothing of sockets. The order of events is
 fixed:
 
@@ -8,9 +8,9 @@ fixed:
   This also holds if something unforeseen fails: the address is not tried again before the end is reported.
 - Each frame that was sent ends with exactly one call of its receiver, `on_frame` or `on_lost`, unless it was forgotten
   first. Only a `Watch` gets many frames.
-- `on_closed` comes before the `on_lost` of the frames that still had no answer. So a receiver that wants to send again
-  does not get the closed channel.
-- A receiver is never called before `send` returns. So an answer cannot come before the sender has made its notes.
+- `on_closed` comes before the `on_lost` of the frames that still had no response. So a receiver that wants to send
+  again does not get the closed channel.
+- A receiver is never called before `send` returns. So a response cannot come before the sender has made its notes.
 
 `frames.py` handles the bytes of a TCP connection, and `tls.py` encrypts them.
 """
@@ -38,24 +38,24 @@ CLOSE_TIMEOUT_S = 1.0
 
 
 class Channel(Protocol):
-    """An open connection to one node. The sender chooses the frame ids. No two frames that wait for an answer have the
+    """An open connection to one node. The sender chooses the frame ids. No two frames that wait for a response have the
     same id."""
 
     def send(self, frame: ClientFrame, receiver: Receiver) -> None:
-        """Send a frame. Its answer, or the end of the channel, goes to `receiver`."""
+        """Send a frame. Its response, or the end of the channel, goes to `receiver`."""
 
     def tell(self, frame: ClientFrame) -> None:
-        """Send a frame that has no answer."""
+        """Send a frame that has no response."""
 
     def forget(self, frame_id: int) -> None:
-        """Drop the answer to this frame when it comes."""
+        """Drop the response to this frame when it comes."""
 
     @property
     def silent(self) -> bool:
         """True if the node owes answers and has sent nothing for a while."""
 
     def close(self, reason: str) -> None:
-        """Close the channel at once. Frames that wait for an answer are lost."""
+        """Close the channel at once. Frames that wait for a response are lost."""
 
 
 class ConnectionEvents(Protocol):

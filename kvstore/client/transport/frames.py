@@ -1,6 +1,6 @@
-"""Frames over one TCP connection. Each answer goes to the receiver of the frame with the same id.
+"""Frames over one TCP connection. Each response goes to the receiver of the frame with the same id.
 
-An answer is a callback: a request needs no task and no future here. All frames that are sent in one turn of the loop
+A response is a callback: a request needs no task and no future here. All frames that are sent in one turn of the loop
 leave in one write. If the transport is full, they wait here. `session.py` and `call.py` limit their number.
 
 If a node owes answers and sends nothing, it gets a probe, and the pool is told. (The pool may know of a new leader, and
@@ -32,7 +32,7 @@ IDLE_POLLS_MAX = 4
 
 
 class _SignOfLife:
-    """The receiver of the probe. It ignores the answer: any frame at all shows that the node is alive."""
+    """The receiver of the probe. It ignores the response: any frame at all shows that the node is alive."""
 
     def on_frame(self, frame: ServerFrame) -> None: ...
 
@@ -181,7 +181,7 @@ class ClientProtocol(asyncio.Protocol):
         if self._heard or (waited_bytes and unsent_bytes < waited_bytes + written_bytes):
             self._silent_polls = self._idle_polls = 0
         elif not receivers.calls:
-            # The node owes nothing to watches. After a probe it owes an answer, and the next checks count.
+            # The node owes nothing to watches. After a probe it owes a response, and the next checks count.
             self._idle_polls += 1
             if self._idle_polls >= IDLE_POLLS_MAX:
                 self._idle_polls = 0

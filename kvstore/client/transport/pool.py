@@ -127,7 +127,7 @@ class LinkState(IntEnum):
 
 
 class Link:
-    """One address of a node. It is idle, opening or ready. The link receives the answers to its own handshake and
+    """One address of a node. It is idle, opening or ready. The link receives the responses to its own handshake and
     probes."""
 
     __slots__ = (

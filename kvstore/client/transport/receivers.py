@@ -8,7 +8,7 @@ from kvstore.protocol.codec import ClientFrame, ServerFrame, Watch, WatchEvents,
 
 
 class Receiver(Protocol):
-    """Receives the answer to one frame. The receiver of a `Watch` receives everything that follows from it."""
+    """Receives the response to one frame. The receiver of a `Watch` receives everything that follows from it."""
 
     def on_frame(self, frame: ServerFrame) -> None: ...
 

@@ -5,7 +5,7 @@ Rules
 - A session is opened before the first write and closed with the client. If there are no writes, it is renewed. Each
   write gets the next number, from 1, in the order in which the writes are first sent.
 - `acked_below` is the lowest number whose call has not ended. A call also ends if its caller gives up, because of the
-  deadline or a cancellation. The client never sends such a number again. So the store may forget the answer. It must
+  deadline or a cancellation. The client never sends such a number again. So the store may forget the response. It must
   not execute a late copy of that request after it has seen the higher `acked_below`. Only a `FollowedCall` ends later.
 - At most `WINDOW` numbers are between `acked_below` and the next number, and their requests have at most
   `UNANSWERED_BYTES_MAX` bytes. Further writes wait in line. If the line is full, they are refused with `overloaded`.
@@ -34,8 +34,8 @@ from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Unav
 from kvstore.protocol.model import RESPONSES_MAX, CloseSession, KeepSession, OpenSession, SessionResult
 from kvstore.system.countdown import Countdown
 
-# `KEEPS` and `WINDOW` share the answers that the store keeps for a session. `KEEPS` is enough for a few keep-alives of
-# each of some tens of leases, while the oldest request is being repeated.
+# `KEEPS` and `WINDOW` share the responses that the store keeps for a session. `KEEPS` is enough for a few keep-alives
+# of each of some tens of leases, while the oldest request is being repeated.
 KEEPS = 64
 WINDOW = RESPONSES_MAX - KEEPS
 # Twenty of the largest requests, or a full window of 32 KiB each. That keeps any node busy, and fits into memory.
@@ -45,7 +45,7 @@ LINE_MAX = 16 * WINDOW
 # A session lives 60 s without a request, so three renewals in a row would have to get lost. If a session's time is
 # shorter, it is renewed more often.
 RENEW_EVERY_S = 20.0
-# After an outage of this length, the store may have forgotten the session, and with it the answer.
+# After an outage of this length, the store may have forgotten the session, and with it the response.
 FOLLOWED_S = 60.0
 
 # The leader gives these refusals by itself, for what holds at that moment. They say nothing about an earlier attempt.
@@ -175,7 +175,7 @@ class FollowedCall(WriteCall):
 
     If the write is in doubt at its deadline, the caller gets `OutcomeUnknown` as usual. But the call goes on with
     `nothing`, a request without any effect, under the same number. If the write has taken effect, the store repeats its
-    answer. Otherwise `nothing` uses the number up, so the write can never take effect. `on_late` gets either answer.
+    response. Otherwise `nothing` uses the number up, so the write can never take effect. `on_late` gets either answer.
     It gets none if the store does not answer within `FOLLOWED_S`.
     """
 

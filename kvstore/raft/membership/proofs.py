@@ -6,8 +6,8 @@ Each node has a private key in its data directory. The configuration has the pub
 
 **That it was admitted.** A leader that gives a node a vote signs that node's key. This is an `Admission`. The new voter
 keeps it after the admissions of that leader, so each voter has a chain. Example: a promotes d, and d promotes e. Node c
-was away meanwhile, and knows only a. Node e shows both admissions. c checks the first with the key of a, and the second
-with the key of d. A chain always leads back to a voter that c knows, even if all of them were removed since.
+was unavailable meanwhile, and knows only a. Node e shows both admissions. c checks the first with the key of a, and the
+second with the key of d. A chain always leads back to a voter that c knows, even if all of them were removed since.
 
 Only admissions that are newer than c's configuration count. So once c knows that a voter was removed, that voter's
 chain is worthless there, and so is all that it signs.
@@ -28,8 +28,8 @@ from kvstore.raft.wire.connection import Identity
 from kvstore.system.env import Chance, Files
 
 KEY_BYTES = 32
-# The newest admissions of a chain are kept. They fit into a handshake. A node that was away needs more only if the
-# leader was promoted by a node that it does not know, and that one too, and so on, this many times.
+# The newest admissions of a chain are kept. They fit into a handshake. A node that was unavailable needs more only if
+# the leader was promoted by a node that it does not know, and that one too, and so on, this many times.
 CHAIN_MAX = 16
 
 

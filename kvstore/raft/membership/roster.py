@@ -6,9 +6,10 @@ while a change is under way, and then the members of both count: the change may 
 **A member** is accepted under its recorded node id. If its key is recorded, it must have signed with that key. A known
 name with another id has lost its disk. Its votes and acknowledgements are worthless, so this node refuses it.
 
-**A node that got its vote while this node was away** is accepted if it proves that (`proofs.py`). Without it, this node
-could never catch up. It may have the name of a member that it has replaced. To have its proof, it must hold everything
-that was committed before, including the removal of its predecessor. So its votes are as good as any member's.
+**A node that got its vote while this node was unavailable** is accepted if it proves that (`proofs.py`). Without it,
+this node could never catch up. It may have the name of a member that it has replaced. To have its proof, it must hold
+everything that was committed before, including the removal of its predecessor. So its votes are as good as any
+member's.
 
 **Everybody else** is refused in the handshake. A removed node learns of its removal from that refusal.
 
@@ -139,7 +140,7 @@ class Roster:
         if self.may_lead(peer, leader):
             return True
         if self._members.get(peer) is None and self._committed.get(peer) is None:
-            return isinstance(message, PreVote) and not self._committed.number  # the answer tells it of its removal
+            return isinstance(message, PreVote) and not self._committed.number  # the response tells it of its removal
         return isinstance(message, _OF_LEARNERS) or (isinstance(message, PreVoteReply) and not message.removed)
 
     def is_removed_by(self, peer: str, code: str) -> bool:

@@ -52,14 +52,14 @@ from kvstore.system.tls.transport import oldest_of_busiest_host
 __all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "TransportHandler"]
 
 QUEUE_BYTES_MAX = 16 * 1024 * 1024
-# A peer that restarts is dialled again soon. A peer that stays away costs one attempt every two seconds.
+# A peer that restarts is dialled again soon. A peer that stays unavailable costs one attempt every two seconds.
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 2.0
 CONNECT_TIMEOUT_S = 2.0
 # The longest time of a handshake if nothing is wrong. Younger attempts are not replaced; otherwise two nodes that
 # answer each other's dial with a new one could do so for ever.
 HANDSHAKE_S = 0.25
 # The nodes of a cluster do not start at the same moment. So for this long after its start, a node logs no warning about
-# peers that it cannot reach. It goes on dialling them, so a peer that stays away is logged soon afterwards.
+# peers that it cannot reach. It goes on dialling them, so a peer that stays unavailable is logged soon afterwards.
 START_S = 5.0
 # Connections before their handshake. Peers are few and quick; more connections are a port scan or a mistake.
 STRANGERS_MAX = 64
@@ -245,7 +245,7 @@ class Transport:
                 assert connection.peer_identity is not None
                 refusal = self._handler.judge(connection.peer_identity)
                 if refusal is not None:
-                    # A relay still gets the answer to the request that has removed it.
+                    # A relay still gets the response to the request that has removed it.
                     (connection.close if connection.purpose is Purpose.RELAY else connection.abort)(error_for(*refusal))
 
     def disconnect(self, peer: str, error: KvError) -> None:

@@ -141,7 +141,7 @@ class Channels:
 
     async def patterns_for(self, channel: bytes, among: Iterable[bytes], store: Store) -> list[bytes]:
         """Return those patterns that a channel fits. If that takes long, the gateway does other work in between.
-        `store` is that of the clients who need the answer."""
+        `store` is that of the clients who need the response."""
         names = tuple(among)
         if not names or len(channel) > CHANNEL_BYTES_MAX:
             return []

@@ -393,7 +393,7 @@ class Connection(asyncio.Protocol):
 
     def join(self, most: int, prepare: Callable[[Command], _T | None]) -> list[_T]:
         """Let up to `most` of the next commands run with the present one, and return what `prepare` makes of them.
-        They end before the first one for which it returns None. The answer must have the replies of all of them."""
+        They end before the first one for which it returns None. The response must have the replies of all of them."""
         queue, commands, prepared = self._queue, list(self._running), list[_T]()
         while queue and len(prepared) < most and self.running_bytes < _TOGETHER_BYTES_MAX and not self._singles:
             one = prepare(queue[0])

@@ -47,7 +47,7 @@ _CLEAN_UP_S = 1.0
 _SWEEPS_MAX, _SWEPT_FEW = 8, 1000
 # How long a connection may stay open after its access key has ended. The cluster gives it nothing meanwhile.
 _CHECK_KEYS_S = 1.0
-# A gateway is ready for this long after an answer of its cluster. An election must not take all gateways out of use.
+# A gateway is ready for this long after a response of its cluster. An election must not take all gateways out of use.
 _READY_S = 15.0
 # A gateway that stops gives the commands of closed connections this long. systemd and Docker wait 10 s or more.
 _DRAIN_S, _POLL_S = 5.0, 0.01
@@ -186,7 +186,7 @@ class Gateway:
 
 
 async def _has_ended(store: Store) -> bool:
-    """Return whether the cluster refuses the access key of a store. If the cluster is away, nobody knows."""
+    """Return whether the cluster refuses the access key of a store. If the cluster is unavailable, nobody knows."""
     try:
         await store.client.status(timeout=LOG_IN_S)
     except KvError as failure:

@@ -139,7 +139,7 @@ def _page(array: bytes) -> Page:
 
 
 def _unless_error(response: bytes) -> bytes:
-    """Return the answer of the store. Raises `CommandError` if it is an error."""
+    """Return the response of the store. Raises `CommandError` if it is an error."""
     reply = refusal(response) if response[:1].isalpha() else response
     if reply[:1] == b"-":
         raise CommandError(reply[1 : reply.index(b"\r\n")].decode(errors="surrogateescape"))

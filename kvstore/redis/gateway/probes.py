@@ -1,11 +1,11 @@
 """The http listener of a gateway, for the probes of an orchestrator, and for Prometheus.
 
-- `/livez`: 200 while this process answers. If there is no answer, restart it.
+- `/livez`: 200 while this process answers. If there is no response, restart it.
 - `/readyz`: 200 while the gateway can use its cluster. Otherwise 503, and clients should use another gateway.
 - `/metrics`: how much time each access key has used, and how long it has waited for that (`TimeShares`).
 
-The answers tell no record and no secret, so the port needs neither TLS nor an access key. Each connection gets one
-answer. If there are too many, the oldest one makes room. So idle connections cannot keep out a probe.
+The responses tell no record and no secret, so the port needs neither TLS nor an access key. Each connection gets one
+response. If there are too many, the oldest one makes room. So idle connections cannot keep out a probe.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class Probes:
         return _Probe(self)
 
     def answer(self, request: bytes) -> bytes:
-        """Return the answer to the head of a request."""
+        """Return the response to the head of a request."""
         if request.startswith(b"GET /readyz ") and not self._is_ready():
             status, text = b"503 Service Unavailable", _NOT_READY
         elif request.startswith((b"GET /livez ", b"GET /readyz ")):

@@ -7,8 +7,8 @@ them. So the gateway works least for each command when it is busiest.
 If a block writes a key during the turn of a script (`contention.py`), the leader defers it. The writes of this key then
 get a lane of their own, whose requests wait at the leader. So the commands of other clients do not wait behind them.
 
-Each block gets exactly one answer, before its client gives up (`until`). Otherwise, the client would send a write again
-that still takes effect:
+Each block gets exactly one response, before its client gives up (`until`). Otherwise, the client would send a write
+again that still takes effect:
 
 | the store | the client gets |
 |---|---|
@@ -91,7 +91,7 @@ class GatewayBusy(Unavailable):
 
 
 class Counts(Struct, frozen=True):
-    """The answer of the store to `answers.STATISTICS`, at the time `at` of `Backend.now`."""
+    """The response of the store to `answers.STATISTICS`, at the time `at` of `Backend.now`."""
 
     size_bytes: int | None
     databases: list[list[int]]
@@ -99,7 +99,7 @@ class Counts(Struct, frozen=True):
 
 
 class Waiting:
-    """A block that waits for its answer. `needs_log` is true if it has to go through the log, as all writes have to.
+    """A block that waits for its response. `needs_log` is true if it has to go through the log, as all writes have to.
     If `may_wait` is false, it does not wait for a turn, and gets `answers.DEFERRED` instead."""
 
     __slots__ = ("answered", "block", "may_wait", "needs_log", "on_late", "size_bytes", "until", "writes")
@@ -149,7 +149,7 @@ class Store:
     ) -> None:
         """Run a block. `answered` may also get `answers.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has changed.
 
-        `until` is the time of the loop at which the answer has to be there.
+        `until` is the time of the loop at which the response has to be there.
         """
         waiting = Waiting(block, answered, writes=writes, size_bytes=size_bytes, until=until)
         waiting.on_late = on_late
@@ -162,7 +162,7 @@ class Store:
         return await answered
 
     async def read_in(self, turn: WriteIntent, block: Block, until: float) -> bytes:
-        """Return the answer to a block that reads, like `ask`. During a turn, it comes sooner, but may be old."""
+        """Return the response to a block that reads, like `ask`. During a turn, it comes sooner, but may be old."""
         waiting, answered = _awaited(block, False, until)
         (_Lane(self, writes=False, turn=turn) if turn.keys else self._reads).add(waiting)
         return (await answered)[0]
@@ -175,7 +175,7 @@ class Store:
         return await answered
 
     def settle(self, waiting: Waiting, response: bytes, revision: int) -> None:
-        """Take the answer of the store to a block."""
+        """Take the response of the store to a block."""
         if not response[:1].isalpha():
             waiting.answered(response, revision)
         elif response == answers.AGAIN:
@@ -238,7 +238,7 @@ class Store:
 
 
 def _awaited(block: Block, writes: bool, until: float) -> tuple[Waiting, asyncio.Future[tuple[bytes, int]]]:
-    """Return a block that waits, and the future that gets its answer."""
+    """Return a block that waits, and the future that gets its response."""
     answered: asyncio.Future[tuple[bytes, int]] = asyncio.get_running_loop().create_future()
 
     def note(response: bytes, revision: int) -> None:
@@ -374,7 +374,7 @@ class _Lane:
 
 
 def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:
-    """Hand out the answers to a request whose outcome was unknown."""
+    """Hand out the responses to a request whose outcome was unknown."""
     for place, one in enumerate(sent):
         if one.on_late is not None:
             has_run = result.answers and not result.answers[place][:1].isalpha()

@@ -31,7 +31,7 @@ UNFINISHED = b"\0import"
 # The longest strings have 1 MiB, so a page of them takes some hundred MB here.
 _KEYS_MAX = 250
 _RESPONSE_S = 30.0
-# A gateway is away for some seconds if the leader of the cluster dies, or if somebody starts it again.
+# A gateway is unavailable for some seconds if the leader of the cluster dies, or if somebody starts it again.
 _AWAY_MAX_S = 60.0
 _PAUSE_S = 0.5
 _ATTEMPTS_MAX = 10

@@ -289,7 +289,7 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
         shared.selected = shared.database(block.database)
     replies = run_all(shared, commands)
     if block.at_ms and records.has_wide_limits:
-        deque(replies, 0)  # the script has them already, and they may be larger than an answer
+        deque(replies, 0)  # the script has them already, and they may be larger than a response
         response = b""
     else:
         response = encode_all(replies, block.protocol, _RESPONSE_BYTES_MAX)

@@ -21,7 +21,7 @@ from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 
-# Shorter than a client waits for the answer to its handshake.
+# Shorter than a client waits for the response to its handshake.
 REFUSED_AFTER_S = 0.25
 
 Admitted = Callable[[KvError | None], None]

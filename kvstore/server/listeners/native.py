@@ -1,13 +1,13 @@
-"""The native listener: clients send msgpack frames over TCP, many at a time, and get the answers in any order.
+"""The native listener: clients send msgpack frames over TCP, many at a time, and get the responses in any order.
 
 Rules
 - The first frame is `Hello`. A client of another protocol version or cluster, or without a valid access
   key, is told so, and its connection is closed. The same happens later if its access key ends.
 - A frame that cannot be read closes its connection, after a `Failure` with id 0 that says why. It is counted by its
   code, and logged now and then. Other connections notice nothing.
-- All answers for a connection in one turn of the loop are a single write to its socket.
+- All responses for a connection in one turn of the loop are a single write to its socket.
 - Every buffer is bounded. A connection is not read while it has `IN_FLIGHT_MAX` requests or `IN_FLIGHT_BYTES_MAX`
-  without an answer, while its answers pile up, or while the node is under pressure. It is closed if it leaves
+  without a response, while its responses pile up, or while the node is under pressure. It is closed if it leaves
   `UNREAD_BYTES_MAX` unread, or reads nothing for `STUCK_S`.
 - The number of connections is bounded, so that some descriptors are left for the log and the peers. At the limit, an
   old connection without a `Hello` is closed for a new one. If all have sent it, the new one is refused.
@@ -203,7 +203,7 @@ class NativeListener:
             connection.give_up_waiting(shutting_down())
 
     def close(self, on_empty: Callable[[], None]) -> None:
-        """Close every connection when it has read its answers, or after a second. Then call `on_empty()`."""
+        """Close every connection when it has read its responses, or after a second. Then call `on_empty()`."""
         self._closing = True
         self._sweeping.stop()
         self._on_empty = on_empty
@@ -511,7 +511,7 @@ class _Connection(asyncio.Protocol):
             raise Refused(f"request id {frame.id} is not positive", code=_MALFORMED)
         listener.requests += 1
         if isinstance(frame, (codec.WatchCredit, codec.WatchCancel)):
-            listener.handle(frame, self._send, self)  # these frames have no answer
+            listener.handle(frame, self._send, self)  # these frames have no response
             return True
         size = len(body)
         self._in_flight += 1
@@ -566,7 +566,7 @@ class _Connection(asyncio.Protocol):
         self._respond("other", response)
 
     def _respond(self, kind: str, response: codec.ServerFrame) -> None:
-        """Count the answer to a request, and send it."""
+        """Count the response to a request, and send it."""
         if type(response) is codec.Answer:
             outcome = "refused" if codec.is_refusal(response.result) else "ok"
         else:
@@ -671,7 +671,7 @@ class _Connection(asyncio.Protocol):
     def _give_up(self, body: bytes, error: Unavailable) -> None:
         frame = codec.decode_client_frame(body)
         if isinstance(frame, (codec.WatchCredit, codec.WatchCancel)):
-            self._receive(body)  # these have no answer, so they cannot be refused, and the watch needs them
+            self._receive(body)  # these have no response, so they cannot be refused, and the watch needs them
             return
         kind = {codec.Write: "write", codec.Read: "read", codec.Relayed: "relayed"}.get(type(frame), "other")
         self._listener.answered[kind, error.code] += 1

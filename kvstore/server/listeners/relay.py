@@ -2,7 +2,7 @@
 
 A load balancer, an SSH tunnel or a published port of a container leads to some node. The addresses of the others may be
 out of the client's reach. The client then wraps a request for the leader into a `Relayed` frame. The node that it does
-reach sends the request to the leader, over a stream between the two nodes, and passes the answer back. Reads and
+reach sends the request to the leader, over a stream between the two nodes, and passes the response back. Reads and
 watches need no relay, because every node serves them.
 
 Rules
@@ -46,7 +46,7 @@ from kvstore.system.tls.x509 import Certificate
 # Sixteen clients that send as fast as they can. The bytes fit into the queue of the stream.
 UNANSWERED_MAX = 16_384
 UNANSWERED_BYTES_MAX = 8 * 1024 * 1024
-# As many bytes of answers as a client may leave unread.
+# As many bytes of responses as a client may leave unread.
 UNSENT_BYTES_MAX = 32 * 1024 * 1024
 LOOK_S = 0.5
 # In a hand-over, the old leader still answers, within milliseconds. One look may come right after the change.
@@ -94,7 +94,7 @@ class Relay:
         failure: Callable[[int, KvError], codec.Failure],
         time: TimeShares,
     ) -> None:
-        """`handle` answers a request at this node. `failure(id, error)` makes the answer for an error."""
+        """`handle` answers a request at this node. `failure(id, error)` makes the response for an error."""
         self.scheduler = env.scheduler
         self.failure = failure
         self._time = time
@@ -111,7 +111,7 @@ class Relay:
 
     @property
     def waiting(self) -> int:
-        """The number of requests that were passed on and have no answer yet."""
+        """The number of requests that were passed on and have no response yet."""
         return sum(len(upstream.unanswered) for upstream in self._upstreams.values())
 
     @property
@@ -213,7 +213,7 @@ def _weight_bytes(frame: codec.RelayableFrame) -> int:
 
 
 class _Client:
-    """A client of another node, as a `ClientConnection`. It has no watches, and its answers wait in the stream."""
+    """A client of another node, as a `ClientConnection`. It has no watches, and its responses wait in the stream."""
 
     certificate = None
     congested = False

@@ -42,7 +42,7 @@ class BackupFollowers:
     def hold_back(self, revision: int) -> bool:
         """Return whether a compaction up to `revision` must wait. Ask again within `ALIVE_S`, or the wait begins anew.
 
-        After `model.COMPACTION_WAIT_S`, the answer is False, whatever the followers need.
+        After `model.COMPACTION_WAIT_S`, the response is False, whatever the followers need.
         """
         machine, now = self._machine(), self._clock.monotonic()
         is_valid = machine.compacted_revision < revision <= machine.revision  # the state refuses all others

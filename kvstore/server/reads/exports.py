@@ -1,6 +1,6 @@
 """The exports of this node. A backup reads all records of one moment through an export, page by page.
 
-If the answer with a page is lost, the client asks for that page again. An export ends with its last page, after
+If the response with a page is lost, the client asks for that page again. An export ends with its last page, after
 `IDLE_S` without a request, and when a snapshot replaces the state of this node. If the client then asks for another
 page, it gets `export_ended` and begins a new export.
 """

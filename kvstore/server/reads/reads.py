@@ -12,7 +12,7 @@ every linearizable read that begins later.
 
 Reads that are ready together are served together, so that their records can be read from the disk at once. After
 `SLICE_READS` reads, `SLICE_BYTES` of results or `SLICE_S`, the loop does other work. So many reads cannot delay a
-heartbeat. If a client reads its answers slowly, its next read waits until the connection has room. The number of
+heartbeat. If a client reads its responses slowly, its next read waits until the connection has room. The number of
 waiting reads is bounded, and each access key has a share of it; further ones are refused (`overloaded`). The keys take
 turns, so that the many reads of one do not hold up the others. The reads of a key that has used too much time wait
 (`TimeShares`).

@@ -1,6 +1,6 @@
 """The http listener of a node: health and metrics.
 
-- `/livez`: 200 while this process answers. If there is no answer, restart it.
+- `/livez`: 200 while this process answers. If there is no response, restart it.
 - `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk and
   no expired certificate, and not lag behind its leader (`raft/lag.py`). Otherwise 503 with the reason.
 - `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota.
@@ -11,7 +11,7 @@ No request changes anything, and no body is read.
 If the node has certificates, the port speaks https. On a loopback address it also speaks http, for probes and scrapers
 on the same machine.
 
-A connection is closed if it asks nothing, asks too slowly, or does not read its answer. When there are
+A connection is closed if it asks nothing, asks too slowly, or does not read its response. When there are
 `CONNECTIONS_MAX`, the one that has been idle for longest makes room for a new one. So a scraper that leaks connections
 cannot keep out the health checks of an orchestrator, which would then kill a healthy node.
 """
@@ -40,8 +40,8 @@ CONNECTIONS_MAX = 100
 # The time from the beginning of a connection to the end of the first headers, which usually come in one packet. Later
 # requests have the rest of `KEEP_ALIVE_S`.
 HEADERS_S = 10.0
-# How long the client may leave an answer unread. The largest answer, that of `/metrics`, fits into the system's
-# buffers. So an answer waits only if the client has asked for many and reads none.
+# How long the client may leave a response unread. The largest answer, that of `/metrics`, fits into the system's
+# buffers. So a response waits only if the client has asked for many and reads none.
 STUCK_S = 30.0
 _CLOSE_S = 1.0
 _NEEDS_TLS = (
@@ -88,7 +88,7 @@ class HttpListener:
         if self._server is not None:
             self._server.pre_shutdown()  # otherwise `shutdown` waits for idle connections
             await self._server.shutdown(_CLOSE_S)
-        for connection in tuple(self._connections):  # these do not read their answers
+        for connection in tuple(self._connections):  # these do not read their responses
             connection.abort()
 
     # --- for the connections ------------------------------------------------------------------------------------------
@@ -192,7 +192,7 @@ class _Connection(web.RequestHandler):
             self._within(None)
 
     def abort(self) -> None:
-        """Close the connection at once, even if an answer is not sent yet. `connection_lost` follows."""
+        """Close the connection at once, even if a response is not sent yet. `connection_lost` follows."""
         self._listener.closed(self)
         if self._stream is not None:
             self._stream.abort()

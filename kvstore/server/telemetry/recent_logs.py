@@ -8,7 +8,7 @@ from typing import Any
 from kvstore.protocol.model import NodeEvent
 from kvstore.system.env import Clock, Log
 
-# More than a person reads. With the longest details they take 100 KB, and fit into one answer.
+# More than a person reads. With the longest details they take 100 KB, and fit into one response.
 EVENTS_MAX, _DETAIL_LENGTH_MAX = 200, 500
 # Clients and strangers cause these as often as they like. They would push out the elections.
 _LEFT_OUT = frozenset({"connection_refused", "slow_connection_closed"})

@@ -1,4 +1,4 @@
-"""Packs concurrent writes into log entries, and hands each client its answer.
+"""Packs concurrent writes into log entries, and hands each client its response.
 
 All writes that arrive while an entry is under way travel together in the next one. They share one encoding, one sync of
 the log, and one round trip. A single write on an idle node waits only for the end of the loop's turn.
@@ -11,7 +11,7 @@ Rules
   budget (`state/budget.py`). So the costly requests of one key cannot keep those of others out.
 - A line waits while its key has used too much time (`TimeShares`). After a costly entry, it has one entry under way.
 - The state machine returns one encoded result for each request, in order. So the place in the entry says whose it is.
-- Every request gets exactly one answer: its result, or a `Failure`. A `Failure` says that the request surely took no
+- Every request gets exactly one response: its result, or a `Failure`. A `Failure` says that the request surely took no
   effect, unless its code is `outcome_unknown`.
 - The queue is bounded. When it is long, the listeners are asked to stop reading (`on_pressure`). They may still hold
   requests. When the queue is full, these are refused (`overloaded`).
@@ -100,7 +100,7 @@ class _Entry:
 
 
 class Batcher:
-    """Each node has one. `submit` takes a checked write. The answer comes later on the loop, through `reply`."""
+    """Each node has one. `submit` takes a checked write. The response comes later on the loop, through `reply`."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class Batcher:
         slow: SlowRequests,
         time: TimeShares,
     ) -> None:
-        """`failure(id, error)` makes the answer for an error. It adds the leader's address if that helps."""
+        """`failure(id, error)` makes the response for an error. It adds the leader's address if that helps."""
         self._env = env
         self._raft = raft
         self._log_clock = log_clock
@@ -137,7 +137,7 @@ class Batcher:
         self._stopping: Unavailable | None = None
         self._on_idle: Callable[[], None] | None = None
         self.commit_times = Meter()
-        """How long entries took from the proposal to the answers, whatever these were."""
+        """How long entries took from the proposal to the responses, whatever these were."""
         self.proposed_entries = self.proposed_requests = 0
         self.entry_version = versions.OLDEST
         """The version that new entries carry (`versions.py`)."""

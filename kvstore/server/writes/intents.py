@@ -1,7 +1,7 @@
 """Lets transactions and scripts that had a conflict take turns, so that each of them commits at its next attempt.
 
 Without turns, one of 200 transactions on the same key wins, and 199 begin again. A slow one never wins. So after a
-conflict, a client tells the leader what its transaction reads and writes (`IntentBegin`), and waits for the answer.
+conflict, a client tells the leader what its transaction reads and writes (`IntentBegin`), and waits for the response.
 
 Rules
 - Two turns clash if one writes what the other reads. A turn begins when all earlier ones that clash with it have ended.
@@ -14,8 +14,8 @@ Rules
   The holder's own commit waits as well, until its `IntentEnd` names it. Then it goes first, unless it also writes
   what the turn of somebody else reads.
 - A request with commands carries those of many clients. If it has `defers`, it never waits. The blocks that
-  would have to wait are replaced by a note before the request enters the log. So the answer that the session keeps says
-  which blocks have run, even if the request was sent twice.
+  would have to wait are replaced by a note before the request enters the log. So the response that the session keeps
+  says which blocks have run, even if the request was sent twice.
 - A *guard* is a turn that writes nothing and cannot wait (`wait_ms` is 0). It begins at once, beside all others. With
   it, the holder of a turn protects further keys. If it waited, it could wait for a turn that waits for the holder.
 - A turn also ends with its connection, and after `hold_ms`. In the second case its client may be dead, so the other
@@ -323,7 +323,7 @@ class WriteIntents:
                 go()
 
     def _is_open(self, turn: _Intent) -> bool:
-        """Return False if the turn has ended. Any answer to a client may close its connection, and end its turns."""
+        """Return False if the turn has ended. Any response to a client may close its connection, and end its turns."""
         return self._turns.get(turn.name) is turn
 
     def _overdue(self, turn: _Intent) -> None:
@@ -364,7 +364,7 @@ class WriteIntents:
 
 
 def _tell(turn: _Intent, outcome: KvError | bool) -> None:
-    """Answer the `IntentBegin`, unless it has its answer."""
+    """Answer the `IntentBegin`, unless it has its response."""
     response, turn.answer = turn.answer, None
     if response is not None:
         response(outcome)

@@ -1,6 +1,6 @@
 """Keeps requests that only read out of the log, even if they are sent as writes. Every node would have to run them.
 
-The leader serves such a request as a linearizable read. Its session never learns of its number, and keeps no answer.
+The leader serves such a request as a linearizable read. Its session never learns of its number, and keeps no response.
 That does no harm: a session takes its numbers in any order, and a read may run twice.
 
 - For commands, the extension decides whether they only read (`state/extension.py`).

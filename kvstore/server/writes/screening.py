@@ -4,8 +4,9 @@
   (`overloaded`). So they do not make the node stop reading from other clients.
 - A write that the state would refuse for lack of rights is refused here. The state of this node may be old, so it first
   waits until it has everything that was acknowledged before (`read_index`), and then looks again.
-- If an earlier attempt of that write was answered, the client gets this answer. If the earlier attempt is still on its
-  way, only the client knows of it, and tells its program that the outcome is unknown (`client/transport/session.py`).
+- If an earlier attempt of that write was answered, the client gets this response. If the earlier attempt is still on
+  its way, only the client knows of it, and tells its program that the outcome is unknown
+  (`client/transport/session.py`).
 - A key that may write nothing still needs the log: for its sessions. It gets `_READER_BYTES_PER_S`.
 
 Nothing here allows a write. The state judges each one at its place in the log.

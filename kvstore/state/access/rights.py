@@ -5,7 +5,7 @@
 | reads, counts, compares, hashes or watches records | to read all keys of its range |
 | puts a record | to write the key, or to append there |
 | is an `Append` | the same, for all keys with its prefix |
-| adds to a number, deletes, or returns the old record | to write and to read: the answer says what was there |
+| adds to a number, deletes, or returns the old record | to write and to read: the response says what was there |
 | is a transaction | for everything in it: the conditions, and both branches, whichever runs |
 | grants a lease | to write or append anywhere |
 | lists leases, access keys or revoked certificates, or makes or notes a backup | to read all keys |

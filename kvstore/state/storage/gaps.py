@@ -1,6 +1,6 @@
 """Ranges of keys that are known to be empty. A scan jumps over them, and so over the tombstones in them.
 
-This is a cache. It may forget any gap, but it must be told of every key that is put. Then it never changes an answer.
+This is a cache. It may forget any gap, but it must be told of every key that is put. Then it never changes a response.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@
 | `k` + user key | the current record in packed form (`kvstore/protocol/packing.py`) |
 | `i` + epoch + escaped user key + mod revision | a replaced record, and the revision that replaced it |
 | `h` + first revision | the changes of one log entry: log time, the events in order, and the checksum of history |
-| `o` + log index | what this entry did to sessions: requests with their answers, opened and ended sessions |
+| `o` + log index | what this entry did to sessions: requests with their responses, opened and ended sessions |
 | `s` + session | a session as it was after some log index |
 | `l` + lease | its time to live and its deadline, in log time |
 | `a` + lease + user key | nothing: the key says that this record is under this lease |

@@ -129,7 +129,7 @@ _OPEN_FILES_MAX = 512
 # that whole level, which has up to 256 MiB. With twice RocksDB's default, there are half as many merges. A read then
 # asks the filters of more files; a measurement showed no difference. Writes are slowed down from 20 files on.
 _FLUSHED_FILES_MERGED = 8
-# Flushes and merges write to the disk a little at a time, because the log is on the same disk and every answer waits
+# Flushes and merges write to the disk a little at a time, because the log is on the same disk and every response waits
 # for it. Their rate has no limit. With a limit of 128 MiB a second, and 40 MiB a second of values of 16 KiB, all
 # replicas waited for over a second at the same entry. RocksDB's limit that tunes itself also stops writes.
 _BYTES_PER_SYNC = 1024 * 1024
@@ -210,7 +210,7 @@ def _options(open_files_max: int) -> Options:
     options.set_bytes_per_sync(_BYTES_PER_SYNC)
     # Otherwise the last scan that has used old files and memtables removes them, on the loop.
     options.set_avoid_unnecessary_blocking_io(True)
-    # Merging uses only idle processor time. Before, all nodes merged at the same log entry. With more nodes than cores,
+    # Merging uses only idle CPU time. Before, all nodes merged at the same log entry. With more nodes than cores,
     # every write waited for a second or more. (This applies to all RocksDB databases of the process.)
     Env().lower_thread_pool_cpu_priority()
     options.set_max_open_files(open_files_max)

@@ -21,7 +21,7 @@ RECENT_MAX = 8192
 
 
 class Marks:
-    """A sample of the deleted keys. Each has a slot, in which it replaces an older one. A mark changes no answer.
+    """A sample of the deleted keys. Each has a slot, in which it replaces an older one. A mark changes no response.
 
     Keys are chosen by Python's hash, which differs in each process. So no pattern of keys can avoid the marks.
     """

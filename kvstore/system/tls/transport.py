@@ -42,7 +42,7 @@ from kvstore.system.tls.x509 import Certificate, Purpose, shown_by
 HANDSHAKE_S = 5.0
 # No record of TLS is larger. So one `read` returns the whole record, and nothing stays behind in OpenSSL.
 _RECORD_BYTES = 16 * 1024
-# The first byte of a connection: a handshake. A server's answer may also be an alert.
+# The first byte of a connection: a handshake. A server's response may also be an alert.
 _HANDSHAKE, _ALERT = 0x16, 0x15
 
 Above = asyncio.Protocol | asyncio.BufferedProtocol
@@ -162,7 +162,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
             self._read()
             return
         if self._error is not None:
-            return  # the other side has not read our answer yet
+            return  # the other side has not read our response yet
         if self._is_first:
             self._is_first = False
             if data[0] != _HANDSHAKE and (self._is_acceptor or data[0] != _ALERT):
@@ -266,7 +266,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         """End the connection. The other side has been told why."""
         self._error = error
         if self._is_acceptor and self._below.can_write_eof():
-            # If we closed now, bytes that we have not read would destroy our answer on its way. So the other side
+            # If we closed now, bytes that we have not read would destroy our response on its way. So the other side
             # closes, or the deadline does.
             self._below.write_eof()
         else:

@@ -31,7 +31,7 @@ from services.shared.auth.tokens import TOKEN_TTL_S
 from services.shared.store.ids import now_ms
 from services.users.records import decode_erased
 
-# The order service gets an event within seconds, unless it is away. After an hour, somebody has to look.
+# The order service gets an event within seconds, unless it is unavailable. After an hour, somebody has to look.
 OVERDUE_MS: Final = 3_600_000
 
 ERASURE_LOST: Final = declare("erasure_lost", "The order service knows each erasure, or its event is on its way.")

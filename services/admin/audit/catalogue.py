@@ -1,4 +1,4 @@
-"""Checks of the catalogue: items, handles and pictures must agree with the products, and the categories are a tree.
+"""Checks of the catalogue: items, handles and images must agree with the products, and the categories are a tree.
 
 The auditor has its own rules for the content of an item. One entry for each variant is in memory.
 """

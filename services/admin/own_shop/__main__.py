@@ -2,7 +2,7 @@
 
 | in the directory | holds |
 |---|---|
-| `settings.env` | the owner's variables for payments and mails. The first start makes it |
+| `settings.env` | the owner's variables for payments and emails. The first start makes it |
 | `data/` | the store, its access keys, the secrets and the logs, as `make run` has them |
 | `data/admin` | nothing. It says that the first admin has got an account |
 """

@@ -1,4 +1,4 @@
-"""The answers about an import of products, and its limits."""
+"""The responses about an import of products, and its limits."""
 
 from __future__ import annotations
 

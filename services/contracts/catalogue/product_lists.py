@@ -1,4 +1,4 @@
-"""The answer to a search for products."""
+"""The response to a search for products."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ class Sort(StrEnum):
 
 class ProductSummary(Struct, frozen=True):
     """A product in a list, once for all its variants. `sku`, `price` and `former_price` (0 if there is none) are those
-    of the cheapest variant. `variants` is their number. `available` is the sum of their pieces that can be sold, or
-    null if the stock of one is not counted. `picture` is the hash of the first picture, or empty."""
+    of the cheapest variant. `variants` is their number. `available` is the sum of their units that can be sold, or
+    null if the stock of one is not counted. `picture` is the hash of the first image, or empty."""
 
     id: int
     handle: str

@@ -1,4 +1,4 @@
-"""The answers about products and their stock, and the limits that a client has to know.
+"""The responses about products and their stock, and the limits that a client has to know.
 
 A product is what has a page. A variant is what is sold, and its SKU names it in carts, orders and stock. A product
 without options has one variant.
@@ -52,7 +52,7 @@ class CategoryBody(Struct, frozen=True):
 
 
 class PictureBody(Struct, frozen=True):
-    """A picture of a product. Its files are at `/v1/pictures/{hash}/{size}`. `alt` says in words what it shows."""
+    """An image of a product. Its files are at `/v1/pictures/{hash}/{size}`. `alt` says in words what it shows."""
 
     hash: str
     alt: str
@@ -64,8 +64,8 @@ class VariantBody(Struct, frozen=True):
     - `options`: a value for each option of the product. It is empty if the option does not apply.
     - `former_price`: the price to show crossed out, or 0.
     - `customer_limit`: 0 if the general limits of the shop apply.
-    - `picture`: the hash of one of the product's pictures, or empty.
-    - `available`: how many pieces can be sold, or null if the stock is not counted.
+    - `picture`: the hash of one of the product's images, or empty.
+    - `available`: how many units can be sold, or null if the stock is not counted.
     - `needs_shipping`: false for a service or a download."""
 
     sku: str
@@ -106,7 +106,7 @@ class ProductBody(Struct, frozen=True):
 class SkuBody(Struct, frozen=True, omit_defaults=True):
     """One variant together with its product. `name` includes its options. `category` is the name of the product's first
     category, or empty. If there is no `customer_limit`, the general limits of the shop apply. `picture` is the hash of
-    its picture, if it has one. `weight_g` is in grams."""
+    its image, if it has one. `weight_g` is in grams."""
 
     sku: str
     product_id: int
@@ -128,7 +128,7 @@ class SkuBody(Struct, frozen=True, omit_defaults=True):
 
 
 class AvailabilityBody(Struct, frozen=True):
-    """The stock of a variant, for customers: how many pieces can be sold, or null if the stock is not counted."""
+    """The stock of a variant, for customers: how many units can be sold, or null if the stock is not counted."""
 
     sku: str
     available: int | None

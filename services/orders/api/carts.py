@@ -1,4 +1,5 @@
-"""Endpoints of carts. A customer sees only their own carts; for others the answer is 404. Staff may read every cart."""
+"""Endpoints of carts. A customer sees only their own carts; for others the response is 404. Staff may read every
+cart."""
 
 from __future__ import annotations
 
@@ -131,7 +132,7 @@ class CartApi:
         """Set the quantities of many products in a cart
 
         The rules are those for one product. Products that you do not name stay in the cart. To move the goods of a
-        guest into a cart, send `skip_refused`, and look in the answer for those that are missing.
+        guest into a cart, send `skip_refused`, and look in the response for those that are missing.
         """
         skus = await self._catalogue.canonical_skus([line.sku for line in body.lines])
         quantities = {sku: line.quantity for sku, line in zip(skus, body.lines, strict=True)}

@@ -42,8 +42,8 @@ class TrackingInput(RequestBody, frozen=True):
 
 
 class ShipmentInput(TrackingInput, frozen=True):
-    """The pieces in a parcel, its carrier, and the carrier's tracking number. Without `lines`, the parcel has all
-    pieces that are still to be shipped. With `has_left`, an admin records a parcel that a restore has made the shop
+    """The units in a parcel, its carrier, and the carrier's tracking number. Without `lines`, the parcel has all
+    units that are still to be shipped. With `has_left`, an admin records a parcel that a restore has made the shop
     forget."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
@@ -53,7 +53,7 @@ class ShipmentInput(TrackingInput, frozen=True):
 
 
 class ReturnInput(RequestBody, frozen=True):
-    """The pieces that the customer wants to return, and why."""
+    """The units that the customer wants to return, and why."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -62,7 +62,7 @@ class ReturnInput(RequestBody, frozen=True):
 
 
 class LossInput(RequestBody, frozen=True):
-    """A loss. `lines` are the missing pieces. Without `lines`, the whole shipment is lost."""
+    """A loss. `lines` are the missing units. Without `lines`, the whole shipment is lost."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -71,7 +71,7 @@ class LossInput(RequestBody, frozen=True):
 
 
 class TakeBackInput(RequestBody, frozen=True):
-    """A shipment that came back. `restocked` are the pieces that can be sold again; the others are scrapped."""
+    """A shipment that came back. `restocked` are the units that can be sold again; the others are scrapped."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -86,9 +86,9 @@ class DecisionInput(RequestBody, frozen=True):
 
 
 class ReceiptInput(RequestBody, frozen=True):
-    """Returned goods that arrived. `received` are the pieces that arrived now; without it, all announced pieces
+    """Returned goods that arrived. `received` are the units that arrived now; without it, all announced units
     arrived. The others can be received later. `restocked` are those of them that can be sold again; the others are
-    scrapped. `refund_amount` is the amount to refund, or 0 for nothing. Without it, the price of the pieces is
+    scrapped. `refund_amount` is the amount to refund, or 0 for nothing. Without it, the price of the units is
     refunded, less earlier refunds for them."""
 
     bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
@@ -115,7 +115,7 @@ class FulfilmentEndpoints:
     async def ship_order(self, call: Call, id: Id, body: ShipmentInput) -> Response:
         """Ship lines of an order, or parts of them
 
-        The order needs a delivery address. Use this also to replace the goods of a lost parcel: the new pieces are
+        The order needs a delivery address. Use this also to replace the goods of a lost parcel: the new units are
         taken from the stock on hand.
         """
         restore = await read_restore(self._store)
@@ -209,7 +209,7 @@ class FulfilmentEndpoints:
     async def change_tracking(self, call: Call, id: Id, number: Number, body: TrackingInput) -> Response:
         """Set or correct the carrier and the tracking number of a shipment
 
-        Both are replaced. If that changes a parcel that is on its way and has a number, the customer gets its mail
+        Both are replaced. If that changes a parcel that is on its way and has a number, the customer gets its email
         again.
         """
         rule = fulfilment_rules.change_tracking
@@ -374,7 +374,7 @@ class FulfilmentEndpoints:
     async def close_return(self, call: Call, id: Id, number: Number, body: DecisionInput) -> Response:
         """Close a return of which goods never arrived
 
-        The missing pieces are not refunded. The customer may request another return of them.
+        The missing units are not refunded. The customer may request another return of them.
         """
         return await self._orders.change(
             call.command, call.caller, id, fulfilment_rules.close_return, number, body.note

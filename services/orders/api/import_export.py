@@ -34,7 +34,7 @@ class ImportQuery(Query, frozen=True):
 
 
 class CatalogueExportQuery(Query, frozen=True):
-    """With `shop_url`, the file names each picture by its address at these pages. Otherwise it has file names."""
+    """With `shop_url`, the file names each image by its address at these pages. Otherwise it has file names."""
 
     shop_url: Annotated[str, Meta(max_length=200, pattern=r"\A(https?://[!-~]+)?\Z")] = ""
 

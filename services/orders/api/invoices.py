@@ -88,7 +88,7 @@ class InvoiceApi:
     async def read_invoicing(self, call: Call) -> web.Response:
         """Read the seller's details, and how long invoices are kept
 
-        If the shop has never had invoices, the answer is 404.
+        If the shop has never had invoices, the response is 404.
         """
         record = await self._store.get(SETTINGS_KEY)
         if record is None:
@@ -105,7 +105,7 @@ class InvoiceApi:
     async def put_invoicing(self, call: Call, body: InvoicingInput) -> web.Response:
         """Set the seller's details, and switch invoices on or off
 
-        `is_on` holds for each order that is placed after the answer. An order that was placed while it was true gets
+        `is_on` holds for each order that is placed after the response. An order that was placed while it was true gets
         all its documents. Existing documents never change.
         """
         settings, by = checked_invoicing(body), call.staff

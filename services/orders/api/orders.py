@@ -95,7 +95,7 @@ _OF_PLACING: Final = (
 
 
 class CancelInput(RequestBody, frozen=True):
-    """Why the order is cancelled. Its pieces can be sold again, except those that staff name in `written_off`."""
+    """Why the order is cancelled. Its units can be sold again, except those that staff name in `written_off`."""
 
     bytes_max: ClassVar[int] = LINES_BYTES_MAX
 
@@ -110,7 +110,7 @@ class WriteOffInput(RequestBody, frozen=True):
 
 
 class CancelLinesInput(RequestBody, frozen=True):
-    """The pieces to cancel, and why. `restocked` are those of them that can be sold again; the others are written
+    """The units to cancel, and why. `restocked` are those of them that can be sold again; the others are written
     off."""
 
     bytes_max: ClassVar[int] = 2 * LINES_BYTES_MAX  # it names each line twice
@@ -166,8 +166,8 @@ class OrderEndpoints:
         With `payment`, the same request begins to pay the order. That is the payment with the attempt 1. An order that
         costs nothing gets no payment.
 
-        With `payment` and `wait`, the answer comes when the payment has a result, and shows the order as it is then. A
-        repeated request shows it as it is by that time. If the order is still `pending_payment`, read the payment: it
+        With `payment` and `wait`, the response comes when the payment has a result, and shows the order as it is then.
+        A repeated request shows it as it is by that time. If the order is still `pending_payment`, read the payment: it
         has failed, needs the customer, or takes longer. The order stays, and can be paid with another card.
         """
         return await self._place(call, call.caller.user_id, body, query.wait)
@@ -176,7 +176,7 @@ class OrderEndpoints:
     async def place_guest_order(self, call: Call, body: GuestOrderInput, query: WaitQuery) -> Response:
         """Place an order without an account
 
-        This works like `POST /v1/orders`. The `token` of the answer is a bearer token for this one order. With it the
+        This works like `POST /v1/orders`. The `token` of the response is a bearer token for this one order. With it the
         guest can do all that a customer can do under `/v1/orders/{id}`, for two years. Keep it secret, and also the
         Idempotency-Key: it must have at least 16 random characters.
 
@@ -239,7 +239,7 @@ class OrderEndpoints:
     async def read_order_statistics(self, call: Call, query: StatisticsQuery) -> web.Response:
         """Count the orders of a period, by intervals
 
-        A period has at most 200 intervals, and each is in the answer, also an empty one. At most 20,000 orders are
+        A period has at most 200 intervals, and each is in the response, also an empty one. At most 20,000 orders are
         counted, the newest first. If the period has more, `is_complete` is false.
         """
         return json_response(encode(await read_statistics(self._store, query)))
@@ -337,7 +337,7 @@ class OrderEndpoints:
     async def cancel_lines(self, call: Call, id: Id, body: CancelLinesInput) -> Response:
         """Cancel lines of an order, or parts of them
 
-        For pieces of a confirmed order that cannot be shipped. Their price is refunded.
+        For units of a confirmed order that cannot be shipped. Their price is refunded.
         """
 
         def cancel(draft: Draft) -> None:
@@ -430,7 +430,7 @@ class OrderEndpoints:
         """Read the email and the addresses of an order
 
         This is all personal data that the customer gave with the order. If the order has none, or if it was erased,
-        the answer is 404.
+        the response is 404.
         """
         order, _ = await self._order(call, id)
         found = await read_ship_to(self._store, id)
@@ -452,7 +452,7 @@ class OrderEndpoints:
         """Erase the email and the addresses of a guest's order
 
         This is possible when the order is completed, cancelled or expired, and owes no refund. The notes of staff and
-        all typed texts go too, and it gets no more mails. The orders of an account are erased with the account.
+        all typed texts go too, and it gets no more emails. The orders of an account are erased with the account.
 
         A paid order keeps a hidden proof until `proof_kept_until`. Invoices keep the buyer for as long as
         `GET /v1/invoicing` says. A restore does not undo the erasure.
@@ -531,7 +531,7 @@ class OrderEndpoints:
     async def stream_events(self, call: Call, id: Id) -> web.StreamResponse:
         """Follow the events of an order
 
-        The answer is a stream of server-sent events. Each has its `seq` as the id, its type as the event, and an
+        The response is a stream of server-sent events. Each has its `seq` as the id, its type as the event, and an
         `EventBody` as the data. The stream begins with the first event. To continue an earlier stream, send the id of
         its last event as `Last-Event-ID`.
 
@@ -547,7 +547,7 @@ class OrderEndpoints:
     async def _order(self, call: Call, order_id: int) -> tuple[Order, int]:
         record = await self._store.get(order_key(order_id))
         order = decode_order(record.value) if record is not None else None
-        # The answer must not tell whether another user has an order with this id.
+        # The response must not tell whether another user has an order with this id.
         if record is None or order is None or not may_see(call.caller, order.user_id):
             raise no_order()
         return order, record.mod_revision

@@ -4,8 +4,8 @@ No endpoint calls the provider. It stores a job and answers, and a worker does t
 (`results.py`), or follow the order's events. A webhook, and a customer who comes back from the bank, have the same
 effect: a worker asks the provider about the payment now.
 
-Most webhooks only repeat the provider's answer to a request of the shop. They need nothing, not even a read, also if
-they come before that answer: the job that sent the request stays until the answer is stored.
+Most webhooks only repeat the provider's response to a request of the shop. They need nothing, not even a read, also if
+they come before that answer: the job that sent the request stays until the response is stored.
 """
 
 from __future__ import annotations
@@ -61,8 +61,8 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 
-# If a webhook that repeats an answer is older than this, the provider or the shop was away. Then the request's job may
-# be in a long pause, or parked.
+# If a webhook that repeats a response is older than this, the provider or the shop was unavailable. Then the request's
+# job may be in a long pause, or parked.
 _RESPONSE_FRESH_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
@@ -124,8 +124,8 @@ class PaidInput(RequestBody, frozen=True):
 
 
 class RefundLineInput(RequestBody, frozen=True):
-    """A line to refund. Give either `quantity`, a number of shipped pieces, or `amount`, which reduces the price of the
-    line. If pieces of the line are returned or cancelled later, this money is not refunded again."""
+    """A line to refund. Give either `quantity`, a number of shipped units, or `amount`, which reduces the price of the
+    line. If units of the line are returned or cancelled later, this money is not refunded again."""
 
     sku: Sku
     quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX)] | None = None
@@ -287,9 +287,9 @@ class PaymentEndpoints:
     async def read_payment(self, call: Call, id: Id, attempt: Number, query: WaitQuery) -> web.Response:
         """Read an attempt to pay an order
 
-        With `wait`, the answer comes as soon as the payment has a result, or needs the customer (`requires_action`).
-        With `If-None-Match` as well, it also waits while the payment has that ETag. After `wait` seconds, the answer is
-        the payment as it is. That may also happen earlier, for example if the process stops. Then ask again after a
+        With `wait`, the response comes as soon as the payment has a result, or needs the customer (`requires_action`).
+        With `If-None-Match` as well, it also waits while the payment has that ETag. After `wait` seconds, the response
+        is the payment as it is. That may also happen earlier, for example if the process stops. Then ask again after a
         second.
         """
         caller, request = call.caller, call.request
@@ -400,7 +400,7 @@ class PaymentEndpoints:
     async def refund_order(self, call: Call, id: Id, body: RefundInput) -> Response:
         """Refund an order, or part of its price
 
-        If the whole price of a line is refunded, the line cannot be shipped any more. To refund pieces that are not
+        If the whole price of a line is refunded, the line cannot be shipped any more. To refund units that are not
         shipped, cancel them.
         """
         lines = [RefundLine(one.sku, one.quantity or 0, one.amount or 0) for one in body.lines or ()]
@@ -476,7 +476,7 @@ class WebhookEndpoints:
         """Receive a webhook of a payment provider
 
         Only for the provider: the request must have its signature. If an event comes twice, the second one has no
-        effect. The answer is the one that the provider expects.
+        effect. The response is the one that the provider expects.
         """
         found = self._methods.providers.get(provider)
         if found is None:

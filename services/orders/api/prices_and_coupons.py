@@ -132,7 +132,7 @@ class PriceApi:
     async def put_price_tables(self, call: Call, body: PriceTablesInput) -> web.Response:
         """Replace the tables of tax and shipping
 
-        They hold for each order that is placed after the answer. Earlier orders keep their figures. While the ETag is
+        They hold for each order that is placed after the response. Earlier orders keep their figures. While the ETag is
         "0", send `If-None-Match: *` in the place of `If-Match`.
         """
         tables = checked_tables(body)

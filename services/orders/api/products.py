@@ -1,4 +1,4 @@
-"""Endpoints of products, and of their pictures and categories."""
+"""Endpoints of products, and of their images and categories."""
 
 from __future__ import annotations
 
@@ -156,19 +156,19 @@ class ProductApi:
         problems=("invalid_picture", "product_too_large"),
     )
     async def add_picture(self, call: Call, id: Id, body: bytes) -> web.Response:
-        """Add a picture to a product
+        """Add an image to a product
 
         The body is a JPEG, PNG or WebP file with at most 25 million pixels. The shop keeps only its pixels, in two
-        sizes. Transparent parts become white. Of an animation, the first frame is kept. The picture comes last, unless
-        the product has it already. To sort or remove pictures, replace the product.
+        sizes. Transparent parts become white. Of an animation, the first frame is kept. The image comes last, unless
+        the product has it already. To sort or remove images, replace the product.
         """
         return await self._response(call, await self._images.add(id, body, call.staff), str(id))
 
     @get("/v1/pictures/{hash}/{size}", {200: Media(_WEBP)})
     async def read_picture(self, call: Call, hash: ImageHash, size: Size) -> web.Response:
-        """Read a picture
+        """Read an image
 
-        `small` fits into 400 × 400 pixels, and `large` into 1000 × 1000. A picture never changes, so caches may keep
+        `small` fits into 400 × 400 pixels, and `large` into 1000 × 1000. An image never changes, so caches may keep
         it. Everybody who knows its hash can read it.
         """
         file = await self._images.file(hash, size)
@@ -225,7 +225,7 @@ class SkuApi:
     async def put_product(self, call: Call, sku: Sku, body: SkuInput) -> web.Response:
         """Create or replace a product that has no options
 
-        Fields that are left out get their default values. The product keeps its pictures, its brand and its
+        Fields that are left out get their default values. The product keeps its images, its brand and its
         tags. If the shop has `Mug-1`, then `mug-1` names the same product.
         """
         is_new = False

@@ -1,4 +1,4 @@
-"""Endpoints of the shop's name, logo and legal texts, of the test mail, and of the state of all first steps.
+"""Endpoints of the shop's name, logo and legal texts, of the test email, and of the state of all first steps.
 
 Customers take these for the owner's own words. So only admins change them, and each change is in the audit log.
 """
@@ -81,7 +81,7 @@ from services.shared.store.records import body_of, encode, read_keys, read_range
 
 _PNG: Final = "image/png"  # some mail programs show no WebP
 _LOGO_PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file has at most 175 KB
-_TEST_EMAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for an answer
+_TEST_EMAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for a response
 _FAILURE_CHARS_MAX: Final = 300
 
 Language = Annotated[str, Meta(pattern=r"\A[a-z]{2}\Z", description="A language code (ISO 639-1).", examples=["en"])]
@@ -154,7 +154,7 @@ class ShopApi:
     async def put_shop(self, call: Call, body: ShopInput) -> web.Response:
         """Set the shop's name
 
-        All pages and mails have it after about ten seconds.
+        All pages and emails have it after about ten seconds.
         """
         return await self._change_shop(call, [], name=body.name)
 
@@ -192,7 +192,7 @@ class ShopApi:
     async def read_text(self, call: Call, name: TextName, language: Language) -> web.Response:
         """Read a legal text
 
-        If the shop does not have it in this language, the answer has it in another one, and its ETag is "0".
+        If the shop does not have it in this language, the response has it in another one, and its ETag is "0".
         """
         found = await read_text(self._store, name, language)
         if found is None:
@@ -216,9 +216,9 @@ class ShopApi:
 
     @post("/v1/shop/test-mail", {200: TestMailBody}, access=Access.ADMIN)
     async def send_test_mail(self, call: Call, body: TestMailInput) -> web.Response:
-        """Send a test mail
+        """Send a test email
 
-        The answer comes when the mail server has taken or refused the mail, after at most ten seconds. A mail that
+        The response comes when the mail server has taken or refused the email, after at most ten seconds. An email that
         fails is not tried again.
         """
         to = checked_email(body.email)
@@ -272,7 +272,7 @@ class ShopApi:
     async def read_setup(self, call: Call) -> web.Response:
         """Read what the shop still needs before it opens
 
-        Payments and mails are as the process that answers has them.
+        Payments and emails are as the process that answers has them.
         """
         (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
             read_keys(self._store, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
@@ -311,7 +311,7 @@ class ShopApi:
         return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in raised.items()]))
 
     async def _try_email(self, to: str, language: str) -> str:
-        """Send the test mail. Return why that has failed, or an empty text."""
+        """Send the test email. Return why that has failed, or an empty text."""
         if self._mailer is None:
             return "the order service has no MAIL_URL"
         values = (await self._known.recent()).in_emails(self._templates.shop_url)

@@ -58,7 +58,7 @@ class DeskEndpoints:
         """Search orders, with their customers and the counts of work
 
         This works like `GET /v1/orders`, and also finds orders by what a customer says on the phone. For the packing
-        list, send `waits_for=shipment` and `oldest_first=true`. The audit log gets the customers that the answer
+        list, send `waits_for=shipment` and `oldest_first=true`. The audit log gets the customers that the response
         shows, and not `q`.
         """
         return json_response(encode(await self._search.with_contacts(query, call.staff)))

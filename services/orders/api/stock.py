@@ -26,7 +26,7 @@ SKUS_MAX: Final = 100  # the largest page of products
 
 
 class AdjustmentInput(RequestBody, frozen=True):
-    """A change of the stock on hand: a positive `delta` adds pieces, a negative one removes them."""
+    """A change of the stock on hand: a positive `delta` adds units, a negative one removes them."""
 
     delta: Annotated[int, Meta(ge=-DELTA_MAX, le=DELTA_MAX, extra_json_schema={"not": {"const": 0}}, examples=[10])]
     reason: Annotated[Text, Meta(examples=["delivery"])]
@@ -45,8 +45,8 @@ class StockQuery(Query, frozen=True):
 
 
 class StockBody(Struct, frozen=True, omit_defaults=True):
-    """The stock of a variant, for staff. `on_hand`: pieces that can be sold. `reserved`: pieces of orders that are not
-    paid yet. `allocated`: pieces of paid orders that are not shipped yet. If `is_counted` is false, new orders leave
+    """The stock of a variant, for staff. `on_hand`: units that can be sold. `reserved`: units of orders that are not
+    paid yet. `allocated`: units of paid orders that are not shipped yet. If `is_counted` is false, new orders leave
     these numbers alone."""
 
     sku: str
@@ -78,7 +78,7 @@ class StockApi:
     async def read_stock(self, call: Call, sku: Sku) -> web.Response:
         """Read the stock of a variant
 
-        Customers see how many pieces can be sold. Staff also see how many pieces orders hold, and get another ETag.
+        Customers see how many units can be sold. Staff also see how many units orders hold, and get another ETag.
         """
         is_staff = is_from_staff(call)
         sku = await self._catalogue.canonical_sku(sku)
@@ -104,7 +104,7 @@ class StockApi:
     async def list_adjustments(self, call: Call, sku: Sku, query: PageQuery) -> web.Response:
         """List the stock adjustments of a variant
 
-        Newest first. The list does not have the pieces that orders take and give back.
+        Newest first. The list does not have the units that orders take and give back.
         """
         page = await self._catalogue.adjustments(await self._catalogue.canonical_sku(sku), query)
         if page is None:

@@ -1,1 +1,1 @@
-"""Products, their pictures and their stock."""
+"""Products, their images and their stock."""

@@ -81,7 +81,7 @@ class StockLevel(Struct, frozen=True):
 
     @property
     def available(self) -> int | None:
-        """How many pieces can be sold, or None if the stock is not counted."""
+        """How many units can be sold, or None if the stock is not counted."""
         return self.on_hand if self.item.is_counted else None
 
 
@@ -160,7 +160,7 @@ class Catalogue:
         files: Sequence[ResizedImage] = (),
     ) -> ProductWrite:
         """Check a product, and return the transaction that writes it. This changes nothing. `stock` is added to the
-        stock on hand, by SKU, with this `reason`. `files` are pictures that the store may lack. Raises `Problem`:
+        stock on hand, by SKU, with this `reason`. `files` are images that the store may lack. Raises `Problem`:
         `invalid_body`, `handle_taken`, `sku_taken`, `product_too_large`."""
         old, now, user_id = before.product if before else None, now_ms(), by.user_id if by else 0
         product = product_of(given, old, self._ids.next(), now, user_id)

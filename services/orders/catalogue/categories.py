@@ -22,7 +22,7 @@ from services.shared.store.owners import Service
 from services.shared.store.records import encode, revision_of
 
 VERSION_KEY: Final = b"orders/category-version"
-CATEGORIES_MAX: Final = 5_000  # each process keeps them all, and one answer lists them
+CATEGORIES_MAX: Final = 5_000  # each process keeps them all, and one response lists them
 DEPTH_MAX: Final = 10  # the deepest branch of Shopify's list of categories has 8 levels
 # An attempt fails only if somebody else changed the same thing. If 16 fail in a row, something writes it in a loop.
 PUT_ATTEMPTS: Final = 16

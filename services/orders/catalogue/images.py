@@ -1,4 +1,4 @@
-"""The pictures of products in the store. `resizing.py` makes them from uploads, and `writes.py` writes them."""
+"""The images of products in the store. `resizing.py` makes them from uploads, and `writes.py` writes them."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class Images:
         self._resizing = asyncio.Lock()  # one image at a time: it may need a core, and some hundred MB
 
     async def resized(self, upload: bytes) -> ResizedImage:
-        """Return the picture in an uploaded file. Raises `Problem` `invalid_picture`."""
+        """Return the image in an uploaded file. Raises `Problem` `invalid_picture`."""
         async with self._resizing:
             return await asyncio.to_thread(resize_upload, upload)
 
@@ -41,7 +41,7 @@ class Images:
         source: str = "",
         skus: Collection[str] = (),
     ) -> StoredProduct:
-        """Add a picture behind the others of a product, and give it to the variants `skus`. If the product has it
+        """Add an image behind the others of a product, and give it to the variants `skus`. If the product has it
         already, it keeps its place. Return the product. Raises `Problem`: `not_found`, `invalid_picture`,
         `product_too_large`, `contended`, `invalid_token`."""
         image = upload if isinstance(upload, ResizedImage) else await self.resized(upload)
@@ -63,6 +63,6 @@ class Images:
         return await self._catalogue.change(prepare, by)
 
     async def file(self, image_hash: str, size: Size) -> bytes | None:
-        """Return the WebP file of a picture, or None if no product has this picture."""
+        """Return the WebP file of an image, or None if no product has this image."""
         record = await self._store.get(image_file_key(image_hash, size))
         return None if record is None else record.value

@@ -69,8 +69,8 @@ NeedsShipping = Annotated[bool, Meta(description="False for a service or a downl
 
 class VariantInput(RequestBody, frozen=True):
     """A variant. `options` has a value for each option of the product; it is empty if the option does not apply.
-    `former_price` is shown crossed out, unless it is 0. `picture` is the hash of one of the product's pictures, or
-    empty; if it is left out, the variant keeps its picture."""
+    `former_price` is shown crossed out, unless it is 0. `picture` is the hash of one of the product's images, or
+    empty; if it is left out, the variant keeps its image."""
 
     sku: Annotated[Sku, Meta(examples=["mug-red"])]
     price: Annotated[Price, Meta(examples=[1250])]
@@ -87,7 +87,7 @@ class VariantInput(RequestBody, frozen=True):
 
 
 class PictureInput(RequestBody, frozen=True):
-    """A picture that the shop has already. `alt` says in words what it shows. `source` is where an import got it; if it
+    """An image that the shop has already. `alt` says in words what it shows. `source` is where an import got it; if it
     is left out, it stays."""
 
     hash: ImageHash
@@ -191,7 +191,7 @@ def _images(given: ProductInput, before: Product | None) -> tuple[ProductImage, 
 
 
 def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> tuple[Variant, ...]:
-    """Return the variants. If the product loses a picture, its variants lose it too."""
+    """Return the variants. If the product loses an image, its variants lose it too."""
     held = {one.sku: one.picture for one in before.variants} if before else {}
     known = {"", *hashes, *(one.hash for one in (before.pictures if before else ()))}
     variants = []

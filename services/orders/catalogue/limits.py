@@ -13,5 +13,5 @@ class Limits(Struct, frozen=True, kw_only=True):
     order_pieces: int = QUANTITY_MAX
 
     def in_order(self, customer_limit: int) -> int:
-        """Return how many pieces of a product one order may have. `customer_limit` is the product's own limit, or 0."""
+        """Return how many units of a product one order may have. `customer_limit` is the product's own limit, or 0."""
         return min(customer_limit, self.order_pieces) if customer_limit else self.order_pieces

@@ -33,7 +33,7 @@ _SCANS_MAX: Final = 200
 SIDES: Final[dict[Size, int]] = {"small": 400, "large": 1000}
 FILE_BYTES_MAX: Final[dict[Size, int]] = {"small": 80 * 1024, "large": 400 * 1024}
 _QUALITIES: Final = (85, 60, 30, 5)  # the first one is used whose file is small enough
-_EFFORT: Final = 2  # of 0 to 6. More effort saves some bytes, but `seed` makes hundreds of pictures
+_EFFORT: Final = 2  # of 0 to 6. More effort saves some bytes, but `seed` makes hundreds of images
 
 # How to turn an image upright, by the orientation in its EXIF data.
 _UPRIGHT: Final = {
@@ -48,17 +48,17 @@ _UPRIGHT: Final = {
 
 
 class ResizedImage(Struct, frozen=True):
-    """A picture as the shop keeps it: a WebP file for each size, and a hash of these files in 16 hexadecimal digits."""
+    """An image as the shop keeps it: a WebP file for each size, and a hash of these files in 16 hexadecimal digits."""
 
     hash: str
     files: dict[Size, bytes]
 
 
 def resize_upload(upload: bytes) -> ResizedImage:
-    """Return the picture of a JPEG, PNG or WebP file. This may take seconds, so call it in a thread. Raises `Problem`
+    """Return the image of a JPEG, PNG or WebP file. This may take seconds, so call it in a thread. Raises `Problem`
     `invalid_picture`.
 
-    The picture is upright, and has the colours of sRGB. Transparent parts become white. Of an animation, it is the
+    The image is upright, and has the colours of sRGB. Transparent parts become white. Of an animation, it is the
     first frame."""
     return image_of(image_of_upload(upload))
 
@@ -81,14 +81,14 @@ def image_of_upload(upload: bytes) -> Image.Image:
 
 
 def image_of(image: Image.Image) -> ResizedImage:
-    """Return the picture of an image in the mode RGB. A small image is not enlarged. Raises `Problem`
+    """Return the image of an image in the mode RGB. A small image is not enlarged. Raises `Problem`
     `invalid_picture`."""
     files = {size: _encoded(_fitted(image, side), FILE_BYTES_MAX[size]) for size, side in SIDES.items()}
     return image_of_files(files)
 
 
 def image_of_files(files: dict[Size, bytes]) -> ResizedImage:
-    """Return the picture with these files, the small one first."""
+    """Return the image with these files, the small one first."""
     return ResizedImage(hashlib.blake2b(b"".join(files.values()), digest_size=8).hexdigest(), files)
 
 

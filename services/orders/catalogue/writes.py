@@ -1,9 +1,9 @@
 """The transaction that writes a product. `product_write` is the only way to write one.
 
 It writes the record together with all that follows from it: the handle, the items of the variants that changed, the
-index of pictures, and the event. It compares the revision of the record that was read. So these always agree.
+index of images, and the event. It compares the revision of the record that was read. So these always agree.
 
-Products with the same picture share its files. The transaction that takes a picture from its last product also deletes
+Products with the same image share its files. The transaction that takes an image from its last product also deletes
 the files.
 """
 
@@ -78,7 +78,7 @@ def product_write(
 ) -> ProductWrite:
     """Return the transaction that creates a product, or replaces `before` by it. `product_of` makes the product.
 
-    The transaction fails if the handle or a further SKU is in use, or if the store lacks a further picture that is not
+    The transaction fails if the handle or a further SKU is in use, or if the store lacks a further image that is not
     in `files`. To take the SKU of a removed variant, give the revision of its item in `removed`. Raises `Problem`
     `product_too_large`."""
     old, revision = (before.product, before.revision) if before is not None else (None, 0)
@@ -143,7 +143,7 @@ def _write_images(write: ProductWrite, old: Product | None, files: Sequence[Resi
 
 
 def file_operations(image: ResizedImage) -> list[kvstore.Operation]:
-    """Return the writes of a picture's files. The same transaction has to give the picture to a product."""
+    """Return the writes of an image's files. The same transaction has to give the image to a product."""
     return [kvstore.Put(image_file_key(image.hash, size), file) for size, file in image.files.items()]
 
 

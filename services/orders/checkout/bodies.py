@@ -1,4 +1,5 @@
-"""The answers about carts: the lines with the prices and stock of this moment, and what keeps them from being ordered.
+"""The responses about carts: the lines with the prices and stock of this moment, and what keeps them from being
+ordered.
 
 They promise nothing: the transaction that places the order checks prices and stock again.
 """
@@ -34,7 +35,7 @@ _EMPTY: Final = QuoteBody(None, (), 0, False, None, None)
 
 
 class _Offer(NamedTuple):
-    """An item, and its pieces on hand. They are None if its stock is not counted."""
+    """An item, and its units on hand. They are None if its stock is not counted."""
 
     product: Item
     available: int | None

@@ -128,7 +128,7 @@ async def read_cart(reader: kvstore.Client | kvstore.Transaction, user_id: int |
     the cart is another user's."""
     record = await reader.get(cart_key(cart_id))
     cart = decode_cart(record.value) if record is not None else None
-    # The answer must not tell whether another user has a cart with this id.
+    # The response must not tell whether another user has a cart with this id.
     if record is None or cart is None or user_id not in (None, cart.user_id):
         raise Problem("not_found", "There is no such cart, or you may not read it")
     if cart.state is CartState.ACTIVE:
@@ -165,7 +165,7 @@ class Carts:
         return await self._lease.take(_RECORDS_EACH)
 
     async def create(self, command: IdempotentRequest, user_id: int, body: Callable[[Cart], bytes]) -> Response:
-        """Create an empty cart. `body` makes the body of the answer. Raises `Problem` `too_many_carts`."""
+        """Create an empty cart. `body` makes the body of the response. Raises `Problem` `too_many_carts`."""
         active = active_carts_of(user_id)
         end = kvstore.prefix_end(active)
         lease = await self.lease()

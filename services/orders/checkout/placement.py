@@ -18,7 +18,7 @@ It writes
 - the order with its prices, its delivery address, its index entries, and the job for its expiry. If the request has
   a payment, that payment and its job take the place of the job for expiry;
 - the buyer for its invoices, if they are on;
-- the cart as ordered, and the idempotency record. The answer to a copy of the request is made again from the order.
+- the cart as ordered, and the idempotency record. The response to a copy of the request is made again from the order.
 
 An order that costs nothing is confirmed at once, and its stock is allocated.
 
@@ -94,7 +94,7 @@ _PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
 
 
 class LineItemInput(RequestBody, frozen=True):
-    """Some pieces of one product, as a client sends them."""
+    """Some units of one product, as a client sends them."""
 
     sku: Sku
     quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[1])]
@@ -114,7 +114,7 @@ class OrderLineInput(LineItemInput, frozen=True):
 
 
 class ContactInput(RequestBody, frozen=True):
-    """Where the mails about an order go, and their language. Staff can find the order by `name`, the buyer's name."""
+    """Where the emails about an order go, and their language. Staff can find the order by `name`, the buyer's name."""
 
     email: Annotated[
         str, Meta(max_length=EMAIL_BYTES_MAX, examples=["ada@example.com"], extra_json_schema=EMAIL_SCHEMA)
@@ -131,7 +131,7 @@ class OrderInput(RequestBody, frozen=True):
     the total has changed, the order is refused. With `payment`, the order is paid in the same request.
 
     Tax and shipping are those for the country of `ship_to`. Without it, they are those for the shop's own country.
-    `contact` and `bill_to` need a `ship_to`. Without `contact`, the order gets no mails."""
+    `contact` and `bill_to` need a `ship_to`. Without `contact`, the order gets no emails."""
 
     bytes_max: ClassVar[int] = LINES_MAX * 2048  # a line with the longest SKU and name has 1,640 bytes of UTF-8
     schema_adds: ClassVar[dict[str, Any]] = {

@@ -1,7 +1,7 @@
-"""Sends the mails about orders. Each process of the order service takes part.
+"""Sends the emails about orders. Each process of the order service takes part.
 
-The jobs have a queue of their own, so a mail server that is slow or down delays no payment. A mail that fails is tried
-again for about three days. Then, or if the server refuses it for good, its job is parked until staff retry it.
+The jobs have a queue of their own, so a mail server that is slow or down delays no payment. An email that fails is
+tried again for about three days. Then, or if the server refuses it for good, its job is parked until staff retry it.
 
 An email that is over the budget (`budget.py`) waits for the next hour. If its order has ended, it is not sent.
 """
@@ -80,7 +80,7 @@ class OrderEmails:
         await run.finish(success=writes)
 
     async def _send(self, job: kvstore.Job) -> list[kvstore.Operation]:
-        """Send a mail about an order, unless it is outdated, or its receiver was erased or has got too many. Return
+        """Send an email about an order, unless it is outdated, or its receiver was erased or has got too many. Return
         the writes that end the job. Raises `NotSent`."""
         if "mailbox" in job.arguments:  # 1.0.0 collected the links for a mailbox that had got too many
             collected = f"orders/mailbox/{job.arguments['mailbox']}/collected/".encode()

@@ -1,4 +1,4 @@
-"""The values that the templates of order mails get. A customer has typed none of them, except the address."""
+"""The values that the templates of order emails get. A customer has typed none of them, except the address."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ EXAMPLES: Final[dict[str, dict[str, Any]]] = {
 def values_of(
     found: FullOrder, notice: Notice, language: str, link: str, ship_to: PostalAddress, papers: Papers, message: str
 ) -> dict[str, Any]:
-    """Return the values of a mail, as `EXAMPLES` has them. `link` leads to the order. `message` is that of its job.
+    """Return the values of an email, as `EXAMPLES` has them. `link` leads to the order. `message` is that of its job.
     The value `message` is still encrypted."""
     order, frozen, (kind, number, _) = found.order, found.order.quote, notice
 

@@ -93,7 +93,7 @@ def _sold(cause: Cause, order: Order, invoices: Sequence[Summary]) -> list[Docum
 
 
 def _goods(cause: Cause, order: Order) -> list[DocumentLine]:
-    """Return the goods that are charged, and shipping. A piece that was cancelled too late is charged too: its refund
+    """Return the goods that are charged, and shipping. A unit that was cancelled too late is charged too: its refund
     gets a credit note."""
     lines, none = [], [0] * len(order.lines)
     for line, cancelled, uncharged in zip(order.lines, cause.cancelled or none, cause.uncharged or none, strict=True):

@@ -68,7 +68,7 @@ def xml_of(document: DocumentBody) -> bytes:
 
 
 def _line(document: DocumentBody, place: int, line: DocumentLine) -> dict[str, Any]:
-    """The price is that of all pieces (BT-149). The net price of one piece would need endless decimals."""
+    """The price is that of all units (BT-149). The net price of one unit would need endless decimals."""
     net = decimal_text(line.amount.net, document.summary.currency)
     unnamed = "Shipping" if line.kind is LineKind.SHIPPING else f"Part of order {document.order_number}"
     return {

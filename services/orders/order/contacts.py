@@ -5,7 +5,7 @@ A guest has no account. The shop knows two things of a guest:
 - **A number for the network address**, which is the order's `user_id`. Anybody can invent an email, but not a network
   address. So all limits for a customer count by this number. Several guests may have the same one. It gives no right.
 - **A token for each order.** It has the id of the order and its `user_id`, signed with a key of the shop. Its holder is
-  the customer on the endpoints of this one order. Nothing is stored for it, so a mail can make it again.
+  the customer on the endpoints of this one order. Nothing is stored for it, so an email can make it again.
   It also has the order's `withdrawn_links`. So staff can end all tokens that were given out. A restore may have lost
   that, so it ends the tokens of all orders in the backup. The first use of such a token makes the shop send a new one.
 """

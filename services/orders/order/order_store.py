@@ -115,7 +115,7 @@ class OrderStore:
         **options: Arguments.kwargs,
     ) -> Response:
         """Change an order as a command of `caller`. `decide` is called with a draft and the arguments. It changes the
-        draft, or refuses with `Problem`. If it returns a part of the order, that is the answer, otherwise the order.
+        draft, or refuses with `Problem`. If it returns a part of the order, that is the response, otherwise the order.
         Raises `Problem`, also `not_found` as `read_for` does, `forbidden` by `staff_rights.py`, and
         `precondition_failed` if the request's `If-Match` names an older version of the order."""
 
@@ -174,7 +174,7 @@ class OrderStore:
 
 
 def _answer(before: FullOrder, order: Order, part: Part | None) -> Response:
-    """Return the answer to a change of `part`, or of the order itself. A new part is answered with its path."""
+    """Return the response to a change of `part`, or of the order itself. A new part is answered with its path."""
     if part is None:
         return Response(200, order_body(order))
     if part.number in parts_of(before, type(part)):

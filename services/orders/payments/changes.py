@@ -3,8 +3,8 @@
 Each such provider has one durable job that never ends. A run reads one page of events, and takes each one as if its
 webhook had come. So the cost follows the number of changes, and not the number of orders.
 
-The job knows the time from which it has to read. If the provider is away, that time stays. If the store is restored
-from a backup, the time goes back with it.
+The job knows the time from which it has to read. If the provider is unavailable, that time stays. If the store is
+restored from a backup, the time goes back with it.
 """
 
 from __future__ import annotations

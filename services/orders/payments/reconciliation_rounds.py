@@ -71,8 +71,8 @@ async def reconcile_page(store: kvstore.Client, run: JobRun) -> None:
     records = await read_keys(store, (order_key(ID_MAX - int(place)) for place in places))
     read = await readable(store, records, decode_order)
     recent = [one for one in read if state is OrderState.CONFIRMED or one.created_ms > now - ENDED_FOR_MS]
-    # `is_regular`: if the provider is away, the payment's job is dropped. Otherwise there would be a waiting job for
-    # each order.
+    # `is_regular`: if the provider is unavailable, the payment's job is dropped. Otherwise there would be a waiting job
+    # for each order.
     asked = [
         jobs.put(Service.ORDERS, PAYMENT_JOB, payment_subject(order.id, order.live_payment), once=True, is_regular=True)
         for order in recent

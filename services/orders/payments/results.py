@@ -31,7 +31,7 @@ WAIT_MAX_S: Final = (
 )
 WAITING_MAX: Final = 4_000  # per process; each needs a connection and some 20 KB
 WAITING_EACH_MAX: Final = 10  # of one user, per process: a few windows on two devices
-# A result may pass in the watch before the request that wrote its payment has got the store's answer. So the newest
+# A result may pass in the watch before the request that wrote its payment has got the store's response. So the newest
 # records are kept, some 2 MB. If a result is not among them any more, its request waits until its time is over.
 _RECENT_MAX: Final = 4096
 # The newest declined cards that are read when the watch begins, some 20 MB. The first card waits for this read.

@@ -14,7 +14,7 @@ _WHOLE: Final = 100 * PERCENT
 
 
 class Item(Struct, frozen=True, gc=False):
-    """Some pieces of one product. `price` is that of the catalogue. For an export, `rate` is the rate at home."""
+    """Some units of one product. `price` is that of the catalogue. For an export, `rate` is the rate at home."""
 
     price: int
     quantity: int
@@ -121,7 +121,7 @@ def _taxed(rate: int, amount: int, tax: int, is_gross: bool) -> Taxed:
 
 def _weights(items: Sequence[Item], lines: Sequence[LinePrice], rates: Sequence[int]) -> list[int]:
     """Return the part of the shipped goods that each rate has, after the discount. If nothing is left of them, it is
-    their part before the discount. If they cost nothing at all, it is their number of pieces."""
+    their part before the discount. If they cost nothing at all, it is their number of units."""
     lines = [line for item, line in zip(items, lines, strict=True) if item.needs_shipping]
     amounts = [line.total for line in lines]
     if not any(amounts):

@@ -73,7 +73,7 @@ class Pricing:
 
     async def terms(self, code: str, shopper: Shopper, *, may_be_stale: bool = False) -> Terms:
         """Return the terms with a code that a customer has typed. It may be empty. Raises `Problem` `coupon_throttled`
-        after too many wrong codes, also for a right one: otherwise the answer would still tell them apart."""
+        after too many wrong codes, also for a right one: otherwise the response would still tell them apart."""
         if not code:
             return self._plain if may_be_stale else await self.read()
         code = code.upper()

@@ -50,7 +50,7 @@ _DAY_MS: Final = 24 * 3_600_000
 
 
 class _ByHand:
-    """The operations that both ways share. An answer depends only on the request, so a copy gets the same one."""
+    """The operations that both ways share. A response depends only on the request, so a copy gets the same one."""
 
     async def capture(self, request: Capture, *, traceparent: str | None = None) -> Result:
         raise ProviderRefused("by_hand", "Staff mark this payment as paid")

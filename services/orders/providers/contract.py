@@ -65,7 +65,7 @@ class Rig:
     `token` is a card that succeeds at once, and `declined_token` one that is declined. Both are only for the flow
     `token`. `amount` is in minor units, and must be at least four times the least amount. `user_id` is the customer.
     A result that is pending must end within `patience_s` seconds. `reopen` makes a second adapter of the same account
-    with another HTTP client, so that a check can lose its answers."""
+    with another HTTP client, so that a check can lose its responses."""
 
     def __init__(
         self,
@@ -302,7 +302,7 @@ async def a_request_whose_response_was_lost_is_found(rig: Rig) -> str | None:
 
 @_check
 async def without_a_response_the_result_is_unknown(rig: Rig) -> str | None:
-    """If `find` returned None without an answer, a worker would send a refund for the second time."""
+    """If `find` returned None without a response, a worker would send a refund for the second time."""
     if reason := _lacks(rig):
         return reason
     if rig.reopen is None:

@@ -68,7 +68,7 @@ METHOD: Final = Method(
     keys_kept_ms=ID_MAX,  # for ever
 )
 _TIMEOUT_S: Final = 10.0  # longer than an election in the user service's store
-_RESPONSE_BYTES_MAX: Final = 4096  # an answer has some 200 bytes
+_RESPONSE_BYTES_MAX: Final = 4096  # a response has some 200 bytes
 _DECLINES: Final = {
     CreditRefusal.NOT_ENOUGH: (DeclineCode.INSUFFICIENT_CREDIT, "The store credit does not cover the whole amount"),
     CreditRefusal.RELEASED: (DeclineCode.VOIDED, "The payment was withdrawn"),
@@ -124,7 +124,7 @@ class StoreCredit:
         return result
 
     async def _send(self, request: CreditRequest, traceparent: str | None) -> CreditResult:
-        """Return the answer of the user service. Raises `ProviderUnknown`."""
+        """Return the response of the user service. Raises `ProviderUnknown`."""
         request_id, body, secrets = token_hex(16), encode(request), self._secrets()
         headers = {"Content-Type": "application/json", **sign(secrets, request_id, body, time.time())}
         if traceparent:

@@ -19,7 +19,7 @@ Rules for callers
    of the request. A result with another `refund_amount` belongs to another refund.
 
 `find` returns None if the provider has not acted on the key. The request may still be on its way, so it may take effect
-later. To be certain, send the same request again and use its answer. Or void it, if the provider has
+later. To be certain, send the same request again and use its response. Or void it, if the provider has
 `Ability.VOID_UNSEEN`.
 
 Money is an integer of minor units (cents) and a currency. docs/shop/payments.md says what an adapter must do.
@@ -294,8 +294,8 @@ class DeclineCode(StrEnum):
 
 
 class Succeeded(Struct, frozen=True, tag_field="status", tag="succeeded"):
-    """The request has taken effect. `charge` is the charge at the time of the answer, or from `find`, as it is now. If
-    the request was a refund, `refund` is the provider's id of it, and `refund_amount` its amount on the provider's
+    """The request has taken effect. `charge` is the charge at the time of the response, or from `find`, as it is now.
+    If the request was a refund, `refund` is the provider's id of it, and `refund_amount` its amount on the provider's
     books."""
 
     charge: Charge
@@ -361,7 +361,7 @@ class ProviderRefused(Exception):
 class News(StrEnum):
     """The kind of news in an event. If an adapter is not sure, it says `CHANGE`."""
 
-    ANSWER = "answer"  # only what the provider's answer to the request says as well
+    ANSWER = "answer"  # only what the provider's response to the request says as well
     RESULT = "result"  # the result of a request that was answered with `RequiresAction` or `Pending`
     CHANGE = "change"  # anything else
 
@@ -436,13 +436,14 @@ class Provider(Protocol):
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result: ...
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
-        """Return the present result of a request, or None if the provider refused it or has not acted on it. The answer
-        must not come from a cache or a search index, and must be right after the provider has forgotten the key."""
+        """Return the present result of a request, or None if the provider refused it or has not acted on it. The
+        response must not come from a cache or a search index, and must be right after the provider has forgotten the
+        key."""
 
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
-        """Check a webhook, and return its events and its answer. If the webhook has only an id, ask the provider here.
-        `headers` must find names in any case, as aiohttp's headers do. `now_s` is the time now, in seconds since 1970.
-        Raises `InvalidWebhook`, and `ProviderUnknown` if the provider has to send it again later."""
+        """Check a webhook, and return its events and its response. If the webhook has only an id, ask the provider
+        here. `headers` must find names in any case, as aiohttp's headers do. `now_s` is the time now, in seconds since
+        1970. Raises `InvalidWebhook`, and `ProviderUnknown` if the provider has to send it again later."""
 
 
 class ChangesPage(Struct, frozen=True):

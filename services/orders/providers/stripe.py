@@ -8,7 +8,7 @@ found after Stripe has forgotten its idempotency keys.
 |---|---|
 | 400, 402 or 404 with Stripe's error body | `ProviderRefused`, unless the error is about the idempotency key |
 | 401, 403 or 429 with that body | `ProviderRefused`, retryable |
-| anything else, or no answer | `ProviderUnknown`. So is each failure of a request that only reads |
+| anything else, or no response | `ProviderUnknown`. So is each failure of a request that only reads |
 
 Stripe answers a key with the same 500 for a day. So only sessions and refunds are sent with our key. Stripe captures or
 cancels an intent only once, whatever the key is. Stripe takes no part in traces, so `traceparent` is not sent.
@@ -306,7 +306,7 @@ class _ErrorBody(Struct, frozen=True):
 
 
 class _Failure(ProviderUnknown):
-    """An answer with Stripe's own error body. `_change` decides whether it is a refusal."""
+    """A response with Stripe's own error body. `_change` decides whether it is a refusal."""
 
     def __init__(self, status: int, error: _Error, headers: Mapping[str, str]) -> None:
         super().__init__("provider_failed", f"Stripe answered with {status}: {(error.message or error.type)[:300]}")
@@ -322,7 +322,7 @@ def _decode(raw: bytes | bytearray | str, kind: type[T]) -> T:
 
 
 async def _read(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
-    """Return the answer to a request. Raises only `ProviderUnknown`."""
+    """Return the response to a request. Raises only `ProviderUnknown`."""
     try:
         response = (await request).last_response
     except stripe.StripeError as error:
@@ -332,7 +332,7 @@ async def _read(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
 
 
 async def _change(request: Awaitable[stripe.StripeObject], kind: type[T]) -> T:
-    """Return the answer to a request that changes something. Raises `ProviderRefused` and `ProviderUnknown`."""
+    """Return the response to a request that changes something. Raises `ProviderRefused` and `ProviderUnknown`."""
     try:
         return await _read(request, kind)
     except _Failure as failure:

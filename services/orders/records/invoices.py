@@ -79,7 +79,7 @@ class Counter(Struct, frozen=True, tag_field="v", tag=1):
 
 class Cause(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """Money of an order that has moved. `place` counts the order's documents, from 1. `cancelled` and `uncharged` have
-    these fields of each line at that moment, or are empty without cancelled pieces. `by_rate` is the refund's split
+    these fields of each line at that moment, or are empty without cancelled units. `by_rate` is the refund's split
     then. `edition` is the order's."""
 
     kind: DocumentKind

@@ -76,7 +76,7 @@ _HOLD_REASONS: Final = frozenset(HoldReason)
 
 
 class StockHeld(StrEnum):
-    """The number in which the stock of an order's unshipped pieces counts: reserved, allocated, or neither."""
+    """The number in which the stock of an order's unshipped units counts: reserved, allocated, or neither."""
 
     RESERVED = "reserved"
     ALLOCATED = "allocated"
@@ -93,19 +93,19 @@ class Reservation(StrEnum):
 
 
 class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
-    """One product in an order, as it was when the order was placed, and the progress of its pieces.
+    """One product in an order, as it was when the order was placed, and the progress of its units.
 
     - `total`: what the customer pays for the line: after its `discount`, and with its `tax` at `rate`.
-      `contracts/prices.py` says what some of its pieces are worth. That is not `unit_price` × pieces.
-    - `shipped`: pieces that are on their way or delivered.
-    - `delivered`: pieces that arrived.
-    - `returning`: pieces in an open return. `returned`: pieces that came back.
-    - `unheld`: pieces that are still to be shipped, but have no stock, because their parcel was lost, or because they
+      `contracts/prices.py` says what some of its units are worth. That is not `unit_price` × units.
+    - `shipped`: units that are on their way or delivered.
+    - `delivered`: units that arrived.
+    - `returning`: units in an open return. `returned`: units that came back.
+    - `unheld`: units that are still to be shipped, but have no stock, because their parcel was lost, or because they
       were written off when the whole order was cancelled.
-    - `missed`: pieces whose parcel was lost or came back, and that are neither shipped again nor cancelled yet.
-    - `written_off`: pieces that broke or went missing in the shop, and were cancelled. They have left the stock.
-    - `uncharged`: the part of `total` that was never captured, because pieces were cancelled before.
-    - `refunded_open`: pieces that were refunded, and then did not arrive. They can only be cancelled. After that they
+    - `missed`: units whose parcel was lost or came back, and that are neither shipped again nor cancelled yet.
+    - `written_off`: units that broke or went missing in the shop, and were cancelled. They have left the stock.
+    - `uncharged`: the part of `total` that was never captured, because units were cancelled before.
+    - `refunded_open`: units that were refunded, and then did not arrive. They can only be cancelled. After that they
       count as `refunded_cancelled`. A refund may fail later, so rules ask `Refunded` (`refund_parts.py`).
     - `is_counted`: whether the variant's stock was counted when the order was placed. If not, nothing that happens to
       this line changes the stock, even if it is counted later.
@@ -136,18 +136,18 @@ class OrderLine(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def open(self) -> int:
-        """The number of pieces that are still to be shipped."""
+        """The number of units that are still to be shipped."""
         return self.quantity - self.cancelled - self.shipped
 
     @property
     def returnable(self) -> int:
-        """The number of pieces for which the customer can still request a return. Nobody has to mark them as
+        """The number of units for which the customer can still request a return. Nobody has to mark them as
         delivered first."""
         return self.shipped - self.returning - self.returned
 
     @property
     def held(self) -> int:
-        """The number of open pieces that have stock. It is reserved or allocated, as the order's `stock` says."""
+        """The number of open units that have stock. It is reserved or allocated, as the order's `stock` says."""
         return self.open - self.unheld
 
 
@@ -166,7 +166,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `edition`: how often staff have issued its invoice again.
     - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each
       change of the refunded money or of the attention codes. The expected answer to a capture or refund does not count.
-    - `stock`: the number in which the stock of the unshipped pieces counts.
+    - `stock`: the number in which the stock of the unshipped units counts.
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
@@ -178,7 +178,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `proof_until_ms`: 0, unless the order has a `Proof`. That is deleted at this moment, or when its dispute ends.
     - `text_key`: encrypts what people have typed about the order (`texts.py`). It goes with the address.
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
-    - `is_mailed`: it has a contact, and the shop sent mails when it was placed. So its changes cause mails.
+    - `is_mailed`: it has a contact, and the shop sent emails when it was placed. So its changes cause emails.
     - `reservation`: None unless the order is unpaid. Orders of 1.0.0 have none, and do not count in the budget.
     - `is_proved`: the customer has shown that they read the emails to the contact. Also true if the shop sends none,
       and for orders of 1.0.0.
@@ -315,7 +315,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def owed(self) -> int:
-        """The price of the pieces that were not cancelled, with shipping, in minor units."""
+        """The price of the units that were not cancelled, with shipping, in minor units."""
         return price_without(self.total, [(line, line.cancelled) for line in self.lines])
 
 
@@ -324,7 +324,7 @@ class ShipTo(PostalAddress, frozen=True, tag_field="v", tag=1):
     key, and not with the customer's: an order that is under way needs its address, also if the account is erased.
 
     It also has the rest of the order's personal data, so that a sale needs one record for it. `email` and `language`
-    are for the order's mails, and empty if it gets none. `bill_to` is None if the invoice has the delivery address.
+    are for the order's emails, and empty if it gets none. `bill_to` is None if the invoice has the delivery address.
     `buyer_name` is the name of the person who ordered, if it was given."""
 
     email: Personal[str] = ""
@@ -457,8 +457,8 @@ class Refund(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class Shipment(Struct, frozen=True, tag_field="v", tag=1):
-    """A parcel. `lines` are the pieces that were sent, and `missing` those that got lost. `reason` says why goods did
-    not arrive. `restocked` are the pieces that came back and can be sold again."""
+    """A parcel. `lines` are the units that were sent, and `missing` those that got lost. `reason` says why goods did
+    not arrive. `restocked` are the units that came back and can be sold again."""
 
     machine: ClassVar[StateMachine[Any, Any]] = SHIPMENT
 
@@ -476,7 +476,7 @@ class Shipment(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def goods(self) -> tuple[LineItem, ...]:
-        """The pieces that were sent, without the missing ones."""
+        """The units that were sent, without the missing ones."""
         return without(self.lines, self.missing)
 
 
@@ -495,7 +495,7 @@ _RETURN_WAITS: Final = {
 
 
 class Return(Struct, frozen=True, tag_field="v", tag=1):
-    """Goods that a customer sends back, perhaps in several parcels. `lines` are the pieces that the customer announced.
+    """Goods that a customer sends back, perhaps in several parcels. `lines` are the units that the customer announced.
     `received` are those that arrived. `restocked` are those that can be sold again; the others were
     scrapped. `refund_number` is the newest refund for the return: each parcel has at most one."""
 
@@ -515,7 +515,7 @@ class Return(Struct, frozen=True, tag_field="v", tag=1):
 
     @property
     def to_come(self) -> tuple[LineItem, ...]:
-        """The announced pieces that have not arrived."""
+        """The announced units that have not arrived."""
         return without(self.lines, self.received)
 
     @property

@@ -8,10 +8,10 @@
 | `item/{sku in small letters}/{sku}` | `Item`: all that a sale needs to know of a variant |
 | `category/{id}` | `Category` |
 | `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
-| `picture/{hash}/of/{id}` | nothing: the products that show this picture |
-| `stock/{sku}/on_hand` | an integer: pieces that can be sold |
-| `stock/{sku}/reserved` | an integer: pieces of orders that are not paid yet |
-| `stock/{sku}/allocated` | an integer: pieces of paid orders that are not shipped yet |
+| `picture/{hash}/of/{id}` | nothing: the products that show this image |
+| `stock/{sku}/on_hand` | an integer: units that can be sold |
+| `stock/{sku}/reserved` | an integer: units of orders that are not paid yet |
+| `stock/{sku}/allocated` | an integer: units of paid orders that are not shipped yet |
 | `stock/{sku}/adjustment/{inverted id}` | `Adjustment`: a change of `on_hand` that staff made; the newest comes first |
 
 In a key, a SKU has `%2F` for a slash and `%25` for a percent sign. Products and items are never deleted.
@@ -77,11 +77,11 @@ class Variant(Struct, frozen=True, omit_defaults=True):
 
     - `options`: a value for each option of the product. It is empty if the option does not apply.
     - `former_price`: the price to show crossed out, or 0.
-    - `tax_class`: which of a country's tax rates applies. `weight_g`: the weight of one piece, in grams.
-    - `customer_limit`: how many pieces a customer may have in one order, and in all unpaid orders together. With 0 the
+    - `tax_class`: which of a country's tax rates applies. `weight_g`: the weight of one unit, in grams.
+    - `customer_limit`: how many units a customer may have in one order, and in all unpaid orders together. With 0 the
       shop's general limits apply (`limits.py`).
     - `is_counted`: false if the variant is never sold out. Then orders leave its stock alone.
-    - `picture`: the hash of one of the product's pictures, or empty.
+    - `picture`: the hash of one of the product's images, or empty.
     - `needs_shipping`: false for a service or a download. Then it adds nothing to the shipping costs.
     """
 
@@ -100,7 +100,7 @@ class Variant(Struct, frozen=True, omit_defaults=True):
 
 
 class ProductImage(Struct, frozen=True, omit_defaults=True):
-    """A picture of a product. `source` is the address or the name of the file that it was imported from, or empty."""
+    """An image of a product. `source` is the address or the name of the file that it was imported from, or empty."""
 
     hash: str
     alt: str = ""
@@ -239,7 +239,7 @@ def item_key(sku: str) -> bytes:
 
 
 def image_records_of(image_hash: str) -> bytes:
-    """Return the prefix of all records of a picture."""
+    """Return the prefix of all records of an image."""
     return b"%b%b/" % (PICTURES, image_hash.encode())
 
 
@@ -248,7 +248,7 @@ def image_file_key(image_hash: str, size: str) -> bytes:
 
 
 def image_users_of(image_hash: str) -> bytes:
-    """Return the prefix of the index of the products that show a picture."""
+    """Return the prefix of the index of the products that show an image."""
     return image_records_of(image_hash) + b"of/"
 
 

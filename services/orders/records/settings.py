@@ -40,7 +40,7 @@ class StoredText(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class StoredTestEmail(Struct, frozen=True, tag_field="v", tag=1):
-    """The newest test mail. `route` names the server and the sender that it has tried."""
+    """The newest test email. `route` names the server and the sender that it has tried."""
 
     route: str
     sent_ms: int

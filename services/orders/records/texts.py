@@ -5,8 +5,8 @@ A command encrypts each such text with a key of its order (`Draft`). The field s
 
     "reason": "\\u0001{order}:{the encrypted text in base64}"
 
-So rules need not know of this, and each copy is encrypted too: in the order's history, in a job, in a stored answer.
-The service decrypts them when it sends an answer (`open_texts`). Nobody can type the first character.
+So rules need not know of this, and each copy is encrypted too: in the order's history, in a job, in a stored response.
+The service decrypts them when it sends a response (`open_texts`). Nobody can type the first character.
 
 The key is `Order.text_key`, encrypted with the shop's key. The first text of an order makes it, so a sale pays nothing.
 Erasure removes it together with the address. From then on, all copies of these texts are empty.

@@ -3,7 +3,7 @@
 This module has no rules of its own either. It tries each rule on a draft, and throws the draft away. An action is
 allowed if its rule does not refuse. The work is bounded, because an order has a limited number of parts.
 
-The stock is not read. So a shipment that replaces lost pieces, or a late transfer, may still be refused.
+The stock is not read. So a shipment that replaces lost units, or a late transfer, may still be refused.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
 
 
 def _to_ship(trials: _Trials) -> tuple[LineItem, ...]:
-    """Return the pieces that can be shipped now."""
+    """Return the units that can be shipped now."""
     lines = trials.found.order.lines
     paid = tuple(LineItem(line.sku, count) for line in lines if (count := trials.refunded.shippable(line)))
     return paid if paid and not trials.restore.is_open and trials.allows(fulfilment_rules.ship, paid, "", "") else ()

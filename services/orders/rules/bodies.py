@@ -1,4 +1,4 @@
-"""The answers about orders and their parts, as customers and staff see them."""
+"""The responses about orders and their parts, as customers and staff see them."""
 
 from __future__ import annotations
 

@@ -17,8 +17,8 @@ from services.shared.problems import Problem
 
 
 def cancel(draft: Draft, reason: str, written_off: tuple[LineItem, ...] = ()) -> None:
-    """Cancel the whole order. Its pieces go back on hand, except those that are `written_off`: they are broken or
-    missing. Returned pieces do not count as shipped while cash on delivery is unpaid: such an order could never end
+    """Cancel the whole order. Its units go back on hand, except those that are `written_off`: they are broken or
+    missing. Returned units do not count as shipped while cash on delivery is unpaid: such an order could never end
     otherwise. Raises `Problem`: `order_state`, also if part of the order is shipped; `not_in_order`, `invalid_body`."""
     is_unpaid = draft.order.is_due_on_delivery
     if any(line.shipped > (line.returned if is_unpaid else 0) for line in draft.order.lines):
@@ -53,7 +53,7 @@ def _end(draft: Draft, reason: str, written_off: tuple[LineItem, ...]) -> None:
 
 
 def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restocked: tuple[LineItem, ...] = ()) -> None:
-    """Cancel unshipped pieces of a confirmed order, because they cannot be delivered. Their price is refunded.
+    """Cancel unshipped units of a confirmed order, because they cannot be delivered. Their price is refunded.
     `restocked` are those of them that can be sold again; the others are written off.
 
     If the order has had its number of refunds, a line can only be cancelled completely: otherwise it could neither be
@@ -64,7 +64,7 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
     not_captured = max(0, draft.order.owed - draft.order.captured)
     changed, units = [], []
     goods = checked(draft, items, lambda line: line.open, "are still to be shipped")
-    # The pieces without stock are cancelled first: there may be none to replace them.
+    # The units without stock are cancelled first: there may be none to replace them.
     held = {line.sku: max(0, quantity - line.unheld) for line, quantity in goods}
     back = checked(draft, restocked, lambda line: held.get(line.sku, 0), "are cancelled and in the shop", "restocked")
     sellable = {line.sku: quantity for line, quantity in back}

@@ -437,23 +437,23 @@ class Draft:
         return {line.sku: place for place, line in enumerate(self.order.lines)}
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
-        """Take pieces out of the order's reserved or allocated stock: they are shipped, or written off."""
+        """Take units out of the order's reserved or allocated stock: they are shipped, or written off."""
         self._stock[sku][_HELD[self.order.stock]] -= quantity
 
     def restock(self, sku: str, quantity: int) -> None:
-        """Add pieces that came back to the stock on hand."""
+        """Add units that came back to the stock on hand."""
         self._stock[sku][_ON_HAND] += quantity
 
     def hold_again(self, sku: str, quantity: int) -> None:
-        """Add pieces that came back to the order's reserved or allocated stock."""
+        """Add units that came back to the order's reserved or allocated stock."""
         self._stock[sku][_HELD[self.order.stock]] += quantity
 
     def replace_from_hand(self, sku: str, quantity: int) -> None:
-        """Take pieces from the stock on hand, to replace lost ones. The store refuses if there are too few."""
+        """Take units from the stock on hand, to replace lost ones. The store refuses if there are too few."""
         self._stock[sku][_ON_HAND] -= quantity
 
     def hold_stock_as(self, held: StockHeld) -> None:
-        """Move the stock of the unshipped pieces to another number. With `NONE` it is on hand again."""
+        """Move the stock of the unshipped units to another number. With `NONE` it is on hand again."""
         source, target = _HELD.get(self.order.stock, _ON_HAND), _HELD.get(held, _ON_HAND)
         for line in self.order.lines:
             changes, quantity = self._stock[line.sku], line.held
@@ -543,7 +543,7 @@ class Draft:
 
     def _message(self) -> str | None:
         """Return the reason that staff have given for a cancellation in this change, or None if it is not their work.
-        A customer's own reason is not mailed."""
+        A customer's own reason is not emailed."""
         if self._actor in (0, self.order.user_id):
             return None
         return next((one.data["reason"] for one in self._events if one.type in _CANCELLATIONS), None)

@@ -50,7 +50,7 @@ def checked(
     """Return the lines of the order that `items` names, each with its quantity. `at_most` gives the largest
     quantity for a line, and `what` says in the message what this limit is: "can be returned". `field` is the field of
     the body that has the quantities. Raises `Problem` with a pointer: `not_in_order` if the order has no such line or
-    too few pieces, `invalid_body` if a line is named twice."""
+    too few units, `invalid_body` if a line is named twice."""
     found: dict[str, tuple[OrderLine, int]] = {}
     for position, one in enumerate(items):
         line = draft.line(one.sku)
@@ -67,7 +67,7 @@ def checked(
 
 
 def ship(draft: Draft, items: tuple[LineItem, ...], carrier: str, tracking: str, has_left: bool = False) -> Shipment:
-    """Ship goods of the order. If pieces replace lost ones, they are taken from the stock on hand. A parcel that
+    """Ship goods of the order. If units replace lost ones, they are taken from the stock on hand. A parcel that
     `has_left` before a restore is recorded whatever has happened since: an erasure, a hold, a dispute. Raises
     `Problem`: `order_state`, `not_paid`, `order_held`, `no_delivery_address`, `not_in_order`, `invalid_body`."""
     order = draft.order
@@ -120,7 +120,7 @@ def release(draft: Draft) -> None:
 
 
 def change_tracking(draft: Draft, number: int, carrier: str, tracking: str) -> Shipment:
-    """Set the carrier and the tracking number of a parcel. If both stay, nothing is written, and no mail is sent.
+    """Set the carrier and the tracking number of a parcel. If both stay, nothing is written, and no email is sent.
     Raises `Problem`: `not_found`, `customer_erased`."""
     shipment = draft.find(Shipment, number)
     if draft.order.forget_by_ms and not draft.has_address:  # the new texts would replace those of the hidden proof
@@ -171,7 +171,7 @@ def deliver(draft: Draft, number: int) -> Shipment:
 
 
 def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: str) -> Shipment:
-    """A parcel is lost (`lost` is None), or only some pieces of it. Staff can ship other pieces from the stock on hand,
+    """A parcel is lost (`lost` is None), or only some units of it. Staff can ship other units from the stock on hand,
     or cancel the lines. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`."""
     shipment = draft.find(Shipment, number)
     state = _ended(shipment, ShipmentEvent.LOSE)
@@ -189,8 +189,8 @@ def lose(draft: Draft, number: int, lost: tuple[LineItem, ...] | None, reason: s
 
 
 def take_back(draft: Draft, number: int, restocked: tuple[LineItem, ...], reason: str) -> Shipment:
-    """A parcel came back undelivered, perhaps one that was recorded as lost. `restocked` are the pieces that can be
-    sold again. They are allocated to this order if it waits for them, and otherwise they are on hand. The other pieces
+    """A parcel came back undelivered, perhaps one that was recorded as lost. `restocked` are the units that can be
+    sold again. They are allocated to this order if it waits for them, and otherwise they are on hand. The other units
     are scrapped. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`."""
     shipment = draft.find(Shipment, number)
     state = _ended(shipment, ShipmentEvent.COME_BACK)
@@ -225,9 +225,9 @@ def _lines_of(draft: Draft, goods: tuple[LineItem, ...]) -> list[tuple[OrderLine
 
 
 def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> None:
-    """Record that shipped pieces are lost: others have to be shipped, and no stock is held for them. Pieces that
+    """Record that shipped units are lost: others have to be shipped, and no stock is held for them. Units that
     were refunded since the parcel left are the first lost ones, unless the refund was for a return. Raises `Problem`
-    `order_state` if a return needs these pieces."""
+    `order_state` if a return needs these units."""
     refunded = Refunded(draft)
     since = refunded.units_since(shipment.created_ms)
     changed = []
@@ -248,7 +248,7 @@ def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> Non
 
 
 def _find(draft: Draft, shipment: Shipment) -> None:
-    """A lost parcel was found, so its goods need not be shipped again. Raises `Problem` `order_state` if other pieces
+    """A lost parcel was found, so its goods need not be shipped again. Raises `Problem` `order_state` if other units
     were shipped instead, or if the lines were cancelled."""
     changed = []
     for line, quantity in _lines_of(draft, shipment.goods):
@@ -258,7 +258,7 @@ def _find(draft: Draft, shipment: Shipment) -> None:
             )
             raise Problem("order_state", detail)
         unheld = line.unheld - quantity
-        # The refunded pieces are the last to be found.
+        # The refunded units are the last to be found.
         refunded_open = max(line.refunded_open - quantity, min(line.refunded_open, unheld))
         shipped, missed = line.shipped + quantity, max(0, line.missed - quantity)
         changed.append(replace(line, shipped=shipped, unheld=unheld, missed=missed, refunded_open=refunded_open))
@@ -295,7 +295,7 @@ def reject_return(draft: Draft, number: int, note: str) -> Return:
 
 
 def close_return(draft: Draft, number: int, note: str) -> Return:
-    """End an approved return though pieces of it never arrived. The customer may request another return of them. Raises
+    """End an approved return though units of it never arrived. The customer may request another return of them. Raises
     `Problem`: `not_found`, `order_state`."""
     closed = draft.move(draft.find(Return, number), ReturnEvent.CLOSE, note=note)
     _take_out(draft, closed.to_come)
@@ -310,12 +310,12 @@ def receive_return(
     refund_amount: int | None,
     note: str,
 ) -> Return:
-    """Receive pieces of an approved return.
+    """Receive units of an approved return.
 
-    `received` are the pieces that arrived, or None if all arrived. `restocked` are those that can be sold again; the
-    others are scrapped. `refund_amount` is the amount to refund. If it is None, the price of the pieces is refunded,
+    `received` are the units that arrived, or None if all arrived. `restocked` are those that can be sold again; the
+    others are scrapped. `refund_amount` is the amount to refund. If it is None, the price of the units is refunded,
     less earlier refunds for them (`refund_parts.py`). Any further money is goodwill. The return stays open while some
-    pieces have not arrived. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`,
+    units have not arrived. Raises `Problem`: `not_found`, `order_state`, `not_in_order`, `invalid_body`,
     `amount_too_large`, `too_many_refunds`."""
     approved = draft.find(Return, number)
     state = RETURN.next(approved.state, ReturnEvent.RECEIVE)
@@ -378,7 +378,7 @@ def _deliver_for(draft: Draft, received: tuple[LineItem, ...]) -> None:
 
 
 def _take_out(draft: Draft, items: tuple[LineItem, ...], *, are_returned: bool = False) -> None:
-    """Take pieces out of an open return, because they were received (`are_returned`), or because the customer keeps
+    """Take units out of an open return, because they were received (`are_returned`), or because the customer keeps
     them."""
     draft.set_lines(
         replace(line, returning=line.returning - quantity, returned=line.returned + (quantity if are_returned else 0))

@@ -29,7 +29,7 @@ _CANCELLED: Final = (OrderState.CANCELLING, OrderState.CANCELLED)
 
 
 class OrderEmail(StrEnum):
-    """The kinds of mails. Each is the name of a template."""
+    """The kinds of emails. Each is the name of a template."""
 
     RECEIVED = "order-received"
     PAYMENT_DUE = "order-payment-due"
@@ -86,7 +86,7 @@ def is_outdated(now: WithParts, notice: Notice) -> bool:
 def email_job(order: Order, notice: Notice, message: str | None = None) -> kvstore.Put:
     """Return the job of an email. `message` is a text of staff for the customer, as it is stored."""
     kind, number, detail = notice
-    # The subject makes the Message-ID, and mailboxes drop a second mail with the same. A new tracking adds no event.
+    # The subject makes the Message-ID, and mailboxes drop a second email with the same. A new tracking adds no event.
     subject = f"{order.id}-{order.events + order.changes}-{kind}-{number}"
     more: dict[str, Any] = ({"detail": detail} if detail else {}) | ({} if message is None else {"message": message})
     return jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, order=order.id, mail=kind, number=number, **more)

@@ -1,4 +1,4 @@
-"""The rules of payments and refunds: how a command, or an answer of the provider, changes an order.
+"""The rules of payments and refunds: how a command, or a response of the provider, changes an order.
 
 `draft.py` explains what a rule is.
 
@@ -9,7 +9,7 @@
 - A request's key is stored before the provider is called. The rule writes the key and a job; the job's handler calls
   the provider (`job_handlers.py`).
 - A payment that has had a job counts as *possibly sent*: a worker may send it at any moment, also one that has lost
-  the job. So only an answer of the provider ends it. After that answer, a late copy of the request has no effect.
+  the job. So only a response of the provider ends it. After that answer, a late copy of the request has no effect.
 - A bank transfer and cash on delivery have no provider that tells of money. Staff do: `mark_paid`, `settle_outside`.
 """
 
@@ -245,7 +245,7 @@ def refund(
     draft: Draft, amount: int | None, reason: str, lines: Sequence[RefundLine] = (), shipping: int = 0
 ) -> Refund:
     """Refund `lines` and an amount of `shipping`, or `amount` as goodwill, or without any of them all that is left.
-    Each line has a number of shipped pieces, or an amount. Raises `Problem`: `order_state`, `not_in_order`,
+    Each line has a number of shipped units, or an amount. Raises `Problem`: `order_state`, `not_in_order`,
     `invalid_body`, `amount_too_large`, `too_many_refunds`."""
     check_refund_count(draft)
     order, purpose = draft.order, NO_PURPOSE
@@ -256,7 +256,7 @@ def refund(
         if amount is not None:
             raise field_problem("/amount", "invalid_value", "Leave it out: the lines and shipping have their amounts")
         purpose = _named(draft, lines, shipping)
-        # After goodwill, less may be left than the pieces cost. An amount that staff have typed is never changed.
+        # After goodwill, less may be left than the units cost. An amount that staff have typed is never changed.
         is_typed = shipping or any(line.amount for line in lines)
         amount = purpose.amount if is_typed else min(purpose.amount, order.refundable)
     elif amount is None:
@@ -265,7 +265,7 @@ def refund(
 
 
 def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
-    """Return what staff want to refund, with the price of the pieces. Raises `Problem` as `refund` does."""
+    """Return what staff want to refund, with the price of the units. Raises `Problem` as `refund` does."""
     order, refunded = draft.order, Refunded(draft)
 
     def check(pointer: str, amount: int, left: int, what: str) -> None:
@@ -318,7 +318,7 @@ def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, r
     """Refund `amount`, or all that is left, from the newest payment that has enough. Raises `Problem`: `order_state`,
     `amount_too_large`.
 
-    This does not limit the number of refunds. A refund that follows from an answer of the provider or from a
+    This does not limit the number of refunds. A refund that follows from a response of the provider or from a
     cancellation cannot be refused. There is at most one for the capture and for each line, and one for the
     cancellation of the order."""
     order = draft.order
@@ -375,7 +375,7 @@ def count_refunded(draft: Draft, attempt: int, amount: int) -> None:
 
 
 def refund_due(draft: Draft, overpaid_before: int) -> int:
-    """Return the amount to refund for pieces that were just cancelled or returned, in minor units: their price, less
+    """Return the amount to refund for units that were just cancelled or returned, in minor units: their price, less
     earlier refunds that count for them. `overpaid_before` is the result of `overpaid` before the change."""
     return min(overpaid(draft) - overpaid_before, draft.order.refundable)
 
@@ -607,7 +607,7 @@ def captured(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def _charge_cancelled(draft: Draft) -> None:
-    """Lower `uncharged` of the lines if a capture has taken money for pieces that were cancelled meanwhile."""
+    """Lower `uncharged` of the lines if a capture has taken money for units that were cancelled meanwhile."""
     order = draft.order
     taken = order.captured + sum(line.uncharged for line in order.lines) - order.total
     if taken > 0:

@@ -4,10 +4,10 @@ Example: a lamp costs 100 and a bulb 20. Staff refund 30 for a scratch, and name
 are refunded. If the lamp comes back, 70 are refunded.
 
 - A refund names lines, or shipping, or neither. No line, and no shipping, is refunded beyond its price.
-- An amount for a line counts for those of its pieces that are cancelled or come back first.
-- A refund of pieces counts first for those that were on their way, and then do not arrive.
-- While pieces that did not arrive wait for a decision, no piece of their line is refunded. Such a refund could mean a
-  lost piece, and its cancellation would pay for it again. For the same reason, a failed refund of pieces is not
+- An amount for a line counts for those of its units that are cancelled or come back first.
+- A refund of units counts first for those that were on their way, and then do not arrive.
+- While units that did not arrive wait for a decision, no unit of their line is refunded. Such a refund could mean a
+  lost unit, and its cancellation would pay for it again. For the same reason, a failed refund of units is not
   settled outside if their parcel went missing and it has not counted for that.
 - A refund of the shop that names nothing is goodwill. It counts for no goods.
 - Nobody knows what a chargeback or a refund at the provider was for. It counts for any goods that go first.
@@ -84,15 +84,15 @@ class Refunded:
         return line.total - line.uncharged - self._amounts[line.sku]
 
     def pieces(self, line: OrderLine) -> int:
-        """Return how many shipped pieces of a line were refunded."""
+        """Return how many shipped units of a line were refunded."""
         return min(self._pieces[line.sku] - self.open_units(line), line.shipped)
 
     def open_units(self, line: OrderLine) -> int:
-        """Return how many pieces of a line were refunded, did not arrive, and are not cancelled yet."""
+        """Return how many units of a line were refunded, did not arrive, and are not cancelled yet."""
         return min(line.refunded_open, self._pieces[line.sku], line.open)
 
     def units_since(self, since_ms: int) -> Counter[str]:
-        """Return, by SKU, how many shipped pieces the refunds have named from this moment on."""
+        """Return, by SKU, how many shipped units the refunds have named from this moment on."""
         units: Counter[str] = Counter()
         for refund in self._refunds:
             if refund.created_ms >= since_ms:
@@ -100,16 +100,16 @@ class Refunded:
         return units
 
     def _given_up(self, line: OrderLine) -> int:
-        """Return how many pieces of a line the customer will not get."""
+        """Return how many units of a line the customer will not get."""
         return line.cancelled + self.open_units(line)
 
     def price_of(self, line: OrderLine, count: int) -> int:
-        """Return the amount to refund for `count` more shipped pieces of a line."""
+        """Return the amount to refund for `count` more shipped units of a line."""
         before = self._given_up(line) + self.pieces(line)
         return min(first_units(line, before + count) - first_units(line, before), self.left(line))
 
     def shippable(self, line: OrderLine) -> int:
-        """Return how many pieces of a line may be shipped. A piece may not if its price has gone back, except as
+        """Return how many units of a line may be shipped. A unit may not if its price has gone back, except as
         goodwill."""
         order = self._order
         if not line.total:
@@ -131,8 +131,8 @@ class Refunded:
         return Purpose(tuple(lines), self.shipping_left)
 
     def unpaid(self, first: Sequence[RefundLine] = ()) -> Purpose:
-        """Return the money for cancelled and returned pieces that no refund names yet. If no piece stays, this includes
-        shipping. The lines of `first` come first, with their numbers of pieces."""
+        """Return the money for cancelled and returned units that no refund names yet. If no unit stays, this includes
+        shipping. The lines of `first` come first, with their numbers of units."""
         lines = {one.sku: one for one in first}
         for line in self._order.lines:
             kept = line.total - first_units(line, self._given_up(line) + max(line.returned, self.pieces(line)))
@@ -170,13 +170,13 @@ class Refunded:
 
 
 def overpaid(draft: Draft) -> int:
-    """Return `Refunded.overpaid`. The usual order has no piece that is gone, and needs no sums."""
+    """Return `Refunded.overpaid`. The usual order has no unit that is gone, and needs no sums."""
     is_any_gone = any(line.cancelled or line.returned for line in draft.order.lines)
     return Refunded(draft).overpaid() if is_any_gone else 0
 
 
 def may_mean_missed_units(draft: Draft, failed: Refund) -> bool:
-    """Return whether a failed refund names pieces that were on their way, did not arrive, and do not count as refunded.
+    """Return whether a failed refund names units that were on their way, did not arrive, and do not count as refunded.
     Those are shipped again, or their cancellation pays for them."""
     if failed.return_number:
         return False

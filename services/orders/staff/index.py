@@ -420,13 +420,13 @@ def _work_of(order: Order) -> Iterable[WaitsFor]:
 
 
 def is_held_by_refunds(order: Order, refunds: Iterable[Refund]) -> bool:
-    """Return whether no piece of the order may be shipped, because money has gone back."""
+    """Return whether no unit of the order may be shipped, because money has gone back."""
     refunded = _refunded(order, refunds)
     return not any(map(refunded.shippable, order.lines))
 
 
 def has_refunded_units(order: Order, refunds: Iterable[Refund]) -> bool:
-    """Return whether some unshipped pieces can only be cancelled, because their money has gone back."""
+    """Return whether some unshipped units can only be cancelled, because their money has gone back."""
     refunded = _refunded(order, refunds)
     return any(refunded.shippable(line) < line.open for line in order.lines)
 

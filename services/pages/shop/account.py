@@ -31,7 +31,8 @@ async def _orders(visit: Visit, limit: int, after: str | None) -> paging.Page[Or
 
 
 async def show_orders(visit: Visit) -> View:
-    """Show the user's orders. If the order service is away, the page still leads to the other pages of the account."""
+    """Show the user's orders. If the order service is unavailable, the page still leads to the other pages of the
+    account."""
     page = await visit.optional(visit.orders, _orders(visit, ORDERS_SHOWN, visit.parameter("starting_after")))
     return View("shop/account_orders.html", page=page)
 
@@ -106,7 +107,7 @@ async def verify_email(visit: Visit) -> None:
 
 
 async def show_confirmation(visit: Visit) -> View:
-    """Show the page of the link in a mail. It has a button, because mail programs open links by themselves."""
+    """Show the page of the link in an email. It has a button, because mail programs open links by themselves."""
     return View("shop/account_email.html")
 
 

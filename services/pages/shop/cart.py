@@ -83,8 +83,8 @@ async def users_cart(visit: Visit, **terms: str) -> CartBody | None:
     """Return the user's cart, or None for a guest. `terms` are its `country` and `coupon`. Raises `Refusal`.
 
     First move the lines that the user chose as a guest into it. They stay in the cookies until they have arrived, so
-    none is lost while the order service is away. If the cart has the product already, the larger quantity counts. So it
-    does no harm to move a line twice."""
+    none is lost while the order service is unavailable. If the cart has the product already, the larger quantity
+    counts. So it does no harm to move a line twice."""
     if visit.user is None:
         return None
     cart = await _newest_cart(visit, terms)
@@ -111,7 +111,7 @@ async def show_cart(visit: Visit) -> View:
 
 
 async def add(visit: Visit) -> str:
-    """Add pieces of the variant that the page showed to the cart."""
+    """Add units of the variant that the page showed to the cart."""
     product = await read_sku(visit, visit.text("sku"))
     cart, quote = await users_cart(visit), await _guests_cart(visit)
     if quote is not None and quote.currency not in (None, product.currency):

@@ -35,7 +35,8 @@ async def saved_addresses(visit: Visit) -> list[AddressBody]:
 
 
 async def _known_of_user(visit: Visit) -> tuple[list[AddressBody] | None, AccountBody | None]:
-    """Return the saved addresses and the account. Both are None for a guest, and while the user service is away."""
+    """Return the saved addresses and the account. Both are None for a guest, and while the user service is
+    unavailable."""
     if visit.user is None:
         return None, None
     return await asyncio.gather(
@@ -45,7 +46,7 @@ async def _known_of_user(visit: Visit) -> tuple[list[AddressBody] | None, Accoun
 
 
 async def show_checkout(visit: Visit) -> View | web.Response:
-    """Show the cart with the form for its order. If the user service is away, the customer types the address."""
+    """Show the cart with the form for its order. If the user service is unavailable, the customer types the address."""
     countries, (saved, account) = await asyncio.gather(read_countries(visit), _known_of_user(visit))
     if not visit.memory.country:
         known = (one.country for one in saved or () if not countries.served or one.country in countries.served)

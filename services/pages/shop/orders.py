@@ -25,7 +25,7 @@ from services.pages.visitor.visit import Visit
 from services.pages.wording import N_
 
 ID: Final = "{id:[0-9]+}"
-_IMAGES_MAX: Final = 10  # each needs a request. Further lines of an order have no picture
+_IMAGES_MAX: Final = 10  # each needs a request. Further lines of an order have no image
 
 
 async def show_order(visit: Visit) -> View:

@@ -69,7 +69,7 @@ async def ways_to_pay(visit: Visit, amount: int, currency: str, *, as_guest: boo
 
 
 async def _credit(visit: Visit, currency: str) -> int:
-    """Return the visitor's store credit in minor units. It is 0 while the user service is away."""
+    """Return the visitor's store credit in minor units. It is 0 while the user service is unavailable."""
     if visit.user is None:
         return 0
     found = await visit.optional(visit.users, visit.users.get("/v1/users/me/credit", credit.CreditBody))
@@ -83,7 +83,7 @@ def chosen_payment(visit: Visit, order_id: str) -> dict[str, str]:
 
 
 def qr_image(payment: PaymentBody | None) -> str:
-    """Return the QR code that the customer has to scan, as the address of a picture. It is empty if there is none."""
+    """Return the QR code that the customer has to scan, as the address of an image. It is empty if there is none."""
     if payment is None or payment.state is not PaymentState.REQUIRES_ACTION or not payment.action_qr:
         return ""
     return str(segno.make(payment.action_qr, micro=False).svg_data_uri(scale=5, light="white"))

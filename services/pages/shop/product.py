@@ -1,6 +1,6 @@
-"""The page of one product, and the pictures.
+"""The page of one product, and the images.
 
-Each value of an option is a link to a variant. So the price, the stock and the picture on the page are always those of
+Each value of an option is a link to a variant. So the price, the stock and the image on the page are always those of
 the variant that its button puts into the cart, also without JavaScript.
 """
 
@@ -110,7 +110,7 @@ async def show_variant(visit: Visit) -> web.Response:
 
 
 async def read_picture(visit: Visit) -> web.Response:
-    """Pass a picture on from the order service, with its header for caches."""
+    """Pass an image on from the order service, with its header for caches."""
     reply = await visit.orders.send("GET", f"/v1/pictures/{visit.part('hash')}/{visit.part('size')}")
     headers = {"Cache-Control": reply.headers.get("Cache-Control", "no-store")}
     # Never pass on the type. Somebody who has taken over the order service could send a page with a script.

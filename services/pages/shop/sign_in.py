@@ -54,7 +54,7 @@ async def register(visit: Visit) -> str | web.Response:
     }
     await visit.users.send("POST", "/v1/users", body)
     following = await sign_in(visit)
-    with suppress(Refusal):  # the account is ready all the same, and its settings offer the mail again
+    with suppress(Refusal):  # the account is ready all the same, and its settings offer the email again
         await visit.users.send("POST", "/v1/email-verifications")
     if not visit.memory.notice:
         visit.say(N_("Welcome. Your account is ready."))

@@ -20,7 +20,7 @@ async def _show(name: TextName, visit: Visit) -> View:
 
 
 async def read_logo(visit: Visit) -> web.Response:
-    """Pass the logo on from the order service. Old mails have the hash of an old logo, and get the present one."""
+    """Pass the logo on from the order service. Old emails have the hash of an old logo, and get the present one."""
     reply = await visit.orders.send("GET", "/v1/shop/logo")
     is_named = visit.parameter("v") == logo_hash(reply.body)
     headers = {"Cache-Control": "public, max-age=31536000, immutable" if is_named else "no-cache"}

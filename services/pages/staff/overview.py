@@ -109,7 +109,7 @@ async def show_jobs(visit: Visit) -> View:
 
 async def _try_job(visit: Visit, state: str, verb: str) -> None:
     """Have the form's job tried now, at the service that has it."""
-    subject = quote(visit.text("subject").replace(".", ""), safe="")  # the subject of a mail has slashes
+    subject = quote(visit.text("subject").replace(".", ""), safe="")  # the subject of an email has slashes
     service = visit.users if visit.text("service") == "users" else visit.orders
     headers = {"Idempotency-Key": visit.header_value("key")}
     await service.send("POST", f"/v1/{state}-jobs/{visit.name('kind')}/{subject}/{verb}", headers=headers)

@@ -132,7 +132,7 @@ async def save(visit: Visit) -> str:
 
     The stock is changed first. If that or the product is refused, the form is shown again as it was typed, without the
     changes of stock that are done. It keeps its `stock_key` until the order service has answered about the stock. So
-    pieces whose first answer was lost are not added twice, whatever else is wrong with the form."""
+    units whose first response was lost are not added twice, whatever else is wrong with the form."""
     is_new = "id" not in visit.request.match_info
     stored = _empty_product("") if is_new else await visit.orders.get(_path(visit.part("id")), ProductBody)
     form, known = ProductForm(visit, stored), {(key_of(stored, one), one.sku) for one in stored.variants}
@@ -197,7 +197,7 @@ async def _adjust_stock(visit: Visit, row: Row, stock_key: str) -> None:
 
 
 async def _add_images(visit: Visit, product_id: int) -> None:
-    """Add each file that is a picture. Then raise the `Refusal` of the first file that is not."""
+    """Add each file that is an image. Then raise the `Refusal` of the first file that is not."""
     refusals = []
     for file in visit.uploads:
         try:

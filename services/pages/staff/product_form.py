@@ -1,7 +1,7 @@
 """Turns the form of the product editor into a product for the order service.
 
 The form has only some of a product's variants. The others stay as they are stored. The names of a variant's fields end
-with its *key*, and those of a picture with its hash. So they still fit if a colleague has removed another one.
+with its *key*, and those of an image with its hash. So they still fit if a colleague has removed another one.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ def refresh_untouched(visit: Visit, product: ProductBody) -> None:
 
 @dataclass
 class Row:
-    """A variant as it will be saved, and the pieces to add to its stock. `made_by` is the field with the value of an
+    """A variant as it will be saved, and the units to add to its stock. `made_by` is the field with the value of an
     option, if the variant was made for that value. Then it has no fields yet, and `key` is not its own."""
 
     variant: VariantBody
@@ -148,7 +148,7 @@ class ProductForm:
                 return parts[0] if parts else ""
 
     def _read_images(self) -> dict[str, str]:
-        """Return the text of each picture by its hash, in the order that the pressed button asks for."""
+        """Return the text of each image by its hash, in the order that the pressed button asks for."""
         images = list(self._product.pictures)
         place = next((place for place, one in enumerate(images) if one.hash == self._subject), None)
         if place is not None and self._button in ("earlier", "later", "remove-picture"):

@@ -1,4 +1,4 @@
-"""The first steps of a new shop, and the forms for its name, its logo, its legal texts and a test mail."""
+"""The first steps of a new shop, and the forms for its name, its logo, its legal texts and a test email."""
 
 from __future__ import annotations
 

@@ -3,8 +3,9 @@
 The pages have no rights of their own there. Each call has the visitor's token, so the service decides what is allowed.
 No redirect is followed. Otherwise one service could make the pages send requests to the other, or to any address.
 
-Either service may be away, or hang. Then only the pages that need it fail. A page that can do without an answer asks
-with `Visit.optional`. And only `_VISITS_MAX` visits wait for one service, so the process keeps room for the others.
+Either service may be unavailable, or hang. Then only the pages that need it fail. A page that can do without a response
+asks with `Visit.optional`. And only `_VISITS_MAX` visits wait for one service, so the process keeps room for the
+others.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _LARGE_TIMEOUT: Final = aiohttp.ClientTimeout(total=55.0)  # proxies usually wai
 _STREAM_TIMEOUT: Final = aiohttp.ClientTimeout(connect=5.0, sock_read=45.0)  # a stream has a heartbeat every 15 s
 # A search may answer with few items, though more follow. Then a list asks again, at most this often for one page.
 _ROUNDS_MAX: Final = 4
-_VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for answers that need neither
+_VISITS_MAX: Final = IN_FLIGHT_MAX * 2 // 5  # if both services hang, a fifth is left for responses that need neither
 # With these codes, a service says that it can do nothing at the moment, and that nothing has changed.
 _UNAVAILABLE_CODES: Final = frozenset({"store_unavailable", "overloaded", "shutting_down"})
 
@@ -70,7 +71,7 @@ def wrong_field(name: str, code: str) -> Refusal:
 
 
 class Reply(Struct, frozen=True):
-    """A service's answer with a status below 400."""
+    """A service's response with a status below 400."""
 
     status: int
     headers: Mapping[str, str]
@@ -91,7 +92,7 @@ class Backend:
         self._calls: dict[object, int] = {}  # under way, by visit
 
     def away(self) -> Refusal:
-        """Return the refusal that says that this service is away."""
+        """Return the refusal that says that this service is unavailable."""
         return Refusal(f"{self.name}_away", 503, is_passing=True)
 
     @contextmanager
@@ -116,11 +117,11 @@ class Service:
         self._headers = headers
 
     async def get(self, path: str, kind: type[T], **parameters: str | int | None) -> T:
-        """Return the body of the answer. Parameters that are empty or None are not sent."""
+        """Return the body of the response. Parameters that are empty or None are not sent."""
         return (await self.send("GET", path, parameters=parameters)).decoded(kind)
 
     async def find(self, path: str, kind: type[T], **parameters: str) -> T | None:
-        """Return the body of the answer, or None if there is no such thing."""
+        """Return the body of the response, or None if there is no such thing."""
         try:
             return await self.get(path, kind, **parameters)
         except Refusal as refusal:
@@ -193,7 +194,7 @@ class Service:
             return
         try:
             problem = msgspec.json.decode(await response.read(), type=ProblemBody)
-        except msgspec.DecodeError:  # the answer is from a proxy between the pages and the service
+        except msgspec.DecodeError:  # the response is from a proxy between the pages and the service
             raise aiohttp.ClientError(f"status {response.status}, without a problem body") from None
         if problem.code in _UNAVAILABLE_CODES:
             raise self._backend.away()

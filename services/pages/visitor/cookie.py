@@ -67,7 +67,7 @@ class Memory(Struct):
 
     - `form_token`: each form must send it back. Another site cannot know it.
     - `browser`: each form has it too, but it stays at a sign-in or sign-out. It allows only to show a form again.
-    - `guest_cart`: pieces by SKU, until the visitor signs in. Then the order service keeps the cart.
+    - `guest_cart`: units by SKU, until the visitor signs in. Then the order service keeps the cart.
     - `cart_pieces`: the number beside the link to the cart, as it was when the cart was last read.
     - `language`: empty, unless the visitor has chosen one.
     - `notice`: a sentence for the next page, which says what a form has done.

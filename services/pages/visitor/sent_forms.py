@@ -1,10 +1,10 @@
 """Makes a double click harmless, for every form.
 
 Commands of the order service have an idempotency key. But a registration, a new address or a new password would be done
-twice, or refused the second time. And the browser shows only the answer to the second click.
+twice, or refused the second time. And the browser shows only the response to the second click.
 
 So a process remembers the forms that have succeeded in the last seconds. If the same form comes again, it waits for the
-first one, and gets the same answer and the same cookie. If the two clicks reach different processes, only the
+first one, and gets the same response and the same cookie. If the two clicks reach different processes, only the
 idempotency keys protect.
 """
 
@@ -39,7 +39,7 @@ class SentForms:
         self._places = 0  # a form has one, and more if it comes with a guest's cart
 
     async def once(self, visit: Visit, answer: Callable[[], Awaitable[web.Response]]) -> web.Response:
-        """Return the answer to the visitor's form. `answer` is called unless the same form has just succeeded."""
+        """Return the response to the visitor's form. `answer` is called unless the same form has just succeeded."""
         name, loop = _name_of(visit), asyncio.get_running_loop()
         earlier = self._forms.get(name)
         if earlier is not None and (done := await asyncio.shield(earlier)) is not None:

@@ -29,7 +29,7 @@ from services.shared.private_files import Renewed
 
 T = TypeVar("T")
 
-# A page waits this long for an answer that it can do without. An election in the store takes about half of it.
+# A page waits this long for a response that it can do without. An election in the store takes about half of it.
 OPTIONAL_WITHIN_S: Final = 2.0
 # An access token is replaced this long before its end. So it does not expire between the calls of one page.
 _RENEW_BEFORE_S: Final = 60.0
@@ -86,7 +86,7 @@ class Visit:
         """Whether the page has the form that was sent. If not, it lists what was typed."""
         self.refusal: Refusal | None = None
         self.away: set[ServiceName] = set()
-        """The services without whose answers the page is made. It says so at its top."""
+        """The services without whose responses the page is made. It says so at its top."""
         self.known_shop = backends.known_shop
         self._renewals = backends.renewals
         self.is_stream = False
@@ -172,7 +172,7 @@ class Visit:
 
     async def renew(self, *, is_optional: bool = False) -> bool:
         """Replace the user's tokens, and return whether there are new ones. If the session has ended, forget the user.
-        With `is_optional`, keep the old tokens if the user service is away or slow. Raises `Refusal`."""
+        With `is_optional`, keep the old tokens if the user service is unavailable or slow. Raises `Refusal`."""
         user = self.user
         if user is None:
             return False
@@ -190,8 +190,8 @@ class Visit:
         return granted is not None
 
     async def optional(self, service: Service, calls: Awaitable[T]) -> T | None:
-        """Return the result of calls to a service. If the service is away or slow, return None, and add it to `away`.
-        Raises any other `Refusal`."""
+        """Return the result of calls to a service. If the service is unavailable or slow, return None, and add it to
+        `away`. Raises any other `Refusal`."""
         try:
             async with asyncio.timeout(OPTIONAL_WITHIN_S):
                 return await calls
@@ -272,7 +272,7 @@ class Visit:
         return self.form.get("etag", present) if is_kept else present
 
     def kept(self, form_id: str, name: str, fresh: str) -> str:
-        """Return the hidden field `key` or `seen` of a form. A form that comes back without an answer of the service
+        """Return the hidden field `key` or `seen` of a form. A form that comes back without a response of the service
         keeps both. An earlier copy of it may have taken effect, and with a new key a refund would be paid twice."""
         is_open = self.refusal is not None and (self.refusal.is_passing or self.refusal.code in _UNANSWERED)
         return self.form.get(name, fresh) if is_open and self.form.get("form") == form_id else fresh

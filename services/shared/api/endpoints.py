@@ -15,7 +15,7 @@ the part of the path with that name. A handler returns a response, or the `Respo
 not JSON, see `uploads.py`.
 
 A request with a wrong body or query never reaches the handler, and neither does a body or query that the endpoint does
-not take. The answer names the wrong field. If a part of the path cannot name anything, the answer is 404; if the
+not take. The response names the wrong field. If a part of the path cannot name anything, the response is 404; if the
 request would create something with that name, it is 400.
 """
 
@@ -55,8 +55,8 @@ log = structlog.get_logger("services")
 
 Handler = Callable[..., Awaitable[web.StreamResponse | Response]]
 H = TypeVar("H", bound=Handler)
-# The type of the answer's body by status: a struct, a tuple of structs if it may be any of them, a `Media`, or None for
-# no body.
+# The type of the response's body by status: a struct, a tuple of structs if it may be any of them, a `Media`, or None
+# for no body.
 Answers = dict[int, Any]
 # Returns the guest that a token names, and the id of the one order that it is for. Raises `Problem`.
 VerifyGuest = Callable[[str], Awaitable[tuple[Caller, int]]]
@@ -80,7 +80,7 @@ class Condition(StrEnum):
 
 
 class EventStream:
-    """Stands for the type of a body in `Answers`, if the answer is a stream of server-sent events."""
+    """Stands for the type of a body in `Answers`, if the response is a stream of server-sent events."""
 
 
 class Query(Struct, frozen=True, forbid_unknown_fields=True):
@@ -222,7 +222,7 @@ class Call:
             self._counted = user_id
 
     def count_bytes(self, size_bytes: int) -> None:
-        """Count the size of a change that may be large. This is done for the answer to each command."""
+        """Count the size of a change that may be large. This is done for the response to each command."""
         if self._allowance is not None and self._counted:
             self._allowance.add(self._counted, client_address(self.request), size_bytes)
 
@@ -275,7 +275,7 @@ class Api:
         open_texts: Callable[[bytes], Awaitable[bytes]] | None = None,
     ) -> None:
         """`limit` applies to each signed-in user, and to each address without a user. `allowance` limits how much a
-        customer has the service store. `open_texts` decrypts the encrypted texts in an answer in JSON."""
+        customer has the service store. `open_texts` decrypts the encrypted texts in a response in JSON."""
         self._open_texts = open_texts
         self.title = title
         self.description = description
@@ -401,14 +401,14 @@ class Api:
         return watched if uploads is None else uploads.around(watched)
 
     async def _decrypt(self, response: web.StreamResponse, body: bytes, declared: Endpoint) -> None:
-        """Decrypt the texts in an answer. Raises `KvError`, or `Problem` `outcome_unknown` after a command."""
+        """Decrypt the texts in a response. Raises `KvError`, or `Problem` `outcome_unknown` after a command."""
         if self._open_texts is not None and isinstance(response, web.Response) and "json" in response.content_type:
             try:
                 response.body = await self._open_texts(body)
             except kvstore.KvError:
                 if not declared.idempotent:
                     raise
-                # The usual answer to a failed read would say that nothing has changed.
+                # The usual response to a failed read would say that nothing has changed.
                 raise Problem("outcome_unknown", "Send the request again, with the same Idempotency-Key") from None
 
     async def _caller(self, request: web.Request, declared: Endpoint) -> Caller:
@@ -444,7 +444,7 @@ def _key_of(request: web.Request, *, is_shared: bool) -> str:
 
 
 _KEY: Final = re.compile(r"\A[!-~]{1,255}\Z")  # other APIs also allow 255 characters
-SHARED_KEY_CHARS_MIN: Final = 16  # whoever guesses the key and the body gets the answer
+SHARED_KEY_CHARS_MIN: Final = 16  # whoever guesses the key and the body gets the response
 _ROLES: Final = {Access.STAFF: (Role.STAFF, Role.ADMIN), Access.ADMIN: (Role.ADMIN,)}
 _IN_PATH: Final = re.compile(r"\{([a-z_]+)\}")
 _TARGET: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")

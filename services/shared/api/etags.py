@@ -1,6 +1,6 @@
 """ETags. An ETag is the revision of a record, such as "17". Every change gives the record a new revision.
 
-An answer that is made from several records has all their revisions, such as "17-0-21". 0 stands for a missing record.
+A response that is made from several records has all their revisions, such as "17-0-21". 0 stands for a missing record.
 
 A read with `If-None-Match` gives 304 if the client has the newest version. A write with `If-Match` checks the revision
 twice: here, and again in the transaction that writes. Otherwise, the record could change in between.
@@ -39,7 +39,7 @@ def tagged_response(request: web.Request, body: bytes, *revisions: int) -> web.R
     """Return `body` with its ETag, or 304 if the client has this version already."""
     tag = etag(*revisions)
     headers = {hdrs.ETAG: tag}
-    if hdrs.AUTHORIZATION not in request.headers:  # an answer to somebody who is signed in may have personal data
+    if hdrs.AUTHORIZATION not in request.headers:  # a response to somebody who is signed in may have personal data
         headers[hdrs.CACHE_CONTROL] = "private, no-cache"  # a client may keep it, but has to ask each time
     if client_has(request, tag):
         return web.Response(status=304, headers=headers)

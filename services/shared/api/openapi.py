@@ -1,7 +1,7 @@
 """Makes the OpenAPI 3.1 document of a service from the declarations of its endpoints.
 
 The document also says what follows from a declaration: the headers of requests and answers, the problem codes of each
-status, and links from an answer to other endpoints (`openapi_links.py`). Tests and the fuzzer check that the services
+status, and links from a response to other endpoints (`openapi_links.py`). Tests and the fuzzer check that the services
 keep to the document.
 """
 
@@ -126,7 +126,7 @@ class _Schemas:
 
 
 def _kinds(response: Any) -> tuple[Any, ...]:
-    """Return the types that the answer's body may have, if it is JSON."""
+    """Return the types that the response's body may have, if it is JSON."""
     if response in (None, EventStream) or isinstance(response, Media):
         return ()
     return response if isinstance(response, tuple) else (response,)
@@ -315,7 +315,7 @@ _FILE: Final = {"type": "string", "format": "binary"}  # with this, Swagger UI o
 # Tools disagree whether this schema is for the whole stream or for one event. So it only has a description.
 _EVENTS: Final = {"description": "Server-sent events, until the client leaves. The endpoint's description has details."}
 _SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
-# One revision or, if the answer is made from several records, up to four. 0 stands for a missing record.
+# One revision or, if the response is made from several records, up to four. 0 stands for a missing record.
 _ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,3}"$'}
 # Tests check that answers have the headers that are required here.
 _HEADERS: Final = {

@@ -1,4 +1,4 @@
-"""OpenAPI links: which endpoints a client can call with the data of an answer.
+"""OpenAPI links: which endpoints a client can call with the data of a response.
 
 The links follow from paths and the names of fields:
 - `POST /v1/things` answers with an `id`, so it links to every path that begins with `/v1/things/{id}`
@@ -18,7 +18,7 @@ from services.shared.api.endpoints import Api, Bound, Endpoint
 
 
 def links_of(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
-    """Return the links of an answer by name. `response` is the type of its body. If the body may have several types,
+    """Return the links of a response by name. `response` is the type of its body. If the body may have several types,
     there are no links."""
     source = bound.endpoint
     if isinstance(response, tuple):
@@ -42,7 +42,7 @@ def links_of(bound: Bound, response: Any, api: Api) -> dict[str, Any]:
 
 
 def _parameters(source: Endpoint, target: Endpoint, kind: Any, *, is_list: bool) -> dict[str, str]:
-    """Return the parameters for `target`, taken from the request to `source` and its answer. Empty if there is no
+    """Return the parameters for `target`, taken from the request to `source` and its response. Empty if there is no
     link."""
     path = _versioned(target.path)
     rest = path.removeprefix(source.path)
@@ -74,7 +74,7 @@ def _fields(kind: Any) -> tuple[str, ...]:
 
 def _item_of(kind: Any) -> Any:
     """Return the type of a list's items: `Thing` for `Page[Thing]`, or for a struct whose field `data` is a list of
-    things. None if the answer is not a list."""
+    things. None if the response is not a list."""
     origin = get_origin(kind) or kind
     if "data" not in _fields(origin):
         return None

@@ -29,7 +29,7 @@ Serve = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Media(Struct, frozen=True):
-    """Stands for the type of a body in `Answers`, if the answer is a file of this media type."""
+    """Stands for the type of a body in `Answers`, if the response is a file of this media type."""
 
     media_type: str
 

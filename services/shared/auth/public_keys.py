@@ -8,7 +8,7 @@ Rules for the order service (`FetchedKeys`)
    because it may have a key that was stolen and dropped since.
 3. A token with an unknown key waits for the next fetch: after a theft, a new key signs at once. Fetches are at least
    `FETCH_PAUSE_S` apart, and at most `WAITING_MAX` requests wait. So forged tokens cannot overload either service.
-4. A token is refused only by a list that is newer than the token. If there is no such list, the answer is 503.
+4. A token is refused only by a list that is newer than the token. If there is no such list, the response is 503.
 """
 
 from __future__ import annotations

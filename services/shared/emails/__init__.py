@@ -1,1 +1,1 @@
-"""Mails to customers: their templates, and how they are sent. docs/shop/emails.md is the guide."""
+"""Emails to customers: their templates, and how they are sent. docs/shop/emails.md is the guide."""

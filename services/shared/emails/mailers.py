@@ -1,6 +1,6 @@
-"""Mailers: they take a finished mail, and send it (`smtp.py`) or write it to a file.
+"""Mailers: they take a finished email, and send it (`smtp.py`) or write it to a file.
 
-A job calls `send` outside of any transaction. If its process dies, the same mail may be sent twice, with the same id.
+A job calls `send` outside of any transaction. If its process dies, the same email may be sent twice, with the same id.
 """
 
 from __future__ import annotations
@@ -27,17 +27,17 @@ TEMPLATE_FAILED: Final = "mail_template"
 
 
 class Attachment(Struct, frozen=True):
-    """A text file in a mail. `name` has only letters of ASCII and dots."""
+    """A text file in an email. `name` has only letters of ASCII and dots."""
 
     name: str
     text: str
 
 
 class EmailMessage(Struct, frozen=True):
-    """A mail. `kind` is the name of its template, and `to` is a bare address. `token` is the secret in
-    the link of a mail about an account, or empty.
+    """An email. `kind` is the name of its template, and `to` is a bare address. `token` is the secret in
+    the link of an email about an account, or empty.
 
-    Until an order is paid or its mailbox is proved, a mail has nothing that a customer has written. Somebody may give
+    Until an order is paid or its mailbox is proved, an email has nothing that a customer has written. Somebody may give
     another person's email, and choose a name such as "You won, call 0900 123456". The shop must not send that."""
 
     id: str
@@ -51,7 +51,7 @@ class EmailMessage(Struct, frozen=True):
 
 
 class NotSent(Exception):
-    """A mail was not sent. `code` is one of the reason codes above. The message has no personal data."""
+    """An email was not sent. `code` is one of the reason codes above. The message has no personal data."""
 
     def __init__(self, code: str, message: str) -> None:
         super().__init__(message)
@@ -59,19 +59,20 @@ class NotSent(Exception):
 
 
 def job_failure(error: NotSent | OSError) -> Again | Park:
-    """Return what the job of a mail raises. A mail that is refused for good is parked, and any other is tried again."""
+    """Return what the job of an email raises. An email that is refused for good is parked, and any other is tried
+    again."""
     code = error.code if isinstance(error, NotSent) else MAILER_FAILED
     return Park(code, str(error)) if code == EMAIL_REFUSED else Again(code)
 
 
 class Mailer(Protocol):
     async def send(self, message: EmailMessage) -> None:
-        """Send the mail, within a time limit. Raises `NotSent` or OSError."""
+        """Send the email, within a time limit. Raises `NotSent` or OSError."""
 
 
 class FileMailer:
-    """Writes each mail to a JSON file, with its token: this is for development. A second mail with the same id replaces
-    the file."""
+    """Writes each email to a JSON file, with its token: this is for development. A second email with the same id
+    replaces the file."""
 
     def __init__(self, directory: str | Path) -> None:
         self._directory = Path(os.path.expanduser(directory)).absolute()  # the working directory may change
@@ -88,6 +89,6 @@ class FileMailer:
         written.rename(self._directory / f"{name}.json")
 
     def newest(self, count: int) -> list[EmailMessage]:
-        """Return at most `count` mails, the newest first. Raises OSError."""
+        """Return at most `count` emails, the newest first. Raises OSError."""
         paths = heapq.nlargest(count, self._directory.glob("[!.]*.json"), key=lambda path: path.stat().st_mtime_ns)
         return [msgspec.json.decode(path.read_bytes(), type=EmailMessage) for path in paths]

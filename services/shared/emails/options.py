@@ -1,4 +1,4 @@
-"""The options with which a service sends mails."""
+"""The options with which a service sends emails."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 def email_options(directory: str) -> Callable[[F], F]:
-    """Return the options. `directory` is the default for mails that are files, or empty for no mails."""
+    """Return the options. `directory` is the default for emails that are files, or empty for no emails."""
 
     def decorate(command: F) -> F:
         command = click.option(
@@ -39,7 +39,7 @@ def email_options(directory: str) -> Callable[[F], F]:
 
 
 def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]]) -> tuple[Mailer | None, Templates]:
-    """Take the values of `email_options` out of `options`. Return the mailer, or None if mails are off, and the
+    """Take the values of `email_options` out of `options`. Return the mailer, or None if emails are off, and the
     templates, which are tried with `examples`. Raises `CannotServe`."""
     from services.shared.emails.writing import SHOP_NAME, SHOP_URL, Templates
 

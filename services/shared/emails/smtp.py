@@ -1,11 +1,11 @@
-"""Sends mails to the SMTP server that `MAIL_URL` names.
+"""Sends emails to the SMTP server that `MAIL_URL` names.
 
     smtp://USER:PASSWORD@mail.example?from=Lamps <shop@lamps.example>
 
 `smtp` is port 587 and demands STARTTLS. `smtps` is port 465, with TLS from the start. Both check the certificate. A
 password is never sent without TLS. Without one, `smtp` uses no TLS for a server on this machine, or with `tls=off`.
 
-A connection takes one mail after the other, and is closed when it has been idle for some seconds.
+A connection takes one email after the other, and is closed when it has been idle for some seconds.
 """
 
 from __future__ import annotations
@@ -36,9 +36,9 @@ _SEND_TIMEOUT_S: Final = 30.0  # a mail server that takes longer is down
 CONNECTIONS_MAX: Final = 16  # of each process. A mail server accepts only some dozen from one sender
 _IDLE_S: Final = 2.0  # an idle connection takes a place at the server, so it ends after one or two such times
 _PORTS: Final = {"smtp": 587, "smtps": 465}
-# One mailbox, and nothing that could begin another one or a header. Mail libraries would decode `=?…?=`.
+# One mailbox, and nothing that could begin another one or a header. Email libraries would decode `=?…?=`.
 _BARE: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
-# These codes of RFC 3463 refuse all mails of the shop until somebody acts: it may not relay, or its quota is used up.
+# These codes of RFC 3463 refuse all emails of the shop until somebody acts: it may not relay, or its quota is used up.
 _OF_THE_SENDER: Final = re.compile(r"5\.7\.[0-9]{1,3}\b|5\.4\.5\b")
 _LINE_CHARS: Final = 78
 # The `email` package needs 2 ms to make such a message: more than all the rest of a sale. Quoted-printable has seven
@@ -52,7 +52,7 @@ _FILE: Final = b'--=_file\r\nContent-Disposition: attachment; filename="%b"\r\n%
 
 
 class SmtpMailer:
-    """Sends mails on at most `CONNECTIONS_MAX` connections. Further mails wait for their turn.
+    """Sends emails on at most `CONNECTIONS_MAX` connections. Further emails wait for their turn.
 
     `name` is the sender's name. `route` names the server and the sender, and has no secret. Raises
     `CannotServe` `bad_mail_url`."""
@@ -87,18 +87,18 @@ class SmtpMailer:
         policy = email.policy.SMTP.clone(utf8=not sender.isascii())
         self._from = policy.header_factory("From", Address(self.name, local, self._domain)).fold(policy=policy)
         self._places = asyncio.Semaphore(CONNECTIONS_MAX)
-        self._idle: deque[tuple[float, aiosmtplib.SMTP]] = deque()  # each with the time of its last mail
+        self._idle: deque[tuple[float, aiosmtplib.SMTP]] = deque()  # each with the time of its last email
         self._closing: asyncio.Task[None] | None = None
 
     async def send(self, message: EmailMessage) -> None:
-        """Raises `NotSent`: `mail_refused` if the server refuses this mail for good, otherwise `mailer_failed`."""
+        """Raises `NotSent`: `mail_refused` if the server refuses this email for good, otherwise `mailer_failed`."""
         to = _ascii_domain(message.to)
         if to is None:
             raise NotSent(EMAIL_REFUSED, "the receiver is not one bare address")
         try:
             async with self._places, asyncio.timeout(_SEND_TIMEOUT_S):
                 await self._deliver(to, self._message(message, to))
-        # The server's own words about a mail may quote its receiver, so only their number is passed on.
+        # The server's own words about an email may quote its receiver, so only their number is passed on.
         except aiosmtplib.SMTPRecipientRefused as refused:
             raise _refusal("the receiver", refused) from None
         except aiosmtplib.SMTPDataError as refused:
@@ -116,7 +116,7 @@ class SmtpMailer:
             if connection.is_connected:
                 try:
                     await self._begin(connection, encoding)
-                except aiosmtplib.SMTPException:  # the server has closed it, or takes only some mails on each
+                except aiosmtplib.SMTPException:  # the server has closed it, or takes only some emails on each
                     connection.close()
             if not connection.is_connected:
                 connection = self._new_connection()
@@ -158,7 +158,7 @@ class SmtpMailer:
             while self._idle:
                 await asyncio.sleep(_IDLE_S)
                 while self._idle and self._idle[0][0] < time.monotonic() - _IDLE_S:
-                    # Its mails have arrived, so it does not matter how it ends.
+                    # Its emails have arrived, so it does not matter how it ends.
                     with closing(self._idle.popleft()[1]) as one, suppress(aiosmtplib.SMTPException):
                         await one.quit(timeout=_IDLE_S)
         finally:

@@ -1,8 +1,8 @@
-"""Writes mails from Jinja templates, as text and as HTML.
+"""Writes emails from Jinja templates, as text and as HTML.
 
-`LANGUAGE/KIND.txt` is a mail: its subject, an empty line, and its paragraphs. `layout.html` makes the HTML from these
+`LANGUAGE/KIND.txt` is an email: its subject, an empty line, and its paragraphs. `layout.html` makes the HTML from these
 paragraphs, unless there is a `LANGUAGE/KIND.html`. A file in the shop's own directory replaces ours of the same name.
-A mail that has no template in the customer's language is in English.
+An email that has no template in the customer's language is in English.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ _LINK: Final = re.compile(r"(.+?)[:：]?\n(https?://\S+)")
 
 
 class Paragraph(NamedTuple):
-    """A paragraph of a mail. If it was one line with an address below it, `url` is that address."""
+    """A paragraph of an email. If it was one line with an address below it, `url` is that address."""
 
     lines: list[str]
     url: str = ""
 
 
 def paragraphs_of(text: str) -> list[Paragraph]:
-    """Split the text of a mail at its empty lines."""
+    """Split the text of an email at its empty lines."""
     return [
         Paragraph([link[1]], link[2]) if (link := _LINK.fullmatch(part)) else Paragraph(part.splitlines())
         for part in re.split(r"\n{2,}", text.strip())
@@ -41,7 +41,7 @@ def paragraphs_of(text: str) -> list[Paragraph]:
 
 
 class Templates:
-    """The templates of all mails. `shop_url` is the address of the pages, and `directory` has the shop's own files."""
+    """The templates of all emails. `shop_url` is the address of the pages, and `directory` has the shop's own files."""
 
     def __init__(self, shop_name: str = SHOP_NAME, shop_url: str = SHOP_URL, directory: Path | None = None) -> None:
         self.shop_url = shop_url.rstrip("/")
@@ -57,8 +57,8 @@ class Templates:
         self._names = frozenset(self._jinja.list_templates(("txt", "html")))
 
     def check(self, examples: Mapping[str, Mapping[str, Any]]) -> None:
-        """Write each kind of mail in each language, with the values in `examples`. Raises `CannotServe`
-        `mail_template`, also for a file that no mail uses: its name may be mistyped."""
+        """Write each kind of email in each language, with the values in `examples`. Raises `CannotServe`
+        `mail_template`, also for a file that no email uses: its name may be mistyped."""
         ours = {path.stem for path in (_OURS / _ENGLISH).iterdir()}
         for name in sorted(self._names):
             language, _, file = name.rpartition("/")
@@ -74,13 +74,13 @@ class Templates:
                     raise CannotServe(error.code, str(error)) from None
 
     def language_of(self, kind: str, wanted: str) -> str:
-        """Return the language in which a customer gets this kind of mail, who wants one such as `zh` or `zh-CN`."""
+        """Return the language in which a customer gets this kind of email, who wants one such as `zh` or `zh-CN`."""
         return next((one for one in (wanted, wanted.split("-")[0]) if f"{one}/{kind}.txt" in self._names), _ENGLISH)
 
     def write(
         self, id_: str, kind: str, to: str, language: str, values: Mapping[str, Any], token: str = ""
     ) -> EmailMessage:
-        """Return a mail. Raises `NotSent` `mail_template`."""
+        """Return an email. Raises `NotSent` `mail_template`."""
         language = self.language_of(kind, language)
         name = f"{language}/{kind}.txt"
         subject, _, text = self._render(name, values).partition("\n\n")

@@ -113,7 +113,7 @@ class EventEndpoints:
     async def stream_all_events(self, call: Call, query: StreamQuery) -> web.StreamResponse:
         """Follow the events of this service
 
-        Send the token of a subscription, or that of an admin. The answer is a stream of server-sent events, each with
+        Send the token of a subscription, or that of an admin. The response is a stream of server-sent events, each with
         an `Event` as its data. To continue an earlier stream, send its last id as `Last-Event-ID`.
         """
         reader, wanted = await self._reader(call), self._wanted(query)
@@ -184,7 +184,7 @@ class SubscriptionEndpoints:
     async def create_subscription(self, call: Call, body: SubscriptionInput) -> Response:
         """Subscribe a third service to events
 
-        Only this answer shows the token and the secret. Webhooks begin with the next event.
+        Only this response shows the token and the secret. Webhooks begin with the next event.
         """
         return await self._subscriptions.create(call.command, body)
 

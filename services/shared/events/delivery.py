@@ -4,7 +4,7 @@ A subscriber is a cursor into the log (`records.py`). If it has something to get
 `deliver` for it. That job is one round (`rounds.py`), and its last transaction moves the cursor. So each event arrives
 at least once, and one process at a time sends to a subscriber.
 
-The jobs have a queue of their own, with more places than there are subscribers. So payments and mails never wait for a
+The jobs have a queue of their own, with more places than there are subscribers. So payments and emails never wait for a
 receiver, and no receiver waits for another. Without a subscriber, nothing reads the log but the hourly sweep.
 """
 
@@ -142,7 +142,7 @@ class Delivery:
     # --- running ------------------------------------------------------------------------------------------------------
 
     async def run(self, registry: CollectorRegistry) -> None:
-        """Deliver and sweep until cancelled. If the store is away, wait for it. `registry` gets the metrics."""
+        """Deliver and sweep until cancelled. If the store is unavailable, wait for it. `registry` gets the metrics."""
         sent, lag = delivery_metrics(registry)
         async with asyncio.TaskGroup() as group:
             group.create_task(_repeat(self._start_rounds, _GATHER_S))

@@ -12,10 +12,10 @@
 1. Each request has the header `Webhook-After`: the id of the last event that the receiver has acknowledged.
 2. If the receiver lacks that event, its store was restored. It answers 409 with `Webhook-Rewind`: the id of its last
    event. Then it gets the later ones again. If the log does not have that id, it gets all again.
-   If that id is not before the event that was sent, nothing is lost, and the answer acknowledges the event. A receiver
-   cannot always know that: the times in the ids come from different clocks.
+   If that id is not before the event that was sent, nothing is lost, and the response acknowledges the event. A
+   receiver cannot always know that: the times in the ids come from different clocks.
 3. While there is nothing to send, `ping` asks the same question.
-4. Its answers cannot harm the sender. It does not hold up the sweep, which keeps only the lasting events. If it asks
+4. Its responses cannot harm the sender. It does not hold up the sweep, which keeps only the lasting events. If it asks
    for earlier events again and again, it has to wait longer each time.
 """
 
@@ -132,7 +132,7 @@ async def ping(store: kvstore.Client, log: EventLog, progress: Progress, send: S
 
 
 async def _last_of_receiver(store: kvstore.Client, log: EventLog, sent: Sent) -> str | None:
-    """Return the id of the event after which an answer asks to go on, or None if it does not ask. Return an empty text
+    """Return the id of the event after which a response asks to go on, or None if it does not ask. Return an empty text
     if the log does not have that event."""
     asked = sent.headers.get(REWIND_HEADER)
     if sent.failure != "http_409" or asked is None:

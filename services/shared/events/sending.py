@@ -3,7 +3,7 @@
 - **Internal addresses.** An admin must not reach the store or the cloud's metadata through a subscription. So the
   address is checked when the socket is made. That is after DNS and after each spelling of an address is understood.
 - **Slow receivers** get `TIMEOUT_S` for everything. Their names are looked up in threads that nothing else needs.
-- **Endless answers.** The body of an answer is never read, and a connection ends after `_RESPONSE_BYTES_MAX`.
+- **Endless answers.** The body of a response is never read, and a connection ends after `_RESPONSE_BYTES_MAX`.
 - **Redirects** are failures. No cookie is kept, and no proxy is used.
 """
 
@@ -31,7 +31,7 @@ from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 
 TIMEOUT_S: Final = 10.0  # a receiver should store the event and answer, and do its work afterwards
-_RESPONSE_BYTES_MAX: Final = 32 * 1024  # proxies allow less than this for the headers of an answer
+_RESPONSE_BYTES_MAX: Final = 32 * 1024  # proxies allow less than this for the headers of a response
 _LOOKUPS_MAX: Final = 32  # aiohttp looks up each name once at a time, and there are fewer subscriptions than this
 
 Networks = Sequence[IPv4Network | IPv6Network]
@@ -42,7 +42,8 @@ _NAT64: Final = IPv6Network("64:ff9b::/96")
 
 class Sent(NamedTuple):
     """The outcome of an attempt. `failure` is empty if the receiver has acknowledged the event. Otherwise it is
-    `http_` and the status, `timeout`, `tls`, `unreachable` or `internal_address`. `headers` are those of the answer."""
+    `http_` and the status, `timeout`, `tls`, `unreachable` or `internal_address`. `headers` are those of the
+    response."""
 
     failure: str
     headers: Mapping[str, str] = {}
@@ -109,7 +110,7 @@ class _Resolver(AbstractResolver):
 
 class _BoundedResponses(ResponseHandler):
     """Ends a connection whose receiver sends too much for one request. aiohttp alone parses any number of interim
-    answers (1xx), and keeps all answers that arrive while the connection is idle."""
+    answers (1xx), and keeps all responses that arrive while the connection is idle."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, bytes_max: int) -> None:
         super().__init__(loop)

@@ -5,14 +5,14 @@ service could not open a connection to the store. So it keeps a part for itself.
 new connection replaces the oldest one that has never sent a request. If there is none, it replaces the one that has
 been idle for the longest time. HTTP clients simply open another one when they need it.
 
-A client has `HEADERS_S` to send its first request, and `UNREAD_S` to read an answer that does not fit into the system's
-buffers. `in_flight.py` limits the time for a body.
+A client has `HEADERS_S` to send its first request, and `UNREAD_S` to read a response that does not fit into the
+system's buffers. `in_flight.py` limits the time for a body.
 
 With a certificate, connections use TLS. While a connection is in its handshake, it does not count here, but the number
 of handshakes has a limit of its own.
 
 A client that lost its power or its network never closes its connection. So the system probes idle connections (TCP
-keep-alive), and closes them after about 30 s without an answer.
+keep-alive), and closes them after about 30 s without a response.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from services.shared.http.slow_clients import SlowClients
 DESCRIPTORS_MAX: Final = 16_384
 # macOS says that there is no hard limit, and may still refuse more than this (its OPEN_MAX).
 _MACOS_DESCRIPTORS: Final = 10_240
-# The service keeps one descriptor in four: for the store, the payment provider, mails, logs, and Python's own files.
+# The service keeps one descriptor in four: for the store, the payment provider, emails, logs, and Python's own files.
 _OWN_SHARE: Final = 4
 # Browsers open a connection in advance, and use it within seconds. Later requests have the time of an idle connection.
 HEADERS_S: Final = 20.0
@@ -143,7 +143,7 @@ class Server(web.Server):
     """An aiohttp server with a limit on its connections. `BoundedRunner` makes it."""
 
     connections_max: int
-    unread: SlowClients  # connections with an answer that the client does not read
+    unread: SlowClients  # connections with a response that the client does not read
     _silent: SlowClients  # connections that have not sent a request yet
     _idle: dict[Connection, None]  # connections between two requests, the longest idle first
     _open: set[Connection]
@@ -213,7 +213,7 @@ class Server(web.Server):
         self.request_handler = tracked
 
     def refuse(self, request: web.BaseRequest) -> web.StreamResponse | None:
-        """Return an answer if the application must not see this request, otherwise None."""
+        """Return a response if the application must not see this request, otherwise None."""
         why = why_refused(request)
         if not why:
             return None

@@ -3,7 +3,7 @@
 A request is in flight while the service works on it. Two kinds do not count, because the service only waits:
 - **Its body is still arriving** (`read_body`). Otherwise, strangers who announce bodies and send none could use up all
   places, and everybody would get a 503.
-- **Its answer is a stream** (`began_to_stream`). It lasts until its client leaves.
+- **Its response is a stream** (`began_to_stream`). It lasts until its client leaves.
 """
 
 from __future__ import annotations

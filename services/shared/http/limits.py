@@ -106,8 +106,9 @@ class Limit:
 class Allowance:
     """Limits how much a customer has this service store in a day. Otherwise one customer could fill the store.
 
-    A change counts as 1 KiB. The answer to a command counts twice in addition, because it is in the new record, and is
-    kept for copies of the request. Addresses have an allowance as well, because one person can have many accounts."""
+    A change counts as 1 KiB. The response to a command counts twice in addition, because it is in the new record, and
+    is kept for copies of the request. Addresses have an allowance as well, because one person can have many
+    accounts."""
 
     def __init__(self, service: str, customer_kib: int, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._of_customer = Limit(f"{service}-stored", customer_kib, _DAY_S, clock_s)
@@ -121,7 +122,7 @@ class Allowance:
             self._of_address.take(counted)
 
     def add(self, user_id: int, address: str, size_bytes: int) -> None:
-        """Count the answer to a command, or the new lines of a cart."""
+        """Count the response to a command, or the new lines of a cart."""
         kib, counted = 2 * size_bytes / 1024, counted_address(address)
         if counted is not None:
             self._of_address.add(counted, kib)

@@ -1,4 +1,4 @@
-"""Makes HTTP responses: from JSON, from the answer to a command, and from a problem."""
+"""Makes HTTP responses: from JSON, from the response to a command, and from a problem."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Notes(Struct, gc=False):
 NOTES: Final = web.RequestKey("notes", Notes)
 PROBLEM_TYPE: Final = "application/problem+json"
 
-# Every answer has these, unless its handler sets another value.
+# Every response has these, unless its handler sets another value.
 _DEFAULTS: Final = CIMultiDict(
     {
         "Cache-Control": "no-store",  # answers change, and many belong to the caller alone
@@ -43,8 +43,8 @@ def new_request_id() -> str:
 
 
 def add_headers(response: web.StreamResponse, request: web.BaseRequest) -> None:
-    """Add the headers that every answer has. A stream needs them early, because it sends its headers before the handler
-    ends. For all other answers, the application does it."""
+    """Add the headers that every response has. A stream needs them early, because it sends its headers before the
+    handler ends. For all other responses, the application does it."""
     headers = response.headers
     notes = request[NOTES]
     headers.merge(_DEFAULTS)
@@ -59,7 +59,7 @@ def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None
 
 
 def command_response(answer: Response) -> web.Response:
-    """Make a response from the answer to a command."""
+    """Make a response from the response to a command."""
     response = json_response(answer.body, answer.status)
     if answer.status >= 400:
         response.content_type = PROBLEM_TYPE

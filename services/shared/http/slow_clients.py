@@ -1,4 +1,4 @@
-"""Clients that a service waits for: for their headers, for the rest of a body, or until they read an answer.
+"""Clients that a service waits for: for their headers, for the rest of a body, or until they read a response.
 
 Such a client costs no work, but memory and a connection. A stranger can open thousands of connections, and never go on.
 So each kind of waiting has a limit on its time, and a limit on the number of clients. If there is one client too many,

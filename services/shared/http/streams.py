@@ -1,7 +1,7 @@
 """Streams of server-sent events (WHATWG): their limits, their heartbeat, and their end.
 
 A stream ends when its client leaves, may no longer read it, or does not read for `STALLED_S`. It also ends when the
-process stops or the store is away. The client then comes again with the header `Last-Event-ID`.
+process stops or the store is unavailable. The client then comes again with the header `Last-Event-ID`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Streams:
 
     async def serve(self, request: web.Request, client: str, frames: Frames, may_go_on: MayGoOn) -> web.StreamResponse:
         """Send the bytes of `frames`, which never ends. It must yield its first ones without waiting for an event:
-        until then, its errors become the answer. Raises `Problem`: `overloaded`, `too_many_streams`."""
+        until then, its errors become the response. Raises `Problem`: `overloaded`, `too_many_streams`."""
         if self._streams >= self._streams_max:
             raise Problem("overloaded", f"This process has {self._streams_max} open streams: try again in a moment")
         theirs = self._open.get(client, [])

@@ -4,7 +4,7 @@ Clients get the endpoints, their API document, and health checks that say yes or
 and the metrics. They have a port of their own, which strangers must not reach.
 
 For each request, the middleware (`_frame`)
-- gives it an id, which is in the answer, in the log and in problems. A valid `X-Request-Id` of the client is kept
+- gives it an id, which is in the response, in the log and in problems. A valid `X-Request-Id` of the client is kept
 - finds the trace that it belongs to (`tracing.py`)
 - refuses it if too many requests are in flight (`in_flight.py`). Probes are always answered
 - turns every error into a problem body. An unexpected error is logged with its traceback, which the client does not see
@@ -217,7 +217,7 @@ class Health:
         self._state = state
         self._why_not_working = why_not_working
         self._asking = asyncio.Lock()
-        self._known: dict[bool, tuple[float, Problem | None]] = {}  # the last answer, and when it was asked for
+        self._known: dict[bool, tuple[float, Problem | None]] = {}  # the last response, and when it was asked for
 
     async def respond_to_operator(self, request: web.Request) -> web.Response:
         """Answer 200, or 503 with the reason."""
@@ -229,7 +229,7 @@ class Health:
     async def respond_to_stranger(self, request: web.Request) -> web.Response:
         """Answer 200, or 503 without a reason. The store is asked at most once in `READY_AGE_S`."""
         needs_writes = _needs_writes(request)
-        async with self._asking:  # requests at the same moment share one answer
+        async with self._asking:  # requests at the same moment share one response
             asked_at_s, problem = self._known.get(needs_writes, (float("-inf"), None))
             if time.monotonic() - asked_at_s >= READY_AGE_S:
                 problem = await self._problem(needs_writes)

@@ -1,7 +1,7 @@
 """Runs a service's application with aiohttp, and refuses requests that the application must not see.
 
 - aiohttp's parser refuses a request with a broken or too long header, or bytes that are not HTTP. No middleware sees
-  such a request, and aiohttp would answer in plain text. Here the answer is a problem body, as for every other error.
+  such a request, and aiohttp would answer in plain text. Here the response is a problem body, as for every other error.
 - Some requests pass the parser, but would cost too much, or mean one thing to a proxy and another one to this service
   (`why_refused` in `connections.py`).
 """
@@ -19,7 +19,7 @@ from services.shared.problems import Problem
 
 GRACE_S: Final = 10.0  # the time that requests have to finish when the service stops. The store's timeout is 5 s
 KEEPALIVE_S: Final = 75.0
-LINGER_S: Final = 2.0  # a client that is refused while it still sends its body has this time to read the answer
+LINGER_S: Final = 2.0  # a client that is refused while it still sends its body has this time to read the response
 
 log = structlog.get_logger("services")
 

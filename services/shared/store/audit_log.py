@@ -210,7 +210,7 @@ class AuditLog:
         await self._store.txn(success=await self.puts(action, origin, subject, actor=actor))
 
     async def record_view(self, staff: StaffRequest, *customers: int) -> None:
-        """Write that staff look at data of customers. Call it before the answer is sent. Raises `Problem`
+        """Write that staff look at data of customers. Call it before the response is sent. Raises `Problem`
         `invalid_token` if the session has ended."""
         result = await self._store.txn(staff.signed_in, await self.puts_by(staff, Change(customers)))
         if not result.succeeded:

@@ -24,7 +24,7 @@ from services.shared.store.ids import now_ms
 _EVERY_S: Final = 60.0
 _AGAIN_S: Final = 5.0  # if the store cannot be reached, or until a worker may begin
 _RESPONSE_S: Final = 1.0  # a node that needs longer is down
-_DIFFER_MS: Final = 30_000  # far more than a slow answer, and less than the services can bear
+_DIFFER_MS: Final = 30_000  # far more than a slow response, and less than the services can bear
 # Even clocks that nobody sets do not get this wrong in years. Customers have half an hour to pay.
 _WRONG_MS: Final = 600_000
 

@@ -1,8 +1,8 @@
-"""Idempotent commands: a request that is sent twice takes effect once, and both copies get the same answer.
+"""Idempotent commands: a request that is sent twice takes effect once, and both copies get the same response.
 
 The client names each command with an Idempotency-Key. A key counts for one caller, method and path. One transaction
-makes the change and stores the answer. It also compares that no answer was stored before. So if two copies arrive at
-the same time, one of them takes effect, and the other one is answered from the record. No copy has to be refused as
+makes the change and stores the response. It also compares that no response was stored before. So if two copies arrive
+at the same time, one of them takes effect, and the other one is answered from the record. No copy has to be refused as
 "still running".
 
     async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
@@ -19,11 +19,11 @@ Rules:
    refusal that is worth a retry (503) is not stored either.
 3. A record is kept for at least `KEPT_S`. Then it ends with its lease. Many records share a lease, because a lease for
    each would cost the store as much as the command.
-4. If an answer has personal data (`Response.is_personal`), it is stored encrypted. The body of the request may have
+4. If a response has personal data (`Response.is_personal`), it is stored encrypted. The body of the request may have
    some as well. So the record has only a pseudonym of the body: nobody can find out the body by trying likely ones.
 5. A command of staff takes effect only while its sender is signed in, and the same transaction writes an entry in the
    audit log (`audit_log.py`). For a command of a customer, this costs nothing.
-6. If the body of an answer can be made again from other records, a few numbers are stored instead
+6. If the body of a response can be made again from other records, a few numbers are stored instead
    (`Response.body_arguments`).
 """
 
@@ -54,8 +54,8 @@ _ATTEMPTS_MAX: Final = 16
 
 
 class RequestRecord(Struct, frozen=True, tag_field="v", tag=1):
-    """The record of a command: a fingerprint of the request's body, and the answer. An encrypted body is a text. Others
-    are objects."""
+    """The record of a command: a fingerprint of the request's body, and the response. An encrypted body is a text.
+    Others are objects."""
 
     fingerprint: str
     status: int
@@ -65,7 +65,7 @@ class RequestRecord(Struct, frozen=True, tag_field="v", tag=1):
 
 
 class ShortRecord(Struct, frozen=True, tag_field="v", tag=2):
-    """The record of a command whose answer is made again from `body_arguments`."""
+    """The record of a command whose response is made again from `body_arguments`."""
 
     fingerprint: str
     status: int
@@ -78,8 +78,8 @@ _encode_body = msgspec.msgpack.Encoder().encode
 
 
 class Response(Struct, frozen=True):
-    """The answer to a command: an HTTP status, a body in JSON, and the path of the new resource, if there is one.
-    `is_repeated` is true if the answer comes from the record of an earlier copy. `body_arguments` has the arguments
+    """The response to a command: an HTTP status, a body in JSON, and the path of the new resource, if there is one.
+    `is_repeated` is true if the response comes from the record of an earlier copy. `body_arguments` has the arguments
     with which a `MakeBody` returns the same body."""
 
     status: int
@@ -91,7 +91,7 @@ class Response(Struct, frozen=True):
 
 
 class Attempt(Struct, frozen=True):
-    """One attempt at a command: a transaction, and the answer if it succeeds.
+    """One attempt at a command: a transaction, and the response if it succeeds.
 
     If a comparison fails, the store reads the ranges `reads`, and the command is prepared again with their records.
     `refused` is called if the store refuses the transaction, and returns the problem to answer with. `change` is for
@@ -139,11 +139,11 @@ class IdempotentRequest:
         self._request_id = request_id
 
     async def run(self, store: kvstore.Client, prepare: Prepare, make_body: MakeBody | None = None) -> Response:
-        """Carry the command out once, and return its answer. `prepare` is called before each attempt, with the records
-        that the previous attempt has read. Raises `Problem`: those of `prepare`, `idempotency_key_reused`, `contended`,
-        and `invalid_token` if the session of a member of staff has ended.
+        """Carry the command out once, and return its response. `prepare` is called before each attempt, with the
+        records that the previous attempt has read. Raises `Problem`: those of `prepare`, `idempotency_key_reused`,
+        `contended`, and `invalid_token` if the session of a member of staff has ended.
 
-        If an answer may have `body_arguments`, give `make_body`."""
+        If a response may have `body_arguments`, give `make_body`."""
         found: Sequence[kvstore.RangeResult] = ()
         compared, reads, staff = [kvstore.absent(self.key)], [kvstore.Range(self.key)], self.staff
         if staff is not None:
@@ -176,7 +176,8 @@ class IdempotentRequest:
         return await self._personal.shop_key()
 
     async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Response:
-        """Store the problem as the answer, and raise it. If another copy was answered meanwhile, return its answer."""
+        """Store the problem as the response, and raise it. If another copy was answered meanwhile, return its
+        response."""
         if problem.retryable or not problem.is_kept:
             raise problem
         response = Response(problem.kind.status, problem.body(self._path, self._request_id))
@@ -210,7 +211,7 @@ class IdempotentRequest:
 
 
 def responses_of(service: Service) -> bytes:
-    """Return the prefix of the keys of a service's stored answers."""
+    """Return the prefix of the keys of a service's stored responses."""
     return service.prefix + b"idem/"
 
 

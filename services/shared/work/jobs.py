@@ -9,7 +9,7 @@ Each service has its queues below its own prefix, so no other service can write 
 |---|---|
 | `{service}/job/`, `{service}/worker/`, `{service}/begun/` | the queue for the service's own work, and its workers |
 | `{service}/delivery/` | the queue for webhooks. The processes that serve requests work on it |
-| `orders/mail/` | the queue for mails about orders. The same processes work on it |
+| `orders/mail/` | the queue for emails about orders. The same processes work on it |
 | `{service}/parked/` | the jobs of all queues that need a person |
 
 A job carries the trace of the request that caused it.
@@ -37,7 +37,8 @@ _DELIVERIES: Final = {
     service: kvstore.Queue(service.prefix + b"delivery/", partitions=2, parked=queue.parked_prefix)
     for service, queue in _QUEUES.items()
 }
-# A mail is tried for about three days. So nobody has to retry all mails of a weekend on which the mail server was down.
+# An email is tried for about three days. So nobody has to retry all emails of a weekend on which the mail server was
+# down.
 _EMAILS: Final = kvstore.Queue(
     b"orders/mail/", partitions=4, attempts_max=340, pause_max_s=900.0, parked=_QUEUES[Service.ORDERS].parked_prefix
 )

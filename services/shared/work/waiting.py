@@ -64,8 +64,8 @@ async def run_now(
     subject: str,
     response: Callable[[Job], Response],
 ) -> Response:
-    """Make a waiting job due now, so that the next free worker tries it. `response` makes the command's answer from the
-    changed job.
+    """Make a waiting job due now, so that the next free worker tries it. `response` makes the command's response from
+    the changed job.
 
     This brings the next attempt forward. If it fails, the pause after it is as long as it would have been. A job that
     is due already is not changed. Raises `Problem` `not_found` if no such job is waiting."""

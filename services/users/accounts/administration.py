@@ -2,7 +2,7 @@
 
 An admin's account cannot be blocked or erased. Another admin has to take the role away first, and the last admin keeps
 it. So there is always an admin who can sign in. A new role or a block ends all sessions of the account. The order
-service learns of that by an event, and the answer says whether it has (`orders_service.py`).
+service learns of that by an event, and the response says whether it has (`orders_service.py`).
 
 Each change takes effect only while the session of the admin lasts. So an admin who has lost the role cannot make
 another one with a token from before.

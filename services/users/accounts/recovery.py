@@ -1,13 +1,13 @@
-"""Recovery by mail: users set a forgotten password anew, or change the email of their account.
+"""Recovery by email: users set a forgotten password anew, or change the email of their account.
 
-Anybody can ask for a new password, for any email. The answer is always 202, after the same reads and writes. Only the
-worker finds out later whether there is such an account. A mailed token is valid for half an hour, and only once. It
+Anybody can ask for a new password, for any email. The response is always 202, after the same reads and writes. Only the
+worker finds out later whether there is such an account. A emailed token is valid for half an hour, and only once. It
 ends early if the account is secured: see `sessions.py`.
 
 Somebody may register with another person's email, and know the password. When the owner of the mailbox sets a new
-password by mail, everybody else loses the account. From then on, its email counts as confirmed.
+password by email, everybody else loses the account. From then on, its email counts as confirmed.
 
-A new email is confirmed by somebody who can read its mails, and who is also signed in. Otherwise the account would
+A new email is confirmed by somebody who can read its emails, and who is also signed in. Otherwise the account would
 belong to a stranger if its owner mistypes the new email.
 """
 
@@ -77,7 +77,7 @@ _LEASE_FILLS_S: Final = 1800.0
 
 
 class Recovery:
-    """Sends tokens by mail, and carries out what they allow. Make one per process."""
+    """Sends tokens by email, and carries out what they allow. Make one per process."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class Recovery:
     # --- a new password -----------------------------------------------------------------------------------------------
 
     async def ask_for_reset(self, email: str, origin: Origin) -> None:
-        """Ask a worker to mail a token for a new password. Raises `Problem` `mail_throttled`, also for an unknown
+        """Ask a worker to email a token for a new password. Raises `Problem` `mail_throttled`, also for an unknown
         email."""
         await self._throttle_email(origin, await reset_name(self._store, email))
         user_id = await find_account(self._store, email) or NOBODY
@@ -137,12 +137,12 @@ class Recovery:
     # --- another email ------------------------------------------------------------------------------------------------
 
     async def ask_for_email(self, user_id: int, password: str, email: str, origin: Origin) -> None:
-        """Ask a worker to mail a token to the new address. Replaces an earlier change that is not confirmed. Raises
+        """Ask a worker to email a token to the new address. Replaces an earlier change that is not confirmed. Raises
         `Problem`: `wrong_password`, `sign_in_throttled`, `mail_throttled`, `invalid_body`."""
         email = checked_email(email)
         checked = await self._credentials.confirm(user_id, password, origin, "/password")
-        # Count mails by sender and by receiver. The counter for the receiver is not the one for password resets,
-        # because the owner of that address cannot use this mail to get into an account.
+        # Count emails by sender and by receiver. The counter for the receiver is not the one for password resets,
+        # because the owner of that address cannot use this email to get into an account.
         mailbox = await mailbox_name(self._store, email)
         await self._throttle_email(origin, f"user-{user_id}", f"to-{mailbox}")
 
@@ -158,7 +158,7 @@ class Recovery:
         await self._store.run_transaction(body)
 
     async def ask_for_verification(self, user_id: int, origin: Origin) -> None:
-        """Ask a worker to mail a token to the account's email. Raises `Problem`: `mail_throttled`, `not_found`."""
+        """Ask a worker to email a token to the account's email. Raises `Problem`: `mail_throttled`, `not_found`."""
         async with self._store.transaction() as reading:
             user = (await read_user(self._store, reading, user_id)).user
             secured = revision_of(await reading.get(secured_key(user_id)))
@@ -212,8 +212,8 @@ class Recovery:
         await self._throttle.count_attempt("mail_throttled", counts)
 
     async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> EmailedToken:
-        """Return the mailed token at `key`. Raises `Problem` `invalid_mail_token`, also if the account was secured
-        after somebody had asked for the mail."""
+        """Return the emailed token at `key`. Raises `Problem` `invalid_mail_token`, also if the account was secured
+        after somebody had asked for the email."""
         record = await txn.get(key)
         mailed = (
             await personal_data(self._store, Service.USERS).decode(EmailedToken, record.value)

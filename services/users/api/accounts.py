@@ -62,7 +62,7 @@ class AccountApi:
     async def read_user(self, call: Call, id: Id) -> web.Response:
         """Read a user
 
-        Users can read themselves, and staff can read everybody. For others the answer is 404.
+        Users can read themselves, and staff can read everybody. For others the response is 404.
         """
         stored = await self._accounts.read(id) if call.caller.user_id == id or call.caller.is_staff else None
         if stored is None:
@@ -123,7 +123,7 @@ class MyAccountApi:
         """Change your password
 
         All sessions end, also this one, because somebody may have a copy of its tokens. Go on with the new session in
-        the answer. If the answer is lost, sign in with the new password.
+        the response. If the response is lost, sign in with the new password.
         """
         origin = origin_of(call.request)
         granted = await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)
@@ -138,7 +138,7 @@ class MyAccountApi:
     async def change_email(self, call: Call, body: EmailInput) -> web.Response:
         """Change your email
 
-        The service mails a token to the new address. The email changes when you send this token to
+        The service emails a token to the new address. The email changes when you send this token to
         `POST /v1/email-confirmations`. If you end your sessions or change your password before that, the token is no
         longer valid.
         """
@@ -175,7 +175,7 @@ class MyAccountApi:
         contain your name. An unfinished order keeps its delivery address until it has arrived or ended. A paid order
         keeps it hidden for 180 days after the delivery, as a proof against claims.
 
-        If the order service is away, `orders_acknowledged` is false. It is told as soon as it is back.
+        If the order service is unavailable, `orders_acknowledged` is false. It is told as soon as it is back.
         """
         erased = await self._erasure.erase(call.caller.user_id, body.password, origin_of(call.request))
         if self._list is not None:

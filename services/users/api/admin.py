@@ -73,8 +73,8 @@ class AdminApi:
         All sessions of the account end. Once `orders_acknowledged` is true, the old role can change nothing at the
         order service either. The last admin cannot lose the role.
 
-        To give somebody more rights, their email must be confirmed: they have set their password with a token from a
-        mail. Otherwise a stranger may have registered with their email, and would get the rights.
+        To give somebody more rights, their email must be confirmed: they have set their password with a token from an
+        email. Otherwise a stranger may have registered with their email, and would get the rights.
         """
         return await self._changed(await self._administration.change_role(id, body.role, body.password, call.staff))
 

@@ -154,6 +154,6 @@ class EndedBody(Struct, frozen=True):
 
 
 class AcceptedBody(Struct, frozen=True):
-    """The request was accepted. The answer does not tell whether a mail is sent."""
+    """The request was accepted. The response does not tell whether an email is sent."""
 
     status: str = "accepted"

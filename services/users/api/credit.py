@@ -84,7 +84,7 @@ class CreditApi:
     async def move_credit(self, call: Call) -> web.Response:
         """Hold, capture, release, refund or grant store credit
 
-        Only for the order service: the request must have its signature, and the answer is signed too. If a request
+        Only for the order service: the request must have its signature, and the response is signed too. If a request
         comes twice, the second one has no effect.
         """
         body, secrets = await read_body(call.request), self._secrets()

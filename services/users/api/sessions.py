@@ -1,4 +1,4 @@
-"""Endpoints for sessions, the second factor, and recovery by mail: a new password, or a new email."""
+"""Endpoints for sessions, the second factor, and recovery by email: a new password, or a new email."""
 
 from __future__ import annotations
 
@@ -55,8 +55,8 @@ class SessionsApi:
         """Sign in
 
         Send the account token to this service, and the access token to all others. Both are valid for ten minutes. The
-        refresh token is valid for thirty days, and can be used once. The answer does not tell whether the email or the
-        password was wrong. The service ignores an Authorization header.
+        refresh token is valid for thirty days, and can be used once. The response does not tell whether the email or
+        the password was wrong. The service ignores an Authorization header.
 
         An account with a second factor also needs `code`. Sessions of staff and admins end after twelve hours.
         """
@@ -73,9 +73,9 @@ class SessionsApi:
     async def refresh(self, call: Call, body: RefreshInput) -> web.Response:
         """Get new tokens for a refresh token
 
-        The answer has a new refresh token, which replaces the one that you sent. If the answer is lost, send the old
-        token again within ten seconds: you get the same new token. Do not send it later, or after you have used the new
-        one. Then the session ends, because somebody may have stolen the token. The service ignores an Authorization
+        The response has a new refresh token, which replaces the one that you sent. If the response is lost, send the
+        old token again within ten seconds: you get the same new token. Do not send it later, or after you have used the
+        new one. Then the session ends, because somebody may have stolen the token. The service ignores an Authorization
         header.
         """
         try:
@@ -134,7 +134,7 @@ class SessionsApi:
 
 
 async def session_response(call: Call, keys: SigningKeys, granted: Granted, status: int) -> web.Response:
-    """Return the answer with the tokens of a session."""
+    """Return the response with the tokens of a session."""
     call.request[NOTES].caller_id = granted.user_id
     sign = partial((await keys.current()).sign, granted.user_id, granted.role, granted.session_id)
     body = body_of(
@@ -186,7 +186,7 @@ class SecondFactorApi:
     async def confirm_enrolment(self, call: Call, body: CodeInput) -> web.Response:
         """Turn a second factor on with its first code
 
-        All sessions end. Go on with the new session in the answer, whose tokens have your role.
+        All sessions end. Go on with the new session in the response, whose tokens have your role.
         """
         granted = await self._factors.confirm(call.caller, body.code, origin_of(call.request))
         return await session_response(call, self._keys, granted, 200)
@@ -198,9 +198,10 @@ class RecoveryApi:
 
     @post("/v1/password-resets", {202: AcceptedBody}, reads_token=False, problems=("mail_throttled",))
     async def ask_for_reset(self, call: Call, body: ResetRequest) -> web.Response:
-        """Ask for a new password by mail
+        """Ask for a new password by email
 
-        If there is an account with this email, its owner gets a token by mail. The answer is the same if there is none.
+        If there is an account with this email, its owner gets a token by email. The response is the same if there is
+        none.
         """
         await self._recovery.ask_for_reset(body.email, origin_of(call.request))
         return json_response(encode(AcceptedBody()), 202)
@@ -212,7 +213,7 @@ class RecoveryApi:
         problems=("invalid_mail_token", "common_password"),
     )
     async def reset_password(self, call: Call, body: ResetInput) -> web.Response:
-        """Set a new password with the token from the mail
+        """Set a new password with the token from the email
 
         All sessions end. Within ten seconds, their access tokens are refused. A second factor stays.
         """
@@ -226,7 +227,7 @@ class RecoveryApi:
         problems=("mail_throttled", "not_found"),
     )
     async def ask_for_verification(self, call: Call) -> web.Response:
-        """Ask for a mail that verifies your email
+        """Ask for an email that verifies your email
 
         Send its token to `POST /v1/email-confirmations`. Then your account says `is_email_verified`.
         """
@@ -240,7 +241,7 @@ class RecoveryApi:
         problems=("invalid_mail_token", "email_taken"),
     )
     async def confirm_email(self, call: Call, body: EmailConfirmation) -> web.Response:
-        """Confirm an email with the token from the mail
+        """Confirm an email with the token from the email
 
         Sign in first. So nobody gets the account because its owner has mistyped the new email. This session continues.
         If the email changes, all others end, and within ten seconds their access tokens are refused.

@@ -197,7 +197,7 @@ async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> S
 
 async def learn_address(store: kvstore.Client, txn: kvstore.Transaction, user_id: int, origin: Origin) -> None:
     """Add the request's address to the known ones. Call it if the user has proved to own the account: by the password,
-    or by a token from a mail."""
+    or by a token from an email."""
     if counted_address(origin.address) is None:
         return
     record = await txn.get(known_key(user_id))

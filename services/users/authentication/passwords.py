@@ -86,7 +86,7 @@ class Passwords:
         self._threads = ThreadPoolExecutor(max_workers=_THREADS, thread_name_prefix="argon2")
         self._waiting = 0
         # The hash of a random password, for `verify_nobody`. `start` makes it, and not the first unknown email:
-        # otherwise the answer to that one would take longer.
+        # otherwise the response to that one would take longer.
         self._nobody = ""
 
     async def start(self) -> None:

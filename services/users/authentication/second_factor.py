@@ -1,7 +1,7 @@
 """The second factor of staff and admins: codes from an authenticator app (TOTP, RFC 6238), and recovery codes.
 
 Rules
-1. An account that has a second factor needs a code for each sign-in. A new password by mail does not change that.
+1. An account that has a second factor needs a code for each sign-in. A new password by email does not change that.
 2. A shop demands it, unless its operator says otherwise. Until staff have enrolled, their tokens have the role of a
    customer (`sessions.py`).
 3. Enrolment needs the password, and a code of the present factor if there is one. It takes effect when the same session
@@ -9,7 +9,7 @@ Rules
    second factor has begun with a code.
 4. No code is accepted twice, and none that is older than an accepted one.
 5. Guesses are throttled for the account, from all addresses together. Only somebody who knows the password can guess,
-   so a stranger cannot lock the owner out. For every `WARN_EVERY` wrong codes in a row, the owner gets a mail,
+   so a stranger cannot lock the owner out. For every `WARN_EVERY` wrong codes in a row, the owner gets an email,
    however slowly they come.
 6. Only another admin or the operator can reset it. It is also removed when the account becomes a customer's.
 7. Recovery codes from a backup are refused, because they may have been used since.

@@ -8,7 +8,7 @@ Rotation
 1. A refresh replaces the token with its successor, and the session's record gets the hash of the successor's secret.
    The new secret is the HMAC-SHA256 of the old one with a random nonce, which the record also keeps.
 2. For `GRACE_S` after that, the old token gives **the same successor** again, and changes nothing. This helps a client
-   that has lost the answer, or that refreshes in two tabs at the same moment.
+   that has lost the response, or that refreshes in two tabs at the same moment.
 3. Later, or after the successor was used, an older token of the family counts as **reused**: somebody may have
    stolen it. The session ends. Its owner has to sign in again, and the thief cannot.
 4. A token of an unknown family is refused, and changes nothing.
@@ -25,12 +25,12 @@ Within ten seconds its tokens are refused as well: see `services/shared/auth/end
 the end by the event `session.ended`.
 
 Securing an account
-`secure` ends everything that somebody else may still hold of the account: the sessions, mailed tokens, and a change of
+`secure` ends everything that somebody else may still hold of the account: the sessions, emailed tokens, and a change of
 the email that waits for its confirmation. It is part of each transaction that changes the password, the email, the
 second factor or the role, that blocks or erases the account, or that ends all sessions.
 
-It also writes the record `secured/{user}`. A request for a mail keeps the revision of this record, and so does the
-token in the mail. The token is good only as long as the revision is the same. So a mail that is sent late brings
+It also writes the record `secured/{user}`. A request for an email keeps the revision of this record, and so does the
+token in the email. The token is good only as long as the revision is the same. So an email that is sent late brings
 nothing back.
 """
 
@@ -79,7 +79,7 @@ from services.users.records import (
 IDLE_S: Final = 30 * 24 * 3600
 LIFE_S: Final = 365 * 24 * 3600
 STAFF_LIFE_S: Final = 12 * 3600  # a long working day
-GRACE_S: Final = 10  # a client that lost an answer asks again within its timeout
+GRACE_S: Final = 10  # a client that lost a response asks again within its timeout
 SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to end them all in one transaction
 REFRESH_TOKEN_CHARS_MAX: Final = 128  # ours have 83 at most
 
@@ -89,7 +89,7 @@ _DELETES_MAX: Final = 1000  # a transaction may have 1,024 operations
 
 
 class Granted(Struct, frozen=True):
-    """The answer to the client. `refresh_token` is not stored anywhere. `role` is the one for the tokens."""
+    """The response to the client. `refresh_token` is not stored anywhere. `role` is the one for the tokens."""
 
     user_id: int
     role: Role
@@ -280,7 +280,7 @@ class Sessions:
         return len(ended)
 
     async def end_all_after_restore(self) -> None:
-        """End the sessions that a restore has brought back, and delete the mailed tokens: they may have been used.
+        """End the sessions that a restore has brought back, and delete the emailed tokens: they may have been used.
         Call it before the keys of customers are unlocked. A second call after the same restore has no effect."""
 
         async def body(txn: kvstore.Transaction) -> int:

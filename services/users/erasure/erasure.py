@@ -3,7 +3,7 @@
 Erasure
 1. One transaction deletes the customer's key (`services/shared/store/personal_data.py`). So all that was encrypted with
    it is unreadable at once, also where a copy is left. The transaction also deletes the account, its index entries,
-   sessions, addresses and mailed tokens. It creates `users/erased-user/{id}`, so that the id is never used again.
+   sessions, addresses and emailed tokens. It creates `users/erased-user/{id}`, so that the id is never used again.
 2. A durable job deletes the network addresses and user agents that lie beside the account's entries in the audit log.
    The entries stay, because they name the person by id only.
 3. The same transaction writes the event `account.erased`. The erasure is complete when the order service has
@@ -22,7 +22,7 @@ Two things disappear a little later. Counters of attempts name the account by a 
 four hours. If the mailer fails, a former email stays for up to a week, but nobody can decrypt it.
 
 Deleted data stays in the store's history and log until these are compacted, and in old backups. The
-deployment says how long that takes (`Retention`). The answer to an erasure has the date by which all copies are gone,
+deployment says how long that takes (`Retention`). The response to an erasure has the date by which all copies are gone,
 and a second date for the addresses of unfinished orders, and for the hidden proofs of paid ones.
 """
 
@@ -101,7 +101,7 @@ class EmailedExport(Struct, frozen=True):
 
 
 class AttemptsExport(Struct, frozen=True):
-    """A counter of attempts to sign in or to get mails. `address` is where they came from; empty means from all
+    """A counter of attempts to sign in or to get emails. `address` is where they came from; empty means from all
     addresses. `level` is the count at `last_at`, and sinks with time. The next attempt is allowed at `next_at`."""
 
     rule: str

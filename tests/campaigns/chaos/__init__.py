@@ -2,7 +2,7 @@
 `python -m tests.campaigns.chaos --help` lists the options.
 
 Three nodes run as processes on loopback. All connections between them, and those of clients, go through a proxy that
-can hold, lose, delay or slow the data. Clients run workloads whose answers can be checked. One client, the prober,
+can hold, lose, delay or slow the data. Clients run workloads whose responses can be checked. One client, the prober,
 writes all the time: the unavailability is its longest wait. Faults follow one after the other. The seed chooses them.
 Meanwhile backups, restores, compactions, changes of rights, a queue and a gateway go on, with events of their own.
 

@@ -1,4 +1,4 @@
-"""The `kvstore` command with a fault that a campaign must find: it forgets its answers, so a repeated
+"""The `kvstore` command with a fault that a campaign must find: it forgets its responses, so a repeated
 request takes effect again."""
 
 from __future__ import annotations

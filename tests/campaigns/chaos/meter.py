@@ -75,7 +75,7 @@ class Throughput(msgspec.Struct, frozen=True):
 
 
 class Latency(msgspec.Struct, frozen=True):
-    """Latency in windows of `LATENCY_WINDOW_S`, by the time of the answer; None for windows without operations."""
+    """Latency in windows of `LATENCY_WINDOW_S`, by the time of the response; None for windows without operations."""
 
     p50_ms: list[float | None]
     p99_ms: list[float | None]

@@ -8,8 +8,8 @@ whichever of them opened the connection:
 | mode | bytes on their way | a new connection meanwhile | when the rule is removed |
 |---|---|---|---|
 | `PASS` | they arrive; later with `delay_s` ± `jitter_s`, slower with `bytes_per_s` | is made | |
-| `HOLD` | they wait, as when TCP sends them again and again | gets no answer, and is not refused | they arrive |
-| `DROP` | they vanish, and the connection stays | gets no answer, and is not refused | the connection is reset |
+| `HOLD` | they wait, as when TCP sends them again and again | gets no response, and is not refused | they arrive |
+| `DROP` | they vanish, and the connection stays | gets no response, and is not refused | the connection is reset |
 | `REJECT` | the connection is reset | is closed at once | |
 
 To cut one direction only, set a rule for one of the two ordered pairs. Then no new connection is possible either,

@@ -18,7 +18,7 @@ of the orders is restored. The auditor checks both stores and each provider's bo
 | `stripe_server.py`, `stripe_adapter.py` | a Stripe that fails and forgets keys, and the shop's adapter for it |
 | `late_money.py` | money that arrives late, refunds that fail later, disputes, and warnings of fraud |
 | `restore.py` | the restore of an older backup, and the admin's work after it |
-| `books.py`, `mails.py` | the checks of all providers' books together, and of the mails |
+| `books.py`, `mails.py` | the checks of all providers' books together, and of the emails |
 | `kinds.py` | counts each kind of sale and of trouble |
 | `campaign.py` | runs everything, and decides what a violation is |
 

@@ -2,13 +2,13 @@
 
 These are violations (`Violation`):
 - a process ends by itself or does not come back, or a service logs an unexpected exception;
-- the shoppers count an error: a wrong answer, or something acknowledged that is not true any more;
+- the shoppers count an error: a wrong response, or something acknowledged that is not true any more;
 - an erasure or an ended session does not arrive at the order service;
 - jobs are still due long after the last fault, or were parked for a reason that is not listed;
 - an order cannot be placed, paid and confirmed after the last fault;
 - after a restore, the shop ships before an admin confirms, misses a lost payment, or shows an erased guest;
 - by the providers' books an order was paid twice, or their sums differ from the export for the accountant;
-- a mail is lost, the auditor finds something, or replicas differ.
+- an email is lost, the auditor finds something, or replicas differ.
 
 Targets (`Promise`) make sure that enough happened: orders, kills, failures, and each kind of `kinds.py`. In each
 outage, the other service must have gone on.
@@ -80,7 +80,7 @@ ORDERS_PER_MINUTE = 200
 KILLS_PER_MINUTE = 5
 FAILURES_PER_MINUTE = 2
 ENDS_PER_MINUTE = 10
-_EMAILS_REFUSED = 0.1  # the share of mails that the server refuses for now
+_EMAILS_REFUSED = 0.1  # the share of emails that the server refuses for now
 _EMAILS_DOWN = 0.05  # the share of the campaign's time in which the mail server is down
 _STORIES_MAX = 20
 # The default budget is that of a small shop. It would hold back most emails about unpaid orders, which look lost then.
@@ -304,7 +304,7 @@ class ShopChaos(Campaign[Options]):
         self.say(f"{outage.name} is back. Meanwhile: {survived}")
 
     async def _email_outage(self, mails: EmailServer, lasts_s: float) -> None:
-        """Take the mail server down. The shop may be down too, so wait for a mail to meet the outage."""
+        """Take the mail server down. The shop may be down too, so wait for an email to meet the outage."""
         await asyncio.sleep(lasts_s / 2 - self.now())
         self.say("the mail server is down")
         mails.is_down = True

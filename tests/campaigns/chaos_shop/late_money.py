@@ -89,7 +89,7 @@ class LateMoney:
             await together(payments(), refunds(), holds())
 
     async def _changes(self, prefix: bytes) -> AsyncIterator[kvstore.Record]:
-        """Yield changed records. While the store is away, some are missed, and their money stays where it is."""
+        """Yield changed records. While the store is unavailable, some are missed, and their money stays where it is."""
         while True:
             with suppress(kvstore.KvError):
                 async with self._store.watch(prefix=prefix, deletes=False) as changes:

@@ -1,7 +1,8 @@
 """Shoppers who come and leave again: they register, sign in twice, end one session, and erase their account.
 
-The order service must learn of each end, however long it is away. An end has arrived when the store of orders has its
-mark, and each process of orders refuses the token. That is checked all the time, because marks and tokens expire.
+The order service must learn of each end, however long it is unavailable. An end has arrived when the store of orders
+has its mark, and each process of orders refuses the token. That is checked all the time, because marks and tokens
+expire.
 """
 
 from __future__ import annotations
@@ -30,12 +31,12 @@ from services.shared.store.personal_data import erased_key
 from services.shared.store.sessions import signed_out_key
 from tests.campaigns.runner import together
 
-LEAVERS: Final = 4  # at a time. Each hashes four passwords, which takes processor time from the shop
+LEAVERS: Final = 4  # at a time. Each hashes four passwords, which takes CPU time from the shop
 _PAUSE_S: Final = 3.0  # at most, between two visits
-_USERS_PATIENCE_S: Final = 180.0  # longer than an outage, so that each end gets an answer
+_USERS_PATIENCE_S: Final = 180.0  # longer than an outage, so that each end gets a response
 _ORDERS_PATIENCE_S: Final = 2.0
 _POLL_S: Final = 0.25
-# The answers to a repeated request, if the first one has had its effect and the answer was lost.
+# The responses to a repeated request, if the first one has had its effect and the response was lost.
 _DONE_BEFORE: Final = ("invalid_token", "not_found")
 
 
@@ -82,7 +83,7 @@ class Leavers:
         credentials = {"email": f"leaver{number}@example.com", "password": secrets.token_urlsafe(18)}
 
         async def ask(what: str, method: str, path: str, **more: Any) -> Any:
-            """Return the answer of the user service, or None if it says that this was done before."""
+            """Return the response of the user service, or None if it says that this was done before."""
             response = None
             with suppress(Refused):
                 response = (await self._users.send(method, path, headers=address, **more)).body
@@ -121,7 +122,7 @@ class Leavers:
     async def watch(self, store: kvstore.Client) -> None:
         """Take the ends that have arrived out of `waiting`, until cancelled. `store` is that of orders."""
         while True:
-            with suppress(kvstore.Unavailable, GaveUp, Broken):  # orders is away, or the tally has the error
+            with suppress(kvstore.Unavailable, GaveUp, Broken):  # orders is unavailable, or the tally has the error
                 for end in list(self.waiting):
                     if await self._has_arrived(store, end):
                         self.waiting.remove(end)

@@ -1,4 +1,4 @@
-"""Checks that no mail about an order was lost."""
+"""Checks that no email about an order was lost."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.support.shop.mail_server import EmailServer
 
 
 async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, list[str]]:
-    """Return how many mails the orders call for, and the names of those that the server has not got. Two
-    copies of a mail count as one."""
+    """Return how many emails the orders call for, and the names of those that the server has not got. Two
+    copies of an email count as one."""
     wanted: Counter[tuple[str, OrderEmail]] = Counter()
     orders = OrderStore(store)
     async for record in store.scan(prefix=ORDERS):
@@ -32,7 +32,7 @@ async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, 
         wanted[order.number, OrderEmail.PAID] = int(bool(order.captured and order.shipments))
         wanted[order.number, OrderEmail.SHIPPED] = order.shipments
         wanted[order.number, OrderEmail.REFUNDED] = sum(one.state is RefundState.SUCCEEDED for one in refunds)
-        # If staff have sent the money since, this mail may be left out.
+        # If staff have sent the money since, this email may be left out.
         wanted[order.number, OrderEmail.REFUND_FAILED] = sum(
             bool(one.provider_id) and one.state is RefundState.FAILED for one in refunds
         )
@@ -47,6 +47,6 @@ async def lost_emails(store: kvstore.Client, server: EmailServer) -> tuple[int, 
 
 @cache
 def _subjects(kind: OrderEmail) -> set[str]:
-    """Return the subjects that a mail can have, in each language, with {} for the number of the order."""
+    """Return the subjects that an email can have, in each language, with {} for the number of the order."""
     forms = [EXAMPLES[kind] | {"number": "{}", "needs_confirmation": asks} for asks in (False, True)]
     return {Templates().write("", kind, "", language, values).subject for language in ("en", "zh") for values in forms}

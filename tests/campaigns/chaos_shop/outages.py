@@ -22,7 +22,7 @@ from tests.support.rig.shop import (
 # All four outages come once in this time, for a minute each. A shorter campaign has them all, in proportion.
 ROUND_S: Final = 600.0
 DOWN_S: Final = 60.0
-# The work that must go on while a service is away, and the least of each kind in a minute.
+# The work that must go on while a service is unavailable, and the least of each kind in a minute.
 GOES_ON: Final = {
     Service.USERS: ("orders placed", "orders paid", "shipments"),
     Service.ORDERS: ("registrations", "sign-ins", "sessions ended", "erasures"),

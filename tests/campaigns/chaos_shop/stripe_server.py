@@ -1,6 +1,6 @@
 """Our fake of Stripe, with a page on which the shoppers pay, webhooks that it really sends, and failures by chance.
 
-It runs in the process of the campaign, so it is never killed. When it loses an answer, it also forgets the idempotency
+It runs in the process of the campaign, so it is never killed. When it loses a response, it also forgets the idempotency
 key. So a shop that sends the request again without asking first refunds twice.
 """
 

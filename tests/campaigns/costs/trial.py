@@ -34,13 +34,13 @@ from kvstore.state.storage.storage import RocksStorage
 from kvstore.state.txn import refused
 from tests.campaigns.costs import inputs
 
-# A trial that has taken this much processor time is ended. It is far above every limit.
+# A trial that has taken this much CPU time is ended. It is far above every limit.
 _GIVE_UP_S = 20
 _NOW_MS = 1_000_000
 
 
 class Cost(NamedTuple):
-    """`hold_ms` is the longest processor time without a pause. `answer` is the beginning of the first result."""
+    """`hold_ms` is the longest CPU time without a pause. `answer` is the beginning of the first result."""
 
     hold_ms: float
     total_ms: float

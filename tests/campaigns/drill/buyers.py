@@ -38,7 +38,7 @@ _AGAIN_S: Final = (0.05, 0.15)
 
 
 class Order(NamedTuple):
-    """An order that the shop has acknowledged: when a buyer first asked for it, and when the answer came."""
+    """An order that the shop has acknowledged: when a buyer first asked for it, and when the response came."""
 
     asked_s: float
     told_s: float

@@ -108,7 +108,7 @@ class Machine:
             subprocess.run(command.split(), check=True)
 
     def vanish(self) -> None:
-        """Cut the machine off, as if it had lost its power: nobody gets an answer any more, not even a refusal."""
+        """Cut the machine off, as if it had lost its power: nobody gets a response any more, not even a refusal."""
         if self.inside:
             subprocess.run(["ip", "link", "set", self.name, "down"], check=True)
 

@@ -450,7 +450,7 @@ class Shop:
         await until(lambda: self._got(url), PATIENCE_S, url, poll_s=0.1)
 
     async def _got(self, url: str) -> bytes:
-        """Return the body of an answer, or nothing if it is not 200."""
+        """Return the body of a response, or nothing if it is not 200."""
         tls = self.tls
         tls.load_verify_locations(self.offices[Service.USERS] / "ca.pem")
         with suppress(aiohttp.ClientError, OSError):

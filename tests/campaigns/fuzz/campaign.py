@@ -56,7 +56,7 @@ class Outcome:
 
 async def fuzz(shop: FuzzedShop, service: str, who: str, effort: Effort) -> Outcome:
     """Fuzz one service as one kind of caller. `report` is the output of schemathesis: for each failure a curl line with
-    the request, and the answer."""
+    the request, and the response."""
     config = shop.path / f"{service}-{who}.toml"
     others = f'[[operations]]\nexclude-name = "{effort.covered}"\nphases.coverage.enabled = false\n'
     settings = (_HERE / "schemathesis.toml").read_text() + _dictionaries(shop.known[service])

@@ -19,7 +19,7 @@ from tests.campaigns.mutation.session import Result, Session, Trial, Verdict
 
 # Most faults are noticed by the first test. For the others, tests run for at most this many seconds.
 BUDGET_S = 20.0
-# A test hangs if it takes this many times its usual processor time, and these seconds more. Usually it waits for a task
+# A test hangs if it takes this many times its usual CPU time, and these seconds more. Usually it waits for a task
 # that the fault has ended. The machine may also be busy.
 _NO_END_FACTOR, _NO_END_MIN_S = 20.0, 20.0
 # Time limit for the tests of one file, with a tracer and on a busy machine.

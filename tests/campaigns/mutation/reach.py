@@ -14,7 +14,7 @@ from tests.campaigns.mutation.mutants import Mutant
 
 
 class Reached(Struct):
-    """One test: its processor time in seconds, and the lines that it ran in each module."""
+    """One test: its CPU time in seconds, and the lines that it ran in each module."""
 
     seconds: float
     lines: dict[str, list[int]]

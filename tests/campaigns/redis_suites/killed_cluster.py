@@ -83,7 +83,7 @@ async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> Async
 
 
 async def answering(port: int) -> None:
-    """Wait until a Redis client gets an answer at this port."""
+    """Wait until a Redis client gets a response at this port."""
     await until(lambda: asyncio.to_thread(_responses, port), PATIENCE_S, f"an answer at port {port}")
 
 

@@ -1,7 +1,7 @@
 """Kills leaders under `examples/plain_redis.py`: `python -m tests.campaigns.redis_suites.service --seconds 60`.
 
 A web service on Redis hashes runs on the gateway of a cluster of three nodes. wrk asks it all the time, and compares
-each answer. The leader is killed again and again. No request may fail, and no answer may be wrong.
+each response. The leader is killed again and again. No request may fail, and no response may be wrong.
 
 It needs wrk: `apt install wrk`. `test_service.py` is a short run.
 """
@@ -28,12 +28,12 @@ from tests.support.rig.process import Process, python
 WRK = shutil.which("wrk")
 _COUNT = 1_000  # users, and as many orders
 _CONNECTIONS = 8
-# Of the time between two kills, the dead node is away for this part.
+# Of the time between two kills, the dead node is unavailable for this part.
 _AWAY = 0.5
 
 
 class Result(Struct, frozen=True):
-    """`wrong` counts the answers that were wrong, late or missing."""
+    """`wrong` counts the responses that were wrong, late or missing."""
 
     answers: int
     wrong: int

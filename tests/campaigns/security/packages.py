@@ -1,6 +1,6 @@
 """`python -m tests.campaigns.security.packages`: are there known vulnerabilities in the packages of constraints.txt?
 
-pip-audit asks the database of PyPI. The answers are kept in build/security/packages.json. Without a network, they are
+pip-audit asks the database of PyPI. The responses are kept in build/security/packages.json. Without a network, they are
 used again, and the output says how old they are.
 
 Exit codes: 0: nothing is known; 1: something is; 77: nothing is known, but answers are missing or older than a week.
@@ -48,7 +48,7 @@ def _normal(name: str, version: str) -> str:
 
 
 def responses_in(report: bytes, now_s: float) -> Answers:
-    """Return the answers in a JSON report of pip-audit. Packages that it could not look up are not in them."""
+    """Return the responses in a JSON report of pip-audit. Packages that it could not look up are not in them."""
     packages: list[dict[str, Any]] = msgspec.json.decode(report)["dependencies"] if report.strip() else []
     return {
         _normal(one["name"], one["version"]): Answer(now_s, tuple(found["id"] for found in one["vulns"]))
@@ -67,7 +67,7 @@ def ask(constraints: Path) -> Answers:
 
 
 def judge(pins: Iterable[str], answers: Answers, now_s: float) -> tuple[list[str], bool, bool]:
-    """Return lines for people, whether a vulnerability is known, and whether all answers are there and new."""
+    """Return lines for people, whether a vulnerability is known, and whether all responses are there and new."""
     pins = list(pins)
     known = {pin: answers[pin] for pin in pins if pin in answers}
     lines = [f"{pin}: {', '.join(one.vulnerabilities)}" for pin, one in known.items() if one.vulnerabilities]

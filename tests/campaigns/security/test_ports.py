@@ -39,7 +39,7 @@ from tests.support.fakes.pki import Pki
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import GREETING, Cluster
 
-# The most processor time of one case. Usual ones take some milliseconds.
+# The most CPU time of one case. Usual ones take some milliseconds.
 CASE_S: Final = 2.0
 
 

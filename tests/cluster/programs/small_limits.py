@@ -2,7 +2,7 @@
 
 With the real limits, a test of a few seconds would see none of that, and no node would need a snapshot. Call
 `use_small_limits` before a node is created. `python -m tests.cluster.programs.small_limits serve …` is the `kvstore`
-command with a somewhat longer log: a node that was away for a moment catches up from the log, and after a longer
+command with a somewhat longer log: a node that was unavailable for a moment catches up from the log, and after a longer
 time it needs a snapshot.
 """
 

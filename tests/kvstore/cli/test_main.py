@@ -325,7 +325,7 @@ def test_the_status_marks_a_node_that_answers_at_the_address_of_another() -> Non
 
 
 class Leading:
-    """A client of n1, n2 and n3, led by n1. The constructor gets the answers to removals."""
+    """A client of n1, n2 and n3, led by n1. The constructor gets the responses to removals."""
 
     def __init__(self, *answers: KvError | None) -> None:
         self.answers = list(answers)

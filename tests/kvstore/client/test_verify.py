@@ -38,7 +38,7 @@ class Replica:
     def __init__(self) -> None:
         self.revisions: list[dict[bytes, Record]] = [{}]
         self.compacted_revision = 0
-        self.responses_left = 1_000_000  # after this many answers it is gone
+        self.responses_left = 1_000_000  # after this many responses it is gone
 
     @property
     def revision(self) -> int:

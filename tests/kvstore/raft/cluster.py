@@ -325,7 +325,7 @@ class ScriptedPeer:
         assert self.transport.send(to, messages.encode(message))
 
     def ask(self, to: str, message: Message, reply: type[M]) -> M:
-        """Send a message, and wait for the next answer of this kind."""
+        """Send a message, and wait for the next response of this kind."""
         before = len(self.heard(reply))
         self.say(to, message)
         self.cluster.until(lambda: len(self.heard(reply)) > before, within_s=1.0)

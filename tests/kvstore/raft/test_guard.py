@@ -672,7 +672,7 @@ def test_at_the_deadline_the_other_voters_are_asked_and_no_term_is_raised() -> N
 
 
 def test_a_learner_does_not_campaign_but_asks_whether_it_was_removed() -> None:
-    """It may have been removed while it was away."""
+    """It may have been removed while it was unavailable."""
     pure = Pure()
     pure.guard.members = configuration("acd", "b")
     sent = pure.guard.tick(LATER)
@@ -731,7 +731,7 @@ def test_a_campaign_needs_the_pre_votes_of_a_quorum() -> None:
     for peer in ("f", "stranger"):
         assert pure.guard.receive(peer, PreVoteReply(5, 6, True), LATER) == []
     assert pure.guard.receive("d", PreVoteReply(5, 6, True), LATER) == [Campaign()]
-    # The other answers come too late to matter.
+    # The other responses come too late to matter.
     assert pure.guard.receive("e", PreVoteReply(5, 6, True), LATER) == []
 
 

@@ -236,8 +236,8 @@ class World:
         self.lone.sync()
 
     def crash(self) -> None:
-        """Lose power, sometimes during the work on a message. In that case it has sent no answer. Of the unsynced data
-        everything, a part or nothing is kept."""
+        """Lose power, sometimes during the work on a message. In that case it has sent no response. Of the unsynced
+        data everything, a part or nothing is kept."""
         applied_index = self.chance.choice([0, self.commit_index])
         if self.in_flight and self.chance.random() < 0.7:
             sent, before = self.in_flight[-1], self.log

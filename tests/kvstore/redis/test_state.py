@@ -24,7 +24,7 @@ class Node(StateNode):
     now_ms = 1_000_000
 
     def run(self, *blocks: Block) -> list[bytes]:
-        """Run blocks as one request of a log entry, and return their answers."""
+        """Run blocks as one request of a log entry, and return their responses."""
         result = self.do(RunCommands(ROOT, blocks))
         assert isinstance(result, CommandsResult), result
         assert result.revision == self.machine.revision

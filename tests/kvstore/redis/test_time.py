@@ -66,7 +66,7 @@ class Cluster:
         return codec.decode_result(result)
 
     def read(self, command: str) -> bytes:
-        """Return the answer to a read, as a gateway gets it."""
+        """Return the response to a read, as a gateway gets it."""
         result: Any = codec.decode_result(self.node.machine.run_commands(request(command), 0, self.clock.now_ms()))
         return bytes((self.write(command) if result.answers == (answers.NEEDS_LOG,) else result).answers[0])
 

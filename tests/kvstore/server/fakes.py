@@ -247,7 +247,7 @@ class FakeRaft:
 
 
 class Answers:
-    """A `Reply` that keeps all answers."""
+    """A `Reply` that keeps all responses."""
 
     def __init__(self) -> None:
         self.frames: list[codec.ServerFrame] = []

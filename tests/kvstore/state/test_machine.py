@@ -272,7 +272,7 @@ def test_a_checkpoint_is_the_whole_state(tmp_path: Path) -> None:
     assert (theirs.applied_index, theirs.previous_term, theirs.members) == (3, 3, b"three of us")
     assert decoded([theirs.read(Range(b"a", revision=1))])[0].records[0].value == b"1"
     assert decoded([theirs.read(Range(b"stale"))])[0].count == 0
-    # A repeated request finds its answer there, and changes nothing.
+    # A repeated request finds its response there, and changes nothing.
     assert theirs.apply(4, 3, DATA, entry(60, [Call(Add(b"n", 1), session, 1, 1)])) == kept
     ours.close()
     theirs.close()

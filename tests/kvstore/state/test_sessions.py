@@ -191,7 +191,7 @@ def test_too_many_answers(node: Node) -> None:
     node.apply(*[Call(INCREMENT, session, seq, 1) for seq in range(1, 1025)])
     [full] = node.apply(Call(INCREMENT, session, 1025, 1))
     assert full.code == "session_full"
-    assert node.apply(Call(INCREMENT, session, 1024, 1))[0].value == 1024  # a repeated request still gets its answer
+    assert node.apply(Call(INCREMENT, session, 1024, 1))[0].value == 1024  # a repeated request still gets its response
     node.restart()
     assert node.apply(Call(INCREMENT, session, 1025, 1)) == [full]
     assert node.apply(Call(INCREMENT, session, 1025, 2))[0].value == 1025
@@ -237,7 +237,7 @@ def test_sessions_of_a_quiet_store_do_not_accumulate_data(node: Node, monkeypatc
 
 
 def test_a_written_session_is_replayed_from_the_next_batch_on(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The batch that wrote the whole session is still stored, because another session needs it. An answer that this
+    """The batch that wrote the whole session is still stored, because another session needs it. A response that this
     batch gave, and that was acknowledged, must not come back after a restart."""
     monkeypatch.setattr(sessions, "_UNWRITTEN_ENTRIES_MAX", 2)
     written, other = node.open(), node.open()

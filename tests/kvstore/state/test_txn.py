@@ -265,7 +265,7 @@ def test_a_key_is_written_once(store: Store, operations: tuple[Any, ...]) -> Non
 
 
 def test_a_refusal_has_the_same_text_on_every_replica(store: Store) -> None:
-    """The text is part of the state if the answer is kept, and each process has its own order of sets."""
+    """The text is part of the state if the response is kept, and each process has its own order of sets."""
     puts = tuple(Put(b"%02d" % number, b"") for number in range(40))
     for operations in ((Txn(success=puts), Txn(success=puts)), (*reversed(puts), Txn(failure=puts))):
         refused = store.txn(*operations)

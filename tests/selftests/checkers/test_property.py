@@ -1,7 +1,7 @@
 """Compares the checkers with the simplest ones: they try every order of a small history.
 
 Each history comes from a run that really happened in some order, with random calls, returns and outcomes
-around it. Often one answer is changed afterwards. So both verdicts are common, and a history that really
+around it. Often one response is changed afterwards. So both verdicts are common, and a history that really
 happened must always be valid.
 """
 
@@ -134,7 +134,7 @@ def draw_register(chance: Random, size: int) -> list[Entry]:
 
 
 def spoil(chance: Random, entries: list[Entry]) -> None:
-    """Change one answer, or move two operations so that they do not overlap any more."""
+    """Change one response, or move two operations so that they do not overlap any more."""
     known = [entry for entry in entries if entry.is_ok]
     if not known:
         return

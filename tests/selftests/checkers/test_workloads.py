@@ -1,7 +1,7 @@
 """Tests that the workloads find the bugs of a store, and find none in a correct one.
 
-They run on the embedded store, and on a fake cluster whose store has one bug that strikes now and then. Each answer of
-that store looks right by itself: revisions increase, and reads name the newest one.
+They run on the embedded store, and on a fake cluster whose store has one bug that strikes now and then. Each response
+of that store looks right by itself: revisions increase, and reads name the newest one.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from tests.support.workloads.drive import drive
 
 WORKERS = 8
 STEPS = 400
-# A worker waits this long for an answer that was lost.
+# A worker waits this long for a response that was lost.
 TIMEOUT_S = 0.05
 # The fake store has no leases and no watches.
 ON_A_FAKE = ("register", "append", "bank", "sale", "counters", "queue")
@@ -77,7 +77,7 @@ async def test_on_the_embedded_store_nothing_is_wrong(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 async def test_with_lost_answers_nothing_is_wrong(seed: int) -> None:
-    """A tenth of the requests get no answer. Half of them take effect."""
+    """A tenth of the requests get no response. Half of them take effect."""
     chance = Random(seed)
 
     def lossy(node: FakeNode, connection: object, frame: Write | Read) -> None:

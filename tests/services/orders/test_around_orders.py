@@ -190,7 +190,7 @@ async def test_the_owner_can_change_the_address_until_the_order_is_shipped(paid:
 
 
 async def test_lists_of_large_orders_come_in_pages_like_others(paid: PaidShop) -> None:
-    """Each record has about 60 KB. Together they are too large for one answer of the store."""
+    """Each record has about 60 KB. Together they are too large for one response of the store."""
     name = "ü" * 200
     for number in range(100):
         product = {"name": name, "price": 10, "currency": "EUR"}

@@ -81,7 +81,7 @@ async def test_an_order_without_an_address_is_not_shipped_until_it_has_one(paid:
     before = await record_of(paid, order)
     stock = await paid.stock_of("cup")
     headers = paid.staff.once()
-    for _ in range(2):  # a refusal is also an answer that is repeated
+    for _ in range(2):  # a refusal is also a response that is repeated
         refused = await paid.shop.orders.post(f"{path}/shipments", json=parcel(), headers=headers)
         told = await problem(refused, 409, "no_delivery_address")
         assert f"POST {path}/ship-to" in told["detail"]

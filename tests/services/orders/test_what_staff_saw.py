@@ -37,7 +37,7 @@ async def test_a_command_is_refused_if_the_order_has_changed_since_staff_saw_it(
     first_tab = paid.staff.once() | seen
     assert (await send("refunds", five, first_tab)).status == 201
     await problem(await send("refunds", five, seen), 412, "precondition_failed")
-    assert (await send("refunds", five, first_tab)).status == 201  # a repeated request gets its answer
+    assert (await send("refunds", five, first_tab)).status == 201  # a repeated request gets its response
     assert len(await paid.get(f"{path}/refunds")) == 1
     assert (await send("shipments", parcel, await look())).status == 201
 

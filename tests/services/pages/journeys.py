@@ -112,7 +112,7 @@ def find(customer: Person, words: str, pieces: int) -> None:
 
 
 def _add(customer: Person, words: str, pieces: int) -> None:
-    """Do as `find` does, but without the first page of the shop. Its pictures cost the browser much time."""
+    """Do as `find` does, but without the first page of the shop. Its images cost the browser much time."""
     customer.page.goto(f"/?q={words}")
     _take_first(customer, pieces)
 

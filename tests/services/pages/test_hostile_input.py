@@ -1,4 +1,4 @@
-"""No request of a stranger gets a status of 500 or more, or stays without an answer, at any HTTP port.
+"""No request of a stranger gets a status of 500 or more, or stays without a response, at any HTTP port.
 
 Each case takes a request that would be valid, and puts a hostile value into its path, its query, a header or its body.
 The requests come from the routes, the API documents and the forms, so new ones are tried without a change here.
@@ -118,7 +118,7 @@ class Valid:
 
 
 async def status_of(port: int, request: bytes) -> int:
-    """Return the status of the answer, or 0 if there is none."""
+    """Return the status of the response, or 0 if there is none."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         writer.write(request)

@@ -19,7 +19,7 @@ from tests.support.patience import block_until
 pytestmark = pytest.mark.skipif(chromium() is None, reason=NO_CHROMIUM)
 
 BYTES_MAX, REQUESTS_MAX = 100_000, 3
-SALES_MAX = 5  # on a very busy machine, the pieces may be gone before the browser has pressed the button
+SALES_MAX = 5  # on a very busy machine, the units may be gone before the browser has pressed the button
 # Only the faults come back from the browser: the whole result of axe is large.
 RUN_AXE = """async (options) => (await axe.run({ resultTypes: ["violations"], ...options })).violations.map(
   (found) => `${found.impact}: ${found.id} at ${found.nodes.slice(0, 3).map((node) => node.html)}`)"""

@@ -24,7 +24,7 @@ async def test_large_headers_of_a_stranger_cost_little(pages: Pages, monkeypatch
     ours = "; ".join(f"{cookie.key}={cookie.value}" for cookie in guest.session.cookie_jar)
     other = await pages.guest()
     await other.open("/pictures/0123456789abcdef/small", **{"If-None-Match": "x" * 20_000})
-    assert other.status == 404  # the order service takes no such header, and would seem to be away
+    assert other.status == 404  # the order service takes no such header, and would seem to be unavailable
 
     monkeypatch.delattr(web.BaseRequest, "cookies")  # it would need almost 100 ms for the next header
     await other.request("GET", guest.url, headers={"Cookie": "a;" * 10_000 + f"not-shop=1; {ours}; shop-cart=2"})

@@ -1,4 +1,4 @@
-"""While one service is dead or hangs, the pages go on with the other one, and say what is away."""
+"""While one service is dead or hangs, the pages go on with the other one, and say what is unavailable."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ NO_ACCOUNTS, NO_ORDERS = "Accounts are not available", "Products, carts and orde
 
 class Cable:
     """Stands between the pages and a service. While it is `dead`, it closes each connection. While it `hangs`, it holds
-    the answers back, though the service gets the requests. Otherwise it `works`."""
+    the responses back, though the service gets the requests. Otherwise it `works`."""
 
     def __init__(self, port: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self._port, self._monkeypatch, self._state = port, monkeypatch, "works"

@@ -92,7 +92,7 @@ async def test_a_refund_that_comes_back_is_not_paid_twice(pages: Pages) -> None:
     await ada.waits_for("Paid €40.00", "#sums")
     staff = await (await pages.staff()).open(f"/staff{ada.url.path}")
     url, fields = staff.url, staff.fields("refund", {"amount": "5.00", "reason": "A scratch"})
-    await staff.request("POST", url, data=fields)  # it is done, but its answer is lost
+    await staff.request("POST", url, data=fields)  # it is done, but its response is lost
     await (await other_tab(staff).open("/")).submit("sign-out")
     await staff.request("POST", url, data=fields | {"reason": "A scratch "})  # not taken for a double click
     await staff.submit("sign-in", {"email": "staff-2@example.com", "password": PASSWORD})

@@ -1,4 +1,4 @@
-"""All that a user and an admin see of each change of an account: refusals, the export, the audit log, mails, and how
+"""All that a user and an admin see of each change of an account: refusals, the export, the audit log, emails, and how
 long records are kept. `transcripts/` has the expected effects."""
 
 from __future__ import annotations

@@ -107,7 +107,7 @@ async def test_an_export_contains_the_data_of_every_record(shop: Shop) -> None:
     ]  # fmt: skip
     assert found["activity_is_complete"] is True
     # After the successful sign-in, the count of attempts for that address is gone. The counts for
-    # the two mails are left.
+    # the two emails are left.
     assert [(one["rule"], one["address"], one["level"]) for one in found["attempts"]] == [
         ("sign-in-account", "", 0.0), ("mail-account", "", 1.0), ("mail-account", "", 1.0),
     ]  # fmt: skip

@@ -1,4 +1,4 @@
-"""Mails that a stranger can let the shop send to another person."""
+"""Emails that a stranger can let the shop send to another person."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def test_an_email_has_nothing_that_a_user_has_written(shop: Shop) -> None:
 
 
 async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
-    """Its owner may change a password as often as they like. So the mails about it have a limit of their own."""
+    """Its owner may change a password as often as they like. So the emails about it have a limit of their own."""
     ada = await shop.register()
     for _ in range(EMAIL_NOTICE.free + 3):
         await shop.store.txn(success=[email_job(NOTICE_PASSWORD, ada.id)])
@@ -39,7 +39,7 @@ async def test_a_mailbox_gets_only_some_notices(shop: Shop) -> None:
 
 
 async def test_a_stranger_cannot_use_up_the_emails_of_an_account(shop: Shop) -> None:
-    """No mail goes to an invented `ada+1@`. If such requests counted, Ada could never ask for a new password."""
+    """No email goes to an invented `ada+1@`. If such requests counted, Ada could never ask for a new password."""
     ada = await shop.register()
     invented = ada.email.replace("@", "+1@")
     assert [(await ask_reset(shop, invented)).status for _ in range(EMAIL_ACCOUNT.free + 2)][-1] == 429

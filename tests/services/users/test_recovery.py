@@ -1,4 +1,4 @@
-"""Changes of passwords and emails: with the old password, or with a token from a mail."""
+"""Changes of passwords and emails: with the old password, or with a token from an email."""
 
 from __future__ import annotations
 
@@ -101,7 +101,8 @@ async def test_a_refresh_during_a_password_change_fails(shop: Shop) -> None:
     assert len((await shop.store.range(prefix=sessions_of(ada.id))).records) == 1
 
 
-# --- by mail ----------------------------------------------------------------------------------------------------------
+# --- by email
+# ----------------------------------------------------------------------------------------------------------
 
 
 async def test_a_forgotten_password(shop: Shop) -> None:
@@ -197,7 +198,7 @@ async def test_a_failed_email_is_repeated_with_another_token(shop: Shop) -> None
     ada = await shop.register()
     shop.outbox.failures = 1
     token = await emailed_token(shop, ada.email)
-    assert len((await shop.store.range(prefix=emailed_of(ada.id))).records) == 2  # the first mail may have arrived
+    assert len((await shop.store.range(prefix=emailed_of(ada.id))).records) == 2  # the first email may have arrived
     assert (await complete(shop, token)).status == 204
 
 
@@ -238,7 +239,7 @@ async def test_an_email_changes_after_the_new_address_is_confirmed(shop: Shop) -
     assert await sign_in_status(shop, "countess@example.com", PASSWORD) == 201
     assert (await shop.outbox.next("email-changed")).to == ada.email
     await problem(await confirm(shop, ada, message.token), 422, "invalid_mail_token")
-    # the mail went to the old address, which does not count any more
+    # the email went to the old address, which does not count any more
     await problem(await complete(shop, reset), 422, "invalid_mail_token")
     assert await find_account(shop.store, ada.email) is None
 

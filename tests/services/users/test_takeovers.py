@@ -25,7 +25,7 @@ from tests.support.shop.shop import PASSWORD, Person, Shop, problem
 
 
 async def test_emails_from_before_an_account_was_secured_give_nothing(shop: Shop) -> None:
-    """Somebody who knows the password asks for another email, and for a new password. The mails are late. Before they
+    """Somebody who knows the password asks for another email, and for a new password. The emails are late. Before they
     are sent, the owner or an admin secures the account."""
     admin = await shop.register(Role.ADMIN)
 
@@ -60,7 +60,7 @@ async def test_emails_from_before_an_account_was_secured_give_nothing(shop: Shop
         response = await secure(ada)
         assert response.status in (200, 204), (secure, await response.text())
     assert await no_jobs(shop.store)
-    # On a slow machine, a mail may be sent again before the account is secured. Then its token must be gone.
+    # On a slow machine, an email may be sent again before the account is secured. Then its token must be gone.
     tokens = [split_token(message.token) for message in shop.outbox.mails if message.token]
     assert [await shop.store.get(emailed_key(int(user_id), secret)) for user_id, secret in tokens] == [None] * len(
         tokens

@@ -176,7 +176,7 @@ async def test_attempts_from_other_addresses_do_not_lock_out_a_known_one(shop: S
     await fill(shop, SIGN_IN_ACCOUNT, name)
     await problem(await sign_in(shop, ada.email, PASSWORD, "203.0.113.8"), 429, "sign_in_throttled")
     assert (await sign_in(shop, ada.email, PASSWORD, "203.0.113.7")).status == 201
-    # From a new address, a user can still reset the password by mail.
+    # From a new address, a user can still reset the password by email.
     assert (await shop.users.post("/v1/password-resets", json={"email": ada.email})).status == 202
     token = (await shop.outbox.next("password-reset")).token
     body, headers = {"token": token, "password": "a new password"}, {"X-Forwarded-For": "203.0.113.8"}

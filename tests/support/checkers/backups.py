@@ -127,7 +127,7 @@ def check_changes(backup: Backup, keys: Iterable[bytes], entries: Sequence[Entry
             is_good = value is None or _unknown(touching, key, None)
         elif record.mod_revision == since:
             is_good = record.value == value
-        else:  # made by a change whose answer was lost or is still on its way
+        else:  # made by a change whose response was lost or is still on its way
             is_good = record.mod_revision > since and _unknown(touching, key, record.value)
         if not is_good:
             why = f"at revision {backup.revision} {key!r} is {record}"

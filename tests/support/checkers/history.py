@@ -5,7 +5,7 @@ whether one operation returned before another was called, even if both happened 
 times are only for display.
 
 Outcomes:
-- `ok`: answered. Also an answer that changed nothing, such as a compare that failed.
+- `ok`: answered. Also a response that changed nothing, such as a compare that failed.
 - `failed`: surely without effect (`Refused`, `Unavailable`). If another operation sees an effect, that is a bug.
 - `unknown`: may take effect at any time after its call, once or never. An operation that is still open when the history
   is checked counts as unknown.
@@ -48,11 +48,11 @@ class Entry(Struct, eq=False):
     """The place of the return; NEVER while the operation may still take effect."""
     returned_at_s: float = -1.0
     revision: int = 0
-    """The store's revision in the answer, or 0."""
+    """The store's revision in the response, or 0."""
     changed: bool = False
     """Whether this operation made that revision."""
     reason: str = ""
-    """The error code if there is no answer."""
+    """The error code if there is no response."""
 
     def ok(self, result: Any = None, *, revision: int = 0, changed: bool = False) -> None:
         self._end(Outcome.OK, self.history.next_event())

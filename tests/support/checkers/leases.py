@@ -1,7 +1,7 @@
 """Checks leases: a record exists while its lease surely lives, and never comes back after the lease has ended.
 
 After each successful grant or keep-alive, a lease lives for its full time. That time begins somewhere between the
-request and its answer. Log time may run 1 % faster than real time. So the lease surely lives for `LIVES_SHARE` of its
+request and its response. Log time may run 1 % faster than real time. So the lease surely lives for `LIVES_SHARE` of its
 time after the request was sent. The leader decides when exactly it ends. The last look checks that it ends at all.
 """
 

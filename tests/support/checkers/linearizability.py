@@ -1,4 +1,4 @@
-"""Checks linearizability: is there an order of the operations that explains every answer and respects real time?
+"""Checks linearizability: is there an order of the operations that explains every response and respects real time?
 
 The search is that of Wing and Gong, "Testing and verifying concurrent objects" (1993), with the memoisation of Lowe,
 "Testing for linearizability" (2017), as in Porcupine. Calls and returns form a linked list. Each operation that was
@@ -52,7 +52,7 @@ class Model(Protocol[_State]):
 
     def step(self, state: _State, operation: Any, result: Any) -> tuple[bool, _State]:
         """Return whether `operation` can answer `result` in `state`, and the state after it. If the result is UNKNOWN,
-        any answer is possible; then return (False, _) if the operation cannot happen here or changes nothing."""
+        any response is possible; then return (False, _) if the operation cannot happen here or changes nothing."""
 
     def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
         """Return the operations of unknown outcome on one key that may help to explain the known ones."""
@@ -251,7 +251,7 @@ class _Search:
 
 
 def _story(model: Model[Any], key: Hashable, entries: list[Entry], found: Order) -> str:
-    """Explain the contradiction: the first answer that no order explains, a valid order of the operations before it,
+    """Explain the contradiction: the first response that no order explains, a valid order of the operations before it,
     and the smallest contradictory part if that is short."""
     before, culprit = _first_inexplicable(model, entries)
     order = find_order(model, before)
@@ -273,14 +273,14 @@ def _story(model: Model[Any], key: Hashable, entries: list[Entry], found: Order)
 
 
 def _first_inexplicable(model: Model[Any], entries: list[Entry]) -> tuple[list[Entry], Entry]:
-    """Return the first answer that no order explains together with the earlier ones, and the history up to it.
+    """Return the first response that no order explains together with the earlier ones, and the history up to it.
     In that history, operations that had not been answered yet have an unknown outcome. Uses bisection, because
     later answers never help."""
     answered = sorted((entry for entry in entries if entry.is_ok), key=lambda entry: entry.returned)
 
     def until(count: int) -> list[Entry]:
-        """Return the history with only the first `count` answers. Operations called before the next answer are in it,
-        without their answers."""
+        """Return the history with only the first `count` answers. Operations called before the next response are in it,
+        without their responses."""
         next_event = answered[count].returned if count < len(answered) else NEVER
         return [
             _without_response(entry) if next_event <= entry.returned != NEVER else entry
@@ -305,8 +305,8 @@ def _is_same(entry: Entry, other: Entry) -> bool:
 def shorten(model: Model[Any], entries: Sequence[Entry], steps: int) -> list[Entry]:
     """Return a smallest part of a contradictory history that is still contradictory.
 
-    An operation is left out by removing its answer. With an unknown outcome it may take effect whenever that helps, or
-    never. So if the rest is contradictory, the whole history is. `steps` is the cost of the first search.
+    An operation is left out by removing its response. With an unknown outcome it may take effect whenever that helps,
+    or never. So if the rest is contradictory, the whole history is. `steps` is the cost of the first search.
 
     First remove the operations that the message need not mention at all. Then reduce others to possible writes.
     """

@@ -98,7 +98,7 @@ class Sight(Struct, frozen=True):
     register: Write | None
     written: bool = False
     valid_for_s: float = 0.0
-    """The holder's `valid_for_s` when it had the answer; 0 for reads by others."""
+    """The holder's `valid_for_s` when it had the response; 0 for reads by others."""
 
     def __str__(self) -> str:
         queue = " ".join(str(place.create_revision) for place in self.queue)

@@ -1,7 +1,7 @@
 """The sequential model of a register: put, get, delete, compare-and-put and bounded addition on one key.
 
-A state is the value and what is known about its mod_revision. The answer to a write shows the revision. For a write of
-unknown outcome only a lower bound is known (later than the revision before it), until a read shows the revision.
+A state is the value and what is known about its mod_revision. The response to a write shows the revision. For a write
+of unknown outcome only a lower bound is known (later than the revision before it), until a read shows the revision.
 Revisions make the model strict: the same value at another revision is another write.
 """
 
@@ -16,7 +16,7 @@ from kvstore.protocol.model import INT64_MAX, INT64_MIN
 from tests.support.checkers.history import Entry
 from tests.support.checkers.linearizability import UNKNOWN
 
-# The revision in an answer that was not asked to show it.
+# The revision in a response that was not asked to show it.
 UNSEEN = -1
 
 
@@ -74,7 +74,7 @@ class Add(Struct, frozen=True, gc=False):
 
 
 class Seen(Struct, frozen=True, gc=False):
-    """A record as an answer showed it. `value` None: the key is absent. `revision` is its mod_revision, or
+    """A record as a response showed it. `value` None: the key is absent. `revision` is its mod_revision, or
     UNSEEN if it was not shown."""
 
     value: bytes | None
@@ -121,7 +121,7 @@ class Sum(Struct, frozen=True, gc=False):
 
 class Refusal(Struct, frozen=True, gc=False):
     """The store looked at the value and refused an addition: `out_of_range`, `overflow` or `not_a_number`. The value
-    did not change, but the answer tells something about it."""
+    did not change, but the response tells something about it."""
 
     code: str
 
@@ -209,7 +209,7 @@ class RegisterModel:
         return True, State(value, state.revision, False)
 
     def useful(self, unknown: list[Entry], known: list[Entry]) -> list[Entry]:
-        """Drop the reads. Also drop writes of values that nobody has seen, if each answer of a known operation either
+        """Drop the reads. Also drop writes of values that nobody has seen, if each response of a known operation either
         shows the complete state before it or does not depend on it (a plain put).
 
         Why no order is missed: take an order that explains the known operations and contains such a write U of value v.

@@ -1,6 +1,6 @@
 """Checks that the store's revisions agree with real time and with each other.
 
-Every answer names a revision: the one that a change made, or the one at which a linearizable read was served. So one
+Every response names a revision: the one that a change made, or the one at which a linearizable read was served. So one
 pass over all events of a run, for all keys, tests much of strict serializability:
 
 - No two changes made the same revision.

@@ -1,7 +1,8 @@
 """The two exceptions of the checkers.
 
-`Inconsistent` is a finding: no correct store can have given these answers. `CheckBudgetExceeded` is not a finding: the
-search was given up before it could decide. Then the history is neither good nor bad, and must not be counted as good.
+`Inconsistent` is a finding: no correct store can have given these responses. `CheckBudgetExceeded` is not a finding:
+the search was given up before it could decide. Then the history is neither good nor bad, and must not be counted as
+good.
 """
 
 from __future__ import annotations

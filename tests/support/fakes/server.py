@@ -1,7 +1,7 @@
 """A fake cluster that does what a test tells it. It speaks the native protocol over loopback, in front of one store.
 
 All its nodes share one store, and one of them leads. A test can tell each node what to do with the next writes or
-reads: answer, refuse, apply but lose the answer, hold, or close the connection. `FakeStore` is a simple and slow dict
+reads: answer, refuse, apply but lose the response, hold, or close the connection. `FakeStore` is a simple and slow dict
 with history and sessions. Any other `Store` can take its place.
 """
 
@@ -149,7 +149,7 @@ class FakeStore:
             return ErrorResult(refusal.code, refusal.message, refusal.path)
         if written:
             self.history.append(after)
-            # An answer names the store's revision after the request. If nothing changed, that is known only now.
+            # A response names the store's revision after the request. If nothing changed, that is known only now.
         return result
 
     def _operate(

@@ -248,12 +248,12 @@ class Cluster:
         return kvstore.connect(self.endpoints, timeout_s=timeout_s)
 
     async def ask(self, name: str, frame: codec.ClientFrame, timeout_s: float) -> codec.ServerFrame | None:
-        """Return the answer of one node, without a client that would try the others. None if it
+        """Return the response of one node, without a client that would try the others. None if it
         does not answer in time."""
         return await self.exchange(name, GREETING + codec.encode_frame(frame), frame.id, timeout_s)
 
     async def exchange(self, name: str, data: bytes, response_id: int, timeout_s: float) -> codec.ServerFrame | None:
-        """Send any bytes to one node. Return the answer with this id, or the failure that closes the connection. None
+        """Send any bytes to one node. Return the response with this id, or the failure that closes the connection. None
         if neither comes in time."""
         host, port = self.nodes[name].client_address.split(":")
         with suppress(OSError, EOFError):  # TimeoutError is an OSError, IncompleteReadError an EOFError

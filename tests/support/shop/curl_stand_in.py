@@ -1,7 +1,7 @@
 """A stand-in for machines without curl. It supports only what the lines of docs/shop/services.md use, and
 refuses all other options.
 
-It prints the headers of the answer and then the body, like curl with `--include`. The tests set that option for both.
+It prints the headers of the response and then the body, like curl with `--include`. The tests set that option for both.
 """
 
 from __future__ import annotations

@@ -151,7 +151,7 @@ class _Ledger:
 
 
 class FakeStripe:
-    """`fake_stripe()` starts it. `failures` are the answers to the next requests, which then have no effect."""
+    """`fake_stripe()` starts it. `failures` are the responses to the next requests, which then have no effect."""
 
     def __init__(self, session: aiohttp.ClientSession, upstream: str) -> None:
         self.session, self.upstream = session, upstream

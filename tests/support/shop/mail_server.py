@@ -1,4 +1,4 @@
-"""An SMTP server that keeps its mails, and refuses when it is told to."""
+"""An SMTP server that keeps its emails, and refuses when it is told to."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ PASSWORD = "se/cr?et#%@é"
 
 
 class EmailServer:
-    """`answer` gives the reply to each receiver. `mails` has the receivers and the message of each mail.
+    """`answer` gives the reply to each receiver. `mails` has the receivers and the message of each email.
     `logins` has each password that it was sent, and whether that was with TLS. Only `PASSWORD` is right.
-    While it `is_down`, it breaks all connections in the middle of each mail, and counts that in `turned_away`."""
+    While it `is_down`, it breaks all connections in the middle of each email, and counts that in `turned_away`."""
 
     def __init__(self) -> None:
         self.mails: list[tuple[list[str], EmailMessage]] = []

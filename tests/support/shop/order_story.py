@@ -1,4 +1,4 @@
-"""One order in a store that is a dict, with the real commands and job handlers. The test gives the answers of the
+"""One order in a store that is a dict, with the real commands and job handlers. The test gives the responses of the
 provider and owns the clock. All effects go into a transcript (`transcript.py`)."""
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ ends with a comment that has the expected status, and the values to remember fro
 
     curl $ORDERS/v1/orders/$ORDER -i --oauth2-bearer $TOKEN        # 200 TOTAL=.total TAG=ETag
 
-`.total` is a field of the body (`.data.0.id` goes deeper), `ETag` is a header, and `mail:KIND` is the token in a mail.
+`.total` is a field of the body (`.data.0.id` goes deeper), `ETag` is a header, and `email:KIND` is the token in a mail.
 If the answer to a GET does not have such a value yet, the line is repeated until it does. `until X` is for a stream of
 events: the line ends when the event X has arrived.
 
@@ -39,7 +39,7 @@ _HEADER: Final = re.compile(rb"\AHTTP/1\.1 (\d{3}).*?\r\n\r\n", re.DOTALL)
 
 
 class Line(Struct, frozen=True):
-    """One command of the page. `keep` maps variables to the places of their values in the answer."""
+    """One command of the page. `keep` maps variables to the places of their values in the response."""
 
     number: int
     command: str
@@ -109,8 +109,8 @@ class Shell:
         mail: Callable[[str], Awaitable[str]],
         curl: str,
     ) -> None:
-        """`curl`: the directory of the real curl, or empty for the stand-in. `mail` returns the token from a
-        mail of the given kind."""
+        """`curl`: the directory of the real curl, or empty for the stand-in. `mail` returns the token from an
+        email of the given kind."""
         self._functions = functions
         self._mail = mail
         self._directory = directory
@@ -128,7 +128,7 @@ class Shell:
         self._environment = {"PATH": path, "CURL_HOME": str(directory), "NO_PROXY": "*"}
 
     async def run(self, line: Line) -> None:
-        """Run a line. Raises AssertionError with its number if the answer differs from the page."""
+        """Run a line. Raises AssertionError with its number if the response differs from the page."""
         waits = line.request[0] == "GET"
 
         async def answered() -> bool:

@@ -108,7 +108,7 @@ class PaidShop:
             await stack.enter_async_context(self.shop)
             self.session = await stack.enter_async_context(aiohttp.ClientSession())
             self.provider = self.open_provider(self.session)
-            # For tests that read the provider's books: the answer must come even on a busy machine.
+            # For tests that read the provider's books: the response must come even on a busy machine.
             url = str(self.psp.make_url(""))
             self.books = SandboxProvider(self.session, url, API_KEY, [WEBHOOK_SECRET], timeout_s=PATIENCE_S)
             self.start_workers(self._workers)

@@ -60,7 +60,7 @@ class Client:
         self.writer = writer
 
     async def answer(self, request: bytes = b"") -> Response:
-        """Send these bytes, and return the next answer. Its status is 0 if the connection is closed."""
+        """Send these bytes, and return the next response. Its status is 0 if the connection is closed."""
         self.writer.write(request)
         async with asyncio.timeout(PATIENCE_S):
             try:
@@ -73,7 +73,7 @@ class Client:
         return Response(int(first.split()[1]), headers, body)
 
     async def status(self, request: bytes = b"") -> int:
-        """Send these bytes, and return the status of the next answer, or 0 if the connection is closed."""
+        """Send these bytes, and return the status of the next response, or 0 if the connection is closed."""
         return (await self.answer(request)).status
 
 

@@ -96,7 +96,7 @@ class Clock:
 
 
 class Outbox:
-    """A mailer that keeps its mails."""
+    """A mailer that keeps its emails."""
 
     def __init__(self) -> None:
         self.mails: list[EmailMessage] = []
@@ -111,7 +111,7 @@ class Outbox:
         self._came.set()
 
     async def next(self, kind: str) -> EmailMessage:
-        """Wait for a mail of this kind, remove the first one, and return it."""
+        """Wait for an email of this kind, remove the first one, and return it."""
         async with asyncio.timeout(PATIENCE_S):
             while True:
                 for message in self.mails:
@@ -323,7 +323,7 @@ async def compare_erased(store: kvstore.Client, listed: Path) -> None:
 
 
 def plain_headers(answer: ClientResponse) -> dict[str, str]:
-    """Return the headers without those that differ in every answer."""
+    """Return the headers without those that differ in every response."""
     return {name: value for name, value in answer.headers.items() if name.lower() not in ("x-request-id", "date")}
 
 

@@ -1,4 +1,5 @@
-"""Client programs whose answers can be checked: see `base.Workload`. `all_workloads` is the mix for every campaign."""
+"""Client programs whose responses can be checked: see `base.Workload`. `all_workloads` is the mix for every
+campaign."""
 
 from __future__ import annotations
 

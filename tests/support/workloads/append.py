@@ -115,7 +115,7 @@ class AppendWorkload:
                 steps.append(Read(name))
                 success.append(Range(self._key(name)))
             if name in appended:
-                # One Put appends all the elements, and its answer counts for each of them.
+                # One Put appends all the elements, and its response counts for each of them.
                 more = [Append(name, next(self._elements)) for _ in range(_how_many(chance))]
                 steps += more
                 longer = (*self._known[name].elements, *(append.element for append in more))

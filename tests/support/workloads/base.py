@@ -1,6 +1,6 @@
 """The common parts of all workloads, and how an operation and its outcome get into the history.
 
-A workload is a client program whose answers can be checked. It runs on any `kvstore.client.Client`: of a
+A workload is a client program whose responses can be checked. It runs on any `kvstore.client.Client`: of a
 simulated cluster, of real processes, or of an embedded store. It takes all random numbers from the given
 `Random`, and reads no clock.
 
@@ -26,7 +26,7 @@ ATTEMPTS = 5
 # Share of steps that do several at once: dozens in each run, but most operations have the cluster for themselves.
 BURST_SHARE, BURST_MAX = 0.1, 4
 
-# The answer of a replica that has not applied the first state yet. An empty store is also a past state.
+# The response of a replica that has not applied the first state yet. An empty store is also a past state.
 NOT_THERE_YET = "not there yet"
 
 _T = TypeVar("_T")
@@ -60,7 +60,7 @@ class Workload(Protocol):
 
 async def one_or_several(step: Callable[[], Awaitable[None]], chance: Random) -> None:
     """Do one step, or sometimes several at once, as a client does that serves several users. These race much more
-    closely than workers that wait for their answers, and they share one session."""
+    closely than workers that wait for their responses, and they share one session."""
     if chance.random() >= BURST_SHARE:
         await step()
         return
@@ -68,9 +68,9 @@ async def one_or_several(step: Callable[[], Awaitable[None]], chance: Random) ->
 
 
 async def noted(entry: Entry, call: Awaitable[_T], answers: Collection[str] = ()) -> _T | Refused | None:
-    """Await a call and record how it ended if there was no answer. Then return None.
+    """Await a call and record how it ended if there was no response. Then return None.
 
-    An answer is returned, for the caller to record. So is a refusal whose code is in `answers`, because it says
+    A response is returned, for the caller to record. So is a refusal whose code is in `answers`, because it says
     something about the store's state.
     """
     try:

@@ -52,7 +52,7 @@ logging.getLogger("kvstore").addHandler(logging.NullHandler())
 
 
 class _Late:
-    """A client that receives the answer to its grant late, and whose keep-alives all fail."""
+    """A client that receives the response to its grant late, and whose keep-alives all fail."""
 
     def __init__(self, kv: Client, late_s: float) -> None:
         self._kv = kv

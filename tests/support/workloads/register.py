@@ -124,7 +124,7 @@ class RegisterWorkload:
             return
         record = await noted(entry, kv.get(slot.key, timeout=self._timeout_s))
         assert not isinstance(record, Refused)
-        if not entry.is_failed and not entry.reason:  # None is also an answer
+        if not entry.is_failed and not entry.reason:  # None is also a response
             slot.last = _seen((record,) if record is not None else ())
             entry.ok(slot.last)
 

@@ -54,7 +54,9 @@ class _View:
         except Unavailable:
             return
         except Refused as refusal:
-            if refusal.code == "wrong_cluster":  # all disks are away, and an empty cluster answers in place of ours
+            if (
+                refusal.code == "wrong_cluster"
+            ):  # all disks are unavailable, and an empty cluster answers in place of ours
                 await asyncio.sleep(timeout_s / 10)
                 return
             oldest = re.search(r"can be watched from is (\d+)", refusal.message)

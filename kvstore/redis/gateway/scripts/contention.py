@@ -49,7 +49,7 @@ _GROWS_S = 0.05
 class Pipeline(Protocol):
     """The scripts that a client has sent behind the one that runs. Libraries send those of many jobs on one connection.
 
-    `parts` are the ones that run with it. The answer has their replies as well.
+    `parts` are the ones that run with it. The response has their replies as well.
     """
 
     parts: list[Part]
@@ -65,7 +65,7 @@ class ScriptRun(Struct):
     """Commands of one client that run with nothing in between.
 
     Some of the `commands` may be EVAL with the text of its script. `keys` are the keys that they will probably read.
-    `until` is when the client has to get its answer. `watched` are keys that must not have changed before.
+    `until` is when the client has to get its response. `watched` are keys that must not have changed before.
     `runs_alone` is true if it has failed together with others. If it has lost an attempt, `lost_s` is how long that
     took.
     """

@@ -40,7 +40,7 @@ from kvstore.work import WORK_US_MAX, TooMuchWork, Work
 _PAGE_MIN, _PAGE_MAX = 64, 8192
 # The records that one request asks for, and the size of their keys. A node reads them in some tens of milliseconds.
 _ASKED_MAX, _ASKED_BYTES_MAX = 8192, 512 * 1024
-# If an answer was smaller than this, one of twice the size fits into a result.
+# If a response was smaller than this, one of twice the size fits into a result.
 _SMALL_RESPONSE_BYTES = 384 * 1024
 # Records that a script may never read are fetched only up to this size at a time.
 _SPARE_BYTES_MAX = 4 * 1024 * 1024

@@ -117,7 +117,7 @@ class Runner:
         raise CommandError(decoded(outcome.reply[1:].rstrip()))
 
     def stop(self) -> None:
-        """Run nothing more, and leave the runs without an answer."""
+        """Run nothing more, and leave the runs without a response."""
         for worker, line in self._workers.items():
             line.waiting.clear()
             worker.cancel()
@@ -329,7 +329,7 @@ class Runner:
     async def _carry_out(
         self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None
     ) -> Outcome:
-        """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its answer."""
+        """Have a sandbox do a task. It is killed after `limit_s`, or when the client has to get its response."""
         loop, time, account = asyncio.get_running_loop(), self._time, self._store.account
         began = time.now()
 

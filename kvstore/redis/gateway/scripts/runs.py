@@ -103,9 +103,9 @@ class Check(Struct, array_like=True, tag=2):
 
 
 class Question(Struct, array_like=True, tag=3):
-    """A question to the gateway. The answer is bytes, or `More`.
+    """A question to the gateway. The response is bytes, or `More`.
 
-    | `kind` | the answer |
+    | `kind` | the response |
     |---|---|
     | `store` | what the store answers to the block of `commands`, which only read, with this `at_ms` |
     | `more` | `More` |
@@ -126,7 +126,7 @@ class Done(Struct, array_like=True, tag=4):
     - `commands`, `watched`, `now_ms`: the commands that write, the keys that were read, and the time of the run.
     - `listed`: the commands that check the ranges of keys that were listed (`kvstore/redis/internal/listings.py`).
     - `effects`: if there are packed effects, they take the place of the commands and the keys.
-    - `is_confirmed`: one answer of the store has confirmed all that was read.
+    - `is_confirmed`: one response of the store has confirmed all that was read.
     - `has_followed`: the records came from the mirror.
     """
 
@@ -461,7 +461,7 @@ def _calls_functions(parts: list[Part]) -> bool:
 
 
 def _replies(response: bytes, count: int) -> list[Any]:
-    """Return the replies in an answer of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
+    """Return the replies in a response of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
     if response == answers.TOO_LARGE:
         raise TooLarge
     if response[:1].isalpha():
@@ -490,7 +490,7 @@ def _run_and_compare(shared: Shared, args: Command) -> tuple[Reply, bool]:
 
 
 def _unless_error(response: bytes) -> bytes:
-    """Return an answer of the gateway. Raises `RequestRefused` if it is an error."""
+    """Return a response of the gateway. Raises `RequestRefused` if it is an error."""
     if response[:1] == b"-":
         raise RequestRefused(decoded(response[1:].rstrip()))
     return response

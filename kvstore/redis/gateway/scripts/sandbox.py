@@ -44,7 +44,7 @@ _MESSAGE_BYTES_MAX = REPLY_BYTES_MAX + 16 * 1024 * 1024
 _BUFFER_BYTES = 1024 * 1024
 # A start takes half a second. This limit is for a machine that is very busy.
 _START_S = 60.0
-# If the gateway was killed, the system ends a sandbox after this much processor time for one task.
+# If the gateway was killed, the system ends a sandbox after this much CPU time for one task.
 _ORPHAN_S = 10.0
 _IDLE_S = 60.0
 TOGETHER_S = 1.5

@@ -72,8 +72,8 @@ def line_shipped(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("line_unheld")
 def line_unheld(case: Case) -> Iterator[Difference]:
-    """Pieces of a line may wait without reserved stock (unheld) only if as many were lost with a shipment, or
-    written off with a cancelled order. Only cancelled pieces are written off."""
+    """Units of a line may wait without reserved stock (unheld) only if as many were lost with a shipment, or
+    written off with a cancelled order. Only cancelled units are written off."""
     lost = summed(one.lines if one.state in FAILED else one.missing for one in case.shipments)
     for line in case.order.lines:
         is_ended = case.order.state in ("cancelling", "cancelled")

@@ -40,7 +40,7 @@ def refund_tax(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("refund_goods")
 def refund_goods(case: Case) -> Iterator[Difference]:
-    """No line, and no shipping, is refunded beyond what was paid for it. Only cancelled pieces may stay uncharged."""
+    """No line, and no shipping, is refunded beyond what was paid for it. Only cancelled units may stay uncharged."""
     order, refunds = case.order, list(filter(counts, case.refunds))
     left = Counter({line.sku: line.total - line.uncharged for line in order.lines})
     for refund in refunds:
@@ -79,8 +79,8 @@ def refunded_shipped(case: Case) -> Iterator[Difference]:
 
 @ORDER_CHECKS("refunded_missed")
 def refunded_missed(case: Case) -> Iterator[Difference]:
-    """While pieces that did not arrive are neither shipped again nor cancelled, staff refund no piece of their line,
-    except with all the money. Otherwise a lost piece could be refunded twice."""
+    """While units that did not arrive are neither shipped again nor cancelled, staff refund no unit of their line,
+    except with all the money. Otherwise a lost unit could be refunded twice."""
     refunds = {one.number: one for one in case.refunds}
     shipments = {one.number: one for one in case.shipments}
     missed: Counter[str] = Counter()  # `-=` stops at 0

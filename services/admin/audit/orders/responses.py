@@ -1,7 +1,7 @@
-"""Checks of stored answers, and of carts.
+"""Checks of stored responses, and of carts.
 
-The services keep their answers for requests that are repeated. An answer must name an order, payment, refund, shipment
-or return that exists. A cart that was ordered and its order must name each other.
+The services keep their responses for requests that are repeated. A response must name an order, payment, refund,
+shipment or return that exists. A cart that was ordered and its order must name each other.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _decode_response = msgspec.json.Decoder(_Response).decode
 
 
 async def check_responses(view: View) -> int:
-    """Check all stored answers. Returns how many there are."""
+    """Check all stored responses. Returns how many there are."""
     responses = 0
     async for batch in batched(view.scan(ANSWERS), READS_AT_ONCE):
         named: dict[bytes, tuple[bytes, bool]] = {}

@@ -25,7 +25,7 @@ def changes(
     stock: Mapping[str, tuple[int, int]],
 ) -> list[FieldChange]:
     """Return the changes from the first of `products` to the second. `categories` are the paths of the first. `stock`
-    has the units before and after. Pictures that are not fetched yet count as added."""
+    has the units before and after. Images that are not fetched yet count as added."""
     old, new = map(_fields, products)
     known = known_images(entry, merged.given)
     coming = [source for source in sources_of(entry) if source not in known]

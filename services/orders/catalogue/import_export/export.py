@@ -45,7 +45,7 @@ class _Code(str):
 
 
 async def export(store: kvstore.Client, name_image: Callable[[str], str]) -> AsyncIterator[bytes]:
-    """Yield the file in parts. `name_image` returns the address or the file name for the hash of a picture."""
+    """Yield the file in parts. `name_image` returns the address or the file name for the hash of an image."""
     yield BYTE_ORDER_MARK + _lines([_HEADER.values()])
     categories, start, has_more = Categories(store), PRODUCTS, True
     while has_more:

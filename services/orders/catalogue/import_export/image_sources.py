@@ -1,7 +1,7 @@
-"""Gets the pictures that a file names: from a folder, or from their addresses.
+"""Gets the images that a file names: from a folder, or from their addresses.
 
 The author of a file chooses the addresses. So the client is that of webhooks, which checks each connection after
-DNS, also after a redirect. Nothing of an answer is kept or shown, unless it is a picture.
+DNS, also after a redirect. Nothing of a response is kept or shown, unless it is an image.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from services.orders.catalogue.resizing import FILE_BYTES_MAX, ResizedImage, Siz
 from services.shared.events.sending import Networks, is_internal_failure, webhook_session
 from services.shared.problems import Problem
 
-TIMEOUT_S: Final = 20.0  # for one picture, with its redirects
-_RECENT_MAX: Final = 32  # many products may have the same picture
+TIMEOUT_S: Final = 20.0  # for one image, with its redirects
+_RECENT_MAX: Final = 32  # many products may have the same image
 _AT_ONCE: Final = 8  # together they hold at most 64 MiB
 _REDIRECTS_MAX: Final = 5
 # After this many failed connections in a row, a host is given up. After this many hosts in a row, all are: then this
@@ -38,7 +38,7 @@ _OURS: Final = re.compile(r"(?:\A|/pictures/)([0-9a-f]{16})[/.]large(?:\.webp)?\
 
 
 def file_name(image_hash: str, size: Size) -> str:
-    """Return the name of a picture's file in our exports."""
+    """Return the name of an image's file in our exports."""
     return f"{image_hash}.{size}.webp"
 
 
@@ -54,14 +54,14 @@ class ImageSources:
     def __init__(self, session: aiohttp.ClientSession, folder: Path | None) -> None:
         self._session = session
         self._folder = folder.resolve() if folder is not None else None
-        self._failures: Counter[str] = Counter()  # by host, since its last answer
-        self._silent_hosts: set[str] = set()  # since the last answer of any host
+        self._failures: Counter[str] = Counter()  # by host, since its last response
+        self._silent_hosts: set[str] = set()  # since the last response of any host
         self._places = asyncio.Semaphore(_AT_ONCE)
         self._recent: LRUCache[str, ResizedImage] = LRUCache(_RECENT_MAX)
         self._resizing = asyncio.Lock()  # one image may need a core, and some hundred MB
 
     async def get(self, source: str) -> ResizedImage:
-        """Return the picture at an address, or in a file. The folder comes first: it may have a file with the name at
+        """Return the image at an address, or in a file. The folder comes first: it may have a file with the name at
         the end of the address. Raises `Refused`."""
         async with self._places:
             image = self._recent[source] = self._recent.get(source) or await self._fetch(source)
@@ -103,7 +103,7 @@ class ImageSources:
         return None
 
     def _image_of(self, content: bytes, our_hash: str) -> ResizedImage:
-        """Return the picture of a file. The two files of our export are taken as they are, so they lose no quality."""
+        """Return the image of a file. The two files of our export are taken as they are, so they lose no quality."""
         image = resize_upload(content)
         small = self._folder / file_name(our_hash, "small") if self._folder is not None and our_hash else None
         if small is not None and small.is_file() and len(content) <= FILE_BYTES_MAX["large"]:
@@ -143,7 +143,7 @@ class ImageSources:
 
 @asynccontextmanager
 async def image_sources(folder: Path | None = None, allowed: Networks = ()) -> AsyncIterator[ImageSources]:
-    """Open the sources of one import. `allowed` are internal networks from which pictures may come."""
+    """Open the sources of one import. `allowed` are internal networks from which images may come."""
     async with webhook_session(allowed, IMAGE_BYTES_MAX + _HEADERS_BYTES_MAX) as session:
         yield ImageSources(session, folder)
 

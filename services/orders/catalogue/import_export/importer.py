@@ -1,6 +1,6 @@
 """Writes the products of a file into the catalogue.
 
-**Whole products.** One transaction writes a product with all its variants and their stock. Its pictures follow, one by
+**Whole products.** One transaction writes a product with all its variants and their stock. Its images follow, one by
 one. So an import may be killed at any moment, and the next one adds what is missing.
 
 **Finding a product again.** It is found by its handle. If the file has no handles, it is found by its SKUs. If staff
@@ -129,7 +129,7 @@ async def open_file(content: BinaryIO, currency: str, at_ms: int, encoding: str 
 
 
 class Importer:
-    """One import. `by` is None for a command of the operator. A dry run writes nothing, and fetches no picture.
+    """One import. `by` is None for a command of the operator. A dry run writes nothing, and fetches no image.
     `began_ms` tells which products an earlier attempt at the same import has created."""
 
     def __init__(
@@ -208,7 +208,7 @@ class Importer:
         return written
 
     async def _write(self, file: ProductFile, entry: Entry, turns: dict[int, asyncio.Lock]) -> _Written:
-        """Write a product without its new pictures. Raises `Refused`."""
+        """Write a product without its new images. Raises `Refused`."""
         self._clean(entry)
         category_ids, remarks = await self._category_ids(entry), entry.remarks
         for _ in range(PUT_ATTEMPTS):
@@ -353,7 +353,7 @@ class Importer:
         return stock, [kvstore.unchanged(on_hand_key(sku), revision_of(records[sku])) for sku in compared]
 
     async def _add_images(self, entry: Entry, product: Merged, product_id: int) -> bool:
-        """Add the pictures that the product lacks. Return whether it has got any."""
+        """Add the images that the product lacks. Return whether it has got any."""
         hashes, added = known_images(entry, product.given), False
 
         async def put_in_order() -> ProductWrite:
@@ -386,7 +386,7 @@ class Importer:
 
 
 def _warn_of(problem: Problem, entry: Entry, row: int, source: str) -> None:
-    """Add a warning that a picture was not written. Raises the problem if the product is not its cause."""
+    """Add a warning that an image was not written. Raises the problem if the product is not its cause."""
     if problem.code not in ("contended", "product_too_large"):
         raise problem
     entry.warn(row, "contended" if problem.code == "contended" else "value_left_out", source)
@@ -404,7 +404,7 @@ def _in_lines(names: list[str]) -> list[str]:
 
 
 def _looks_alike(entry: Entry, product: Product) -> bool:
-    """Return whether both have a description or pictures, and these agree."""
+    """Return whether both have a description or images, and these agree."""
     description, sources = entry.fields.get("description"), {one.source for one in product.pictures}
     signs = [description == product.description] if description and product.description else []
     if sources and entry.pictures:

@@ -1,7 +1,7 @@
 """Decides what an entry of a file makes of a product. Nothing here reads or writes the store.
 
 In an update, what a file does not say stays as it is: a missing column, a blank cell, and the missing row of a variant
-or a picture. So the entry has only what was said, and it is laid over the product. Defaults apply only to what is new.
+or an image. So the entry has only what was said, and it is laid over the product. Defaults apply only to what is new.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from services.orders.records.products import Product
 # If one of these fields is not valid, the row is imported without it.
 _DISPENSABLE: Final = frozenset({"barcode", "weight_g", "former_price", "brand", "tags", "description", "category_ids"})
 _PRICES: Final = frozenset({"price", "former_price", "currency"})
-_SOURCE_CHARS_MAX: Final = 500  # so 250 pictures leave room in the product's record
+_SOURCE_CHARS_MAX: Final = 500  # so 250 images leave room in the product's record
 
 
 class Merged(Struct):
@@ -232,25 +232,25 @@ def _valid(entry: Entry, row: int, fields: dict[str, Any], old: dict[str, Any], 
 
 
 def sources_of(entry: Entry) -> dict[str, int]:
-    """Return the pictures that an entry names, in their order, each with its row."""
+    """Return the images that an entry names, in their order, each with its row."""
     own = {one.picture: one.row for one in entry.variants if one.picture and one.picture not in entry.pictures}
     return dict(list((entry.pictures | own).items())[:IMAGES_MAX])
 
 
 def stored_source(source: str) -> str:
-    """Return what a product remembers of the address or file name of a picture."""
+    """Return what a product remembers of the address or file name of an image."""
     return line(source)[-_SOURCE_CHARS_MAX:]
 
 
 def known_images(entry: Entry, given: ProductInput) -> dict[str, str]:
-    """Return the hashes of those pictures of an entry that the product has already."""
+    """Return the hashes of those images of an entry that the product has already."""
     hashes = {name: one.hash for one in given.pictures or () for name in (one.source, one.hash) if name}
     found = {one: hashes.get(hash_in(one)) or hashes.get(stored_source(one)) for one in sources_of(entry)}
     return {source: known for source, known in found.items() if known}
 
 
 def with_images(entry: Entry, product: Merged, hashes: Mapping[str, str]) -> ProductInput:
-    """Return the product with the pictures of the file in the file's order, at the places that these have already.
+    """Return the product with the images of the file in the file's order, at the places that these have already.
     `hashes` has those that the product has, by their source."""
     images = {one.hash: one for one in product.given.pictures or ()}
     listed = dict.fromkeys(hashes[source] for source in entry.pictures if source in hashes)

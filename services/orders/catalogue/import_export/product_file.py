@@ -35,7 +35,7 @@ _FILE_ROWS_MAX: Final = 1_000_000  # as in a spreadsheet
 # Only lists and descriptions may be longer. Other cells are cut here, and are then still too long for the catalogue.
 _CELL_CHARS_MAX: Final = 4096
 _LONG: Final = frozenset({"description", "summary", "pictures", "tags", "categories"})
-_ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 pictures
+_ROWS_MAX: Final = 2500  # of one product. Shopify allows 2,048 variants and 250 images
 _CODES: Final = ("sku", "barcode", "parent")  # an apostrophe before them keeps their zeros in a spreadsheet
 _PRICES: Final = ("price", "sale_price", "former_price")
 _CLEARABLE: Final = _LONG - {"pictures"} | {

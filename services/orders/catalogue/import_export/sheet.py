@@ -16,7 +16,7 @@ from typing import BinaryIO, Final
 
 from services.shared.problems import Problem
 
-# Some descriptions have whole pictures in them. In a longer cell, a quotation mark is missing.
+# Some descriptions have whole images in them. In a longer cell, a quotation mark is missing.
 _CELL_CHARS_MAX: Final = 4 * 2**20
 _COLUMNS_MAX: Final = 5000  # plugins of WooCommerce add some hundred
 _SAMPLE_BYTES: Final = 256 * 1024  # enough to tell encodings apart

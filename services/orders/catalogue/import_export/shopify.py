@@ -1,6 +1,6 @@
 """Reads Shopify's product CSV, with its old and its new column names. Our own export is the same with more columns.
 
-The rows of a product have the same handle. The first one describes the product. Each row may have a variant, a picture,
+The rows of a product have the same handle. The first one describes the product. Each row may have a variant, an image,
 or both. A file without handles names its variants by their SKUs.
 """
 
@@ -52,7 +52,7 @@ COLUMNS: Final = {
     "is_active": "Variant For Sale",
     "stock_revision": "Variant Stock Revision",
 }
-_ALT_CHARS_MAX: Final = 512  # of the text that describes a picture
+_ALT_CHARS_MAX: Final = 512  # of the text that describes an image
 _NO_VALUE: Final = "default title"
 _DEFAULT_VALUES: Final = (_NO_VALUE, "default", "")
 
@@ -114,7 +114,7 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
 
 
 def _with_variant(rows: list[Row], places: list[int]) -> list[Row]:
-    """Return the rows that have a variant. Some programs repeat a variant, or its price, for each further picture."""
+    """Return the rows that have a variant. Some programs repeat a variant, or its price, for each further image."""
     sold: list[Row] = []
     seen: set[tuple[str, ...]] = set()
     for row in rows:

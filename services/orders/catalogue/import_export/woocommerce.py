@@ -271,7 +271,7 @@ def _date(cell: str) -> str:
 
 
 def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
-    """Divide the stock of a parent among the variations that have none of their own. So no piece is sold twice."""
+    """Divide the stock of a parent among the variations that have none of their own. So no unit is sold twice."""
     sharing = [variant for variant in entry.variants if variant.stock is None]
     if not (variations and sharing and parent["stock"]):
         return

@@ -1,9 +1,9 @@
-"""Checks "exactly once": the answers that each request of each session got in the whole run.
+"""Checks "exactly once": the responses that each request of each session got in the whole run.
 
 Each committed entry is checked once, when the first node applies it. (Another check compares the results of the
 replicas.) A request is identified by (session, seq). The log may hold it several times, because clients send requests
 again. It must execute at most once. Every later copy must get the same bytes as answer. There are two exceptions:
-`stale_sequence` after the client has acknowledged the answer, and `session_expired` after the session has ended. An
+`stale_sequence` after the client has acknowledged the response, and `session_expired` after the session has ended. An
 expired session must not come back. A second execution would be visible, because the result of a mutation contains the
 revision that it made.
 """

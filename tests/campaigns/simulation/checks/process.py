@@ -555,7 +555,7 @@ class Watch:
         raft.propose_entry, raft.read_index, raft._build_engine = proposing, reading, building
 
     def answered(self, entry: bytes, result: Any, error: KvError | None) -> None:
-        """Check the answer to an entry that was proposed on this node."""
+        """Check the response to an entry that was proposed on this node."""
         if error is None:
             ledger, index = self.ledger, self.raft.machine.applied_index
             ledger.acknowledged = max(ledger.acknowledged, index)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 RULE = "redis time"
 # A node uses a reading of the clocks for 5 s.
 _REMEMBERED_S = 6.0
-# Clocks that differ by 25 ms count as equal, and a slow answer hides a difference of 200 ms.
+# Clocks that differ by 25 ms count as equal, and a slow response hides a difference of 200 ms.
 _SLACK_MS = 250
 
 

@@ -335,7 +335,7 @@ class Machine:
         self.starting: ServerNode | None = None
         # It starts with the line of a founder, `serve --peers`, also if its disk is empty.
         self.is_founder = False
-        # The node that runs while the real disk is away (`nemesis.py`). The checks do not look into it.
+        # The node that runs while the real disk is unavailable (`nemesis.py`). The checks do not look into it.
         self.on_empty_disk: ServerNode | None = None
         # The starts that wait for a birth. Keep them: to collect one would run the code of a dead process.
         self._births: list[asyncio.Task[None]] = []

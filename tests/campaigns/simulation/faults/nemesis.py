@@ -384,7 +384,7 @@ class Nemesis:
         return True
 
     def _client_cut(self) -> None:
-        """Cut a client off from some nodes. Or cut only the answers, so that it cannot know the outcomes."""
+        """Cut a client off from some nodes. Or cut only the responses, so that it cannot know the outcomes."""
         client = self.chance.choice(self.world.workers).host
         names = list(self.world.machines)
         if self.chance.random() < 0.4:
@@ -801,7 +801,7 @@ class Nemesis:
 
     def _late_request(self) -> bool:
         """Send an old mutation to the leader again, one that was in the log or may have been. Nobody waits
-        for its answer. A request that was refused for good is never sent again, because its client knows
+        for its response. A request that was refused for good is never sent again, because its client knows
         that it has no effect."""
         leader = self.world.leader()
         if leader is None or leader.process is None or leader.node is None or not self._requests:

@@ -110,7 +110,7 @@ class Summary(Struct, kw_only=True):
 
     def pace(self, nodes: int | None = None, *, of_processor: bool = False) -> float:
         """Return the virtual seconds per real second and core, for clusters of `nodes` or for all. `of_processor`: per
-        second of processor time instead."""
+        second of CPU time instead."""
         sizes = [nodes] if nodes is not None else list(self.counts)
         virtual_s = sum(self.counts[size].virtual_s for size in sizes if size in self.counts)
         taken_s = self.cpu_s if of_processor else self.real_s

@@ -1,4 +1,4 @@
-"""Prints details that only a reader of a replay needs: every call of a client with its answer, and every message.
+"""Prints details that only a reader of a replay needs: every call of a client with its response, and every message.
 
 It wraps the classes through which they pass, for one replay. So it costs a campaign nothing, and the run and its digest
 are the same with and without it.
@@ -23,7 +23,7 @@ PrintLine = Callable[[str], None]
 
 @contextmanager
 def tapped(print_line: PrintLine, *, every_message: bool = False) -> Iterator[None]:
-    """Print the calls of clients and their answers. With `every_message`, also print each message
+    """Print the calls of clients and their responses. With `every_message`, also print each message
     that arrives at a node."""
     taps: list[tuple[Any, str, Callable[..., Callable[..., None]]]]
     taps = [(Entry, "ok", _answered), (Entry, "failed", _answered), (Entry, "unknown", _answered)]

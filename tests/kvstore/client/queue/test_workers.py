@@ -265,7 +265,7 @@ async def test_jobs_that_were_written_during_a_gap_in_the_watch_are_found(
 
 
 class Unsteady:
-    """A client whose answers are late, or lost. If `loses` is false, they are only late."""
+    """A client whose responses are late, or lost. If `loses` is false, they are only late."""
 
     def __init__(self, store: kvstore.Client, chance: random.Random, *, loses: bool) -> None:
         self._store, self._chance, self._loses = store, chance, loses

@@ -1,4 +1,4 @@
-"""Many troubles at once, from a seed: lost answers, closed connections, refusals, elections, expired
+"""Many troubles at once, from a seed: lost responses, closed connections, refusals, elections, expired
 sessions, cancellations.
 
 An acknowledged addition must have been applied once, a refused or unsent one never, and one of

@@ -118,7 +118,7 @@ async def look_for_leader(kv: Client, *reasons: str) -> None:
 
 @pytest.mark.parametrize("wrote_before", [False, True])
 async def test_without_a_leader_the_error_lists_what_each_node_says(cluster: FakeCluster, wrote_before: bool) -> None:
-    """Nothing can be sent, so there is no answer to report. The error uses the status of the nodes."""
+    """Nothing can be sent, so there is no response to report. The error uses the status of the nodes."""
     async with kvstore.connect(cluster.endpoints) as kv:
         if wrote_before:
             await kv.put(b"a", b"1")

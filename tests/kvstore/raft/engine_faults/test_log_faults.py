@@ -338,7 +338,7 @@ def test_fault_16_ours_answers_when_the_entry_is_durable() -> None:
 
 def slow_disk(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make every sync take twice the limit for a very slow disk. On the loop the clock moves; in a thread
-    the answer comes late."""
+    the response comes late."""
     real = FaultyFile.sync
 
     def slow(file: FaultyFile) -> None:

@@ -1,4 +1,5 @@
-"""Only members take part in consensus, a node that was away believes new voters by their proof, and terms never end.
+"""Only members take part in consensus, a node that was unavailable believes new voters by their proof, and terms never
+end.
 
 An attacker here is a transport with an identity of its choice. A former member also has its real key and chain.
 """
@@ -189,7 +190,8 @@ def test_while_a_member_has_no_key_a_node_with_a_leader_listens_to_no_stranger()
     assert (cluster.elect().term, cluster.machine("b").payloads) == (term, [b"before", b"after"])
 
 
-# --- nodes that were away ---------------------------------------------------------------------------------------------
+# --- nodes that were unavailable
+# ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("needs_snapshot", [False, True])

@@ -1,4 +1,4 @@
-"""Members that come and go, or take the names of others, while some nodes are away or cut off."""
+"""Members that come and go, or take the names of others, while some nodes are unavailable or cut off."""
 
 from __future__ import annotations
 

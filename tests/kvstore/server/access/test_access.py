@@ -76,7 +76,7 @@ async def test_from_the_first_key_on_every_client_needs_one(tmp_path: Path) -> N
     async with served(tmp_path) as cluster, cluster.client() as anybody, cluster.client() as other:
         await other.put(b"a", b"1")
         assert await code_of(anybody.access_add("shop")) == "admin_key_needed"
-        secret = await anybody.access_add("ops", admin=True)  # its answer comes before the connection ends
+        secret = await anybody.access_add("ops", admin=True)  # its response comes before the connection ends
         for client in (anybody, other):
             assert await code_of(client.get(b"a")) == "unauthenticated"
         async with cluster.client("ops", secret) as ops:

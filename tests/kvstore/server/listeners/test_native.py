@@ -365,7 +365,7 @@ def test_a_watch_loses_no_credit_to_the_rate_and_its_end_does_not_overtake_it() 
     caller.send(write(1), watch, codec.WatchCancel(2), codec.WatchCredit(3, 10))
     setup.serve(HOLD_S + 0.2)
     assert setup.ids == [1, 2, 2, 3]
-    # Neither frame has an answer that could refuse it. So both are handled even when others are refused.
+    # Neither frame has a response that could refuse it. So both are handled even when others are refused.
     caller.frames.clear()
     caller.send(*(write(request_id) for request_id in range(10, 20)), watch, codec.WatchCancel(2))
     caller.send(codec.WatchCredit(3, 10))

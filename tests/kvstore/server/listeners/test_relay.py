@@ -267,7 +267,7 @@ class Stranger:
         self.answers.append(error)
 
     def ask(self, cluster: Cluster, actor: int, secret: bytes) -> str:
-        """Return the code of the answer, or "" if the write was taken."""
+        """Return the code of the response, or "" if the write was taken."""
         write = codec.Write(1, 0, 0, 0, Raw(codec.encode_request(model.Put(b"a", b"1"))))
         assert self.stream is not None
         self.stream.send(msgspec.msgpack.encode((1, actor, secret, write)))

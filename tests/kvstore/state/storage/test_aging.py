@@ -78,7 +78,7 @@ def files_bytes(directory: Path) -> float:
 
 
 def eventually(is_so: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 600  # compactions get only idle processor time
+    deadline = time.monotonic() + 600  # compactions get only idle CPU time
     while not is_so():
         assert time.monotonic() < deadline
         time.sleep(0.01)

@@ -1,4 +1,4 @@
-"""Pictures of products: which uploads are taken, how the pictures are kept, and how they are served."""
+"""Images of products: which uploads are taken, how the images are kept, and how they are served."""
 
 from __future__ import annotations
 
@@ -89,14 +89,14 @@ async def give(shop: Shop, by: Person, colour: tuple[int, ...], sku: str = "cup"
 
 
 async def show(shop: Shop, by: Person, hashes: list[str], sku: str = "cup", **of_variant: str) -> ClientResponse:
-    """Replace a product by one with these pictures."""
+    """Replace a product by one with these images."""
     variants, images = [{"sku": sku, "price": 1250, **of_variant}], [{"hash": one} for one in hashes]
     body = {"name": f"A {sku}", "currency": "EUR", "variants": variants, "pictures": images}
     return await shop.orders.put(await path_of(shop, sku), json=body, headers=by.headers)
 
 
 async def kept(store: kvstore.Client) -> set[str]:
-    """Return the hashes of the pictures that have records."""
+    """Return the hashes of the images that have records."""
     return {one.key.split(b"/")[2].decode() async for one in store.scan(prefix=PICTURES, keys_only=True)}
 
 
@@ -189,7 +189,7 @@ async def test_images_are_added_served_sorted_and_removed(shop: Shop, staff: Per
     await show(shop, staff, [red, blue], picture=blue)
     assert await first() == blue
     await problem(await show(shop, staff, [red, "0" * 16]), 422, "invalid_body")
-    await show(shop, staff, [red])  # the variant loses its picture with the product
+    await show(shop, staff, [red])  # the variant loses its image with the product
     assert await first() == red
     await problem(await shop.orders.get(f"/v1/pictures/{blue}/small"), 404, "not_found")
     entries = [decode_entry(record.value) async for record in shop.store.scan(prefix=entries_of(Service.ORDERS))]

@@ -316,7 +316,7 @@ async def test_the_number_of_active_carts_is_bounded_even_for_simultaneous_reque
     headers = ada.once()
     await problem(await shop.orders.post("/v1/carts", headers=headers), 409, "too_many_carts")
     await begin(shop, bob)
-    # An ordered cart does not count. Repeated requests still get their first answer.
+    # An ordered cart does not count. Repeated requests still get their first response.
     await fill(shop, ada, paths[0], cup=1)
     await ordered(shop, ada, paths[0])
     await problem(await shop.orders.post("/v1/carts", headers=headers), 409, "too_many_carts")

@@ -1,5 +1,5 @@
 """One product, 64 buyers, two order services, and a leader that is killed in the middle. Exactly the
-available pieces are sold.
+available units are sold.
 
 The buyers behave like clients on a bad network. They give up waiting and send the order again with the same key to the
 other process, some of them almost at once. One order in five is sent to both processes at the same time.
@@ -33,7 +33,7 @@ SKU = "hot"
 
 @dataclass
 class Sale:
-    """The answers that the buyers got."""
+    """The responses that the buyers got."""
 
     urls: list[str]
     answers: dict[str, set[tuple[int, bytes]]] = field(default_factory=dict)  # by idempotency key
@@ -123,7 +123,7 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         placed_at_kill = len(sale.placed)
         await buying
 
-        # Each request has only one answer, however often it was sent.
+        # Each request has only one response, however often it was sent.
         assert all(len(responses) == 1 for responses in sale.answers.values())
         told = [next(iter(responses)) for responses in sale.answers.values()]
         placed: list[dict[str, Any]] = [json.loads(body) for status, body in told if status == 201]
@@ -134,7 +134,7 @@ async def test_exactly_the_available_units_of_a_hot_product_are_sold(tmp_path: P
         assert sale.resent > 0
         assert sale.replayed > 0
 
-        # All nodes agree with these answers, also the one that was killed.
+        # All nodes agree with these responses, also the one that was killed.
         cluster.start(killed)
         await cluster.converged()
         numbers = {}

@@ -1,4 +1,4 @@
-"""The mails about an order."""
+"""The emails about an order."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def test_a_guest_is_told_of_each_step(store: kvstore.Client, tmp_path: Pat
     assert found is not None
     failed = replace(found, refunds={1: replace(found.refunds[1], state=RefundState.FAILED)})
     assert news_for_customer(found, failed) == [Notice(OrderEmail.REFUND_FAILED, 1)]
-    # Mails may be late, and overtake each other. The last one that the customer gets must be true.
+    # Emails may be late, and overtake each other. The last one that the customer gets must be true.
     assert [is_outdated(one, Notice(OrderEmail.REFUNDED, 1)) for one in (found, failed)] == [False, True]
     assert [is_outdated(one, Notice(OrderEmail.REFUND_FAILED, 1)) for one in (found, failed)] == [True, False]
 

@@ -40,7 +40,7 @@ async def test_a_lost_parcel_is_shipped_again(paid: PaidShop) -> None:
     assert (lost["state"], lost["reason"], lost["restocked"]) == ("lost", "nobody has seen it", [])
     found = await paid.get(path)
     assert (found["state"], found["fulfilment_status"], found["lines"][0]["shipped"]) == ("confirmed", "none", 0)
-    assert await paid.stock_of("cup") == (8, 0, 0)  # lost pieces are not sold again
+    assert await paid.stock_of("cup") == (8, 0, 0)  # lost units are not sold again
     await ship(paid, path, 2)
     assert await paid.stock_of("cup") == (6, 0, 0)
     await paid.did(paid.staff, f"{path}/shipments/2/deliver")

@@ -1,4 +1,4 @@
-"""Returns that come back only in part. Only the received pieces are refunded."""
+"""Returns that come back only in part. Only the received units are refunded."""
 
 from __future__ import annotations
 

@@ -44,7 +44,7 @@ def _order(chance: Random) -> Order:
 
 
 def documents_of_a_sale(chance: Random) -> tuple[Order, list[DocumentBody]]:
-    """Return an order and its documents. It is paid at once, in parts, or without a cancelled piece. Then a line may be
+    """Return an order and its documents. It is paid at once, in parts, or without a cancelled unit. Then a line may be
     refunded, and that refund may fail."""
     order, settings = _order(chance), Invoicing(chance.choice(SELLERS), True, "Europe/Berlin", 10)
     country = chance.choice(("DE", "CH", "XK", ""))

@@ -1,4 +1,4 @@
-"""The first answer and the first event of an order are not stored. Clients cannot tell."""
+"""The first response and the first event of an order are not stored. Clients cannot tell."""
 
 from __future__ import annotations
 

@@ -336,7 +336,7 @@ async def test_the_reconciliation_skips_orders_completed_long_ago(
 
 @pytest.mark.parametrize("is_regular", [True, False])
 async def test_a_failed_look_is_repeated_only_if_a_webhook_asked_for_it(paid: PaidShop, is_regular: bool) -> None:
-    """The regular check repeats itself. So it must not leave a job for each order if the provider is away."""
+    """The regular check repeats itself. So it must not leave a job for each order if the provider is unavailable."""
     order = await _paid(paid)
     await paid.stop_workers()
     store, subject = paid.shop.store, f"{order['id']}-1"

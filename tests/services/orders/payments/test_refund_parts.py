@@ -188,7 +188,7 @@ def test_a_unit_that_did_not_arrive_is_not_refunded_and_then_cancelled(is_lost: 
         rules.refund_line("cup", 1)
         rules.cancel_line("cup", 1)
         assert rules.order.refunded == 1000
-        rules.refund_line("cup", 1)  # now it can only mean the other piece
+        rules.refund_line("cup", 1)  # now it can only mean the other unit
         assert rules.order.refunded == 2000
 
 

@@ -274,7 +274,7 @@ async def test_a_wrong_api_key_refuses_requests_but_says_nothing_about_earlier_o
 async def answering(
     status: int, body: bytes, **headers: str
 ) -> AsyncIterator[tuple[SandboxProvider, list[web.Request]]]:
-    """Return the adapter with a server that always gives the same answer, and the list of that server's requests."""
+    """Return the adapter with a server that always gives the same response, and the list of that server's requests."""
     asked: list[web.Request] = []
 
     async def answer(request: web.Request) -> web.Response:

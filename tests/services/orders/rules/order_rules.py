@@ -258,7 +258,7 @@ class OrderRules(RuleBasedStateMachine):
             self.no_more_went_back_than_they_still_had(before, {sku: count})
 
     def no_more_went_back_than_they_still_had(self, before: FullOrder, gone: dict[str, int]) -> None:
-        """Check refunds. `gone` are the pieces that were cancelled or came back. At most their price goes back. All of
+        """Check refunds. `gone` are the units that were cancelled or came back. At most their price goes back. All of
         it does, unless an earlier refund may have been for them, or the shop does not have the money."""
         order = before.order
         price = sum(line.unit_price * gone.get(line.sku, 0) for line in order.lines)
@@ -314,7 +314,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(number=st.integers(1, 3), some=st.none() | quantity)
     def lose(self, number: int, some: int | None = None) -> None:
-        """Lose a parcel. With `some`, lose only this number of pieces of its first product."""
+        """Lose a parcel. With `some`, lose only this number of units of its first product."""
         before = self.full_order()
         sent = before.shipments.get(number)
         lost = None if some is None or sent is None else (LineItem(sent.lines[0].sku, some),)
@@ -357,7 +357,7 @@ class OrderRules(RuleBasedStateMachine):
         amount=st.none() | st.integers(0, 9),
     )
     def receive(self, number: int, arrived: int | None, restocked: LineItem | None, amount: int | None) -> None:
-        """Receive a return. With `arrived`, only this number of pieces of its product;
+        """Receive a return. With `arrived`, only this number of units of its product;
         otherwise all that are missing."""
         before = self.full_order()
         asked = before.returns.get(number)
@@ -373,7 +373,7 @@ class OrderRules(RuleBasedStateMachine):
 
     @rule(number=st.integers(1, 3))
     def close(self, number: int) -> None:
-        """Close a return. Pieces that did not come can be returned again."""
+        """Close a return. Units that did not come can be returned again."""
         returned = self.returned()
         if self.command(lambda draft: fulfilment_rules.close_return(draft, number, "")):
             assert self.returned() == returned
@@ -400,7 +400,7 @@ class OrderRules(RuleBasedStateMachine):
         lost=st.booleans(), twice=st.booleans(),
     )  # fmt: skip
     def work(self, choice: int, outcome: str, less: int, lost: bool, twice: bool) -> None:
-        """Let a worker do a job that is due. With `lost` the bank acts, but its answer is lost. With `twice` the job
+        """Let a worker do a job that is due. With `lost` the bank acts, but its response is lost. With `twice` the job
         comes again, as after a webhook."""
         due = [job for job in self.jobs() if job.due_ms <= self.now_ms]
         if due:
@@ -555,7 +555,7 @@ class OrderRules(RuleBasedStateMachine):
             self.finish(job, lambda draft: payment_rules.refund_failed(draft, number, "refund_failed"))
 
     def apply(self, decide: Callable[[Draft], object]) -> None:
-        """Apply an answer of the bank. It is never refused, so a `Problem` fails the test."""
+        """Apply a response of the bank. It is never refused, so a `Problem` fails the test."""
         draft = Draft(self.full_order(), self.now_ms)
         decide(draft)
         self.shelf.write(checked_operations(draft))
@@ -570,7 +570,8 @@ class OrderRules(RuleBasedStateMachine):
         key = write_of(job).key
         self.shelf.write([*operations, *([] if key in written else [kvstore.Delete(key)])])
 
-    # --- late answers about an old state of a payment -----------------------------------------------------------------
+    # --- late responses about an old state of a payment
+    # -----------------------------------------------------------------
 
     @rule(attempt=st.integers(1, 3), number=st.integers(1, 4), what=st.integers(0, 6))
     def late(self, attempt: int, number: int, what: int) -> None:

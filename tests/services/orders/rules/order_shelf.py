@@ -80,7 +80,7 @@ class Shelf:
 
 @dataclass
 class Account:
-    """A charge in the bank's books. `state` is the answer of the customer's bank so far."""
+    """A charge in the bank's books. `state` is the response of the customer's bank so far."""
 
     id: str
     state: str  # pending, action, authorised, declined, voided, lapsed

@@ -38,7 +38,7 @@ def test_the_rules_of_orders() -> None:
 
 
 def test_a_broken_rule_is_reported_by_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
-    """When one piece too many left the stock, this was once reported as a flaky test, after minutes."""
+    """When one unit too many left the stock, this was once reported as a flaky test, after minutes."""
     monkeypatch.setattr(engine, "MAX_SHRINKING_SECONDS", length(short=1, long=engine.MAX_SHRINKING_SECONDS))
     take = Draft.take_from_stock
     monkeypatch.setattr(Draft, "take_from_stock", lambda draft, sku, quantity: take(draft, sku, quantity + 1))
@@ -70,7 +70,7 @@ def test_goods_that_came_back_do_not_pay_for_lines_that_are_cancelled(rules: Ord
 
 def test_a_response_is_recorded_even_beyond_the_limit_of_refunds(rules: OrderRules) -> None:
     """In the past, lines were cancelled during a capture, the order had reached its number of refunds, and the
-    provider's answer could not be recorded."""
+    provider's response could not be recorded."""
     rules.begin([2, 4], [1, 1], CaptureMode.MANUAL, 2)
     rules.capture(1, 3)
     rules.work_off()

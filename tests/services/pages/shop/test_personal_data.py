@@ -53,7 +53,7 @@ async def test_typed_texts_are_exported_encrypted_and_erased(pages: Pages) -> No
         typed.extend(f'{MARK} "{len(typed) + place}" 茶' for place in range(len(texts)))
         body |= dict(zip(texts, typed[len(typed) - len(texts) :], strict=True))
         headers = paid.staff.once() | {"If-Match": "*"}
-        for _ in range(2):  # the second answer is the stored one
+        for _ in range(2):  # the second response is the stored one
             response = await paid.shop.orders.post(
                 f"/v1/orders/{order['id']}/{path}", json=body or None, headers=headers
             )

@@ -162,7 +162,7 @@ async def test_an_account_from_its_addresses_to_its_erasure(pages: Pages) -> Non
 
 
 async def _emailed_link(pages: Pages, kind: str) -> str:
-    """Wait for a mail, and return the path of its link."""
+    """Wait for an email, and return the path of its link."""
     return (await pages.paid.shop.outbox.next(kind)).text.partition(SHOP_URL)[2].split()[0]
 
 

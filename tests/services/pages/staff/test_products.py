@@ -44,7 +44,7 @@ async def test_no_button_of_the_editor_loses_what_was_typed(pages: Pages) -> Non
     await staff.submit("save", {"sku": "vase"})
     await staff.submit("save", {"delta": -4, "brand": "Kiln"}, 409)
     await staff.submit("save", {"delta": 2, "tax_class": "?"}, 422)
-    await staff.submit("save", {"tax_class": "standard"})  # the two pieces are not added again
+    await staff.submit("save", {"tax_class": "standard"})  # the two units are not added again
     assert (staff.text("#on-hand"), staff.fields("save")["brand"]) == ("5", "Kiln")
 
     assert await upload(staff, {"description": "<p>Tall<script>x</script></p>"}, b"not a picture") == 422
@@ -85,7 +85,7 @@ async def test_a_second_save_neither_undoes_a_colleague_nor_adds_units_twice(pag
     saved = (await staff.submit("save")).fields("save")
     assert [saved.get(name) for name in ("description", *theirs)] == ["Mine", "15.00", None, "Kiln", "11.00"]
 
-    # The answer to a save is lost. The form is sent again with a mistake, and then with or without another reason.
+    # The response to a save is lost. The form is sent again with a mistake, and then with or without another reason.
     for reason in ("", "A delivery"):
         lost = staff.fields("save", {f"delta{small}": 10})
         await staff.request("POST", staff.url, data=lost)

@@ -88,7 +88,7 @@ async def read(shop: Shop, path: str, who: Person | None = None, known: str | No
     """Read a path. Return the status, the ETag and the body."""
     headers = {**(who.headers if who else {}), **({"If-None-Match": known} if known is not None else {})}
     response = await shop.orders.get(path, headers=headers)
-    # An answer to somebody who is signed in may have personal data.
+    # A response to somebody who is signed in may have personal data.
     assert response.headers["Cache-Control"] == ("private, no-cache" if who is None else "no-store")
     return response.status, response.headers["ETag"], await response.read()
 

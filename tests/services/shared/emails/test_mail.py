@@ -1,4 +1,4 @@
-"""Mails from their templates to an SMTP server."""
+"""Emails from their templates to an SMTP server."""
 
 from __future__ import annotations
 

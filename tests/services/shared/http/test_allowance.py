@@ -34,7 +34,7 @@ def test_an_allowance_is_for_a_day() -> None:
     assert is_left(allowance, 2)
     now_s = 3600.0
     assert [is_left(allowance, 1) for _ in range(2)] == [True, False]
-    allowance.add(1, "127.0.0.1", 512)  # an answer that was stored twice, so it takes 1 KiB
+    allowance.add(1, "127.0.0.1", 512)  # a response that was stored twice, so it takes 1 KiB
     now_s = 2 * 3600.0
     assert not is_left(allowance, 1)
     now_s = 3 * 3600.0

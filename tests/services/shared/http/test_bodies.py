@@ -1,4 +1,4 @@
-"""Errors in request bodies are reported with a code and a JSON pointer. Bodies of answers are made from records."""
+"""Errors in request bodies are reported with a code and a JSON pointer. Bodies of responses are made from records."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ async def test_a_strange_content_type_costs_no_time(text: bytes) -> None:
         began_s = time.process_time()
         asked = HEAD.replace(b"application/json", kind) + b"Content-Length: 2\r\n\r\n{}"
         assert await client.status(asked) == 415
-        assert time.process_time() - began_s < 0.25  # it takes 2 ms; the parser of mails took a second
+        assert time.process_time() - began_s < 0.25  # it takes 2 ms; the parser of emails took a second
 
 
 async def test_a_content_type_may_have_parameters() -> None:

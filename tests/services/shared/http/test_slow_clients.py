@@ -1,4 +1,4 @@
-"""Clients that begin something and do not go on: a connection, a body, or reading an answer. Each costs only its own
+"""Clients that begin something and do not go on: a connection, a body, or reading a response. Each costs only its own
 connection, and all others are served."""
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ async def test_answers_that_nobody_reads_are_given_up(monkeypatch: pytest.Monkey
     asked = b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n"
     async with service() as things:
         deaf = await things.client(asked)
-        await deaf.reader.readuntil(b"\r\n\r\n")  # the answer has begun
+        await deaf.reader.readuntil(b"\r\n\r\n")  # the response has begun
         await (await things.client(asked)).reader.readuntil(b"\r\n\r\n")
         async with asyncio.timeout(PATIENCE_S):
             with pytest.raises((asyncio.IncompleteReadError, ConnectionError)):

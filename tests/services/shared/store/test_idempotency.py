@@ -1,4 +1,4 @@
-"""Copies of a command that arrive after the situation has changed. Each copy gets the answer of the first one."""
+"""Copies of a command that arrive after the situation has changed. Each copy gets the response of the first one."""
 
 from __future__ import annotations
 

@@ -63,7 +63,7 @@ async def pages(shop: Shop, staff: Person, limit: int) -> list[list[str]]:
 
 
 async def run(store: kvstore.Client, subject: str) -> Job:
-    """Let staff run a payment's job now. Return the job from the answer."""
+    """Let staff run a payment's job now. Return the job from the response."""
     command = await Idempotency(store, Service.ORDERS).new(f"1 POST /run {subject}", None, "/run", "")
     response = await run_now(
         store, Service.ORDERS, command, "payment", subject, lambda job: Response(200, msgspec.json.encode(job))
@@ -147,7 +147,7 @@ async def test_only_a_failed_job_can_be_run_now(shop: Shop) -> None:
         await problem(await shop.orders.post(RUN.format("payment", subject), headers=staff.once()), 404, "not_found")
     assert await all_jobs(shop.store) == [expiry]
     await put(shop.store, msgspec.structs.replace(expiry, due_ms=expiry.due_ms + 1, attempt=1))
-    again = await shop.orders.post(RUN.format("expire", "7"), headers=once)  # the same answer as before
+    again = await shop.orders.post(RUN.format("expire", "7"), headers=once)  # the same response as before
     await problem(again, 404, "not_found")
     assert again.headers["Idempotent-Replayed"] == "true"
     buyer = await shop.customer()

@@ -62,7 +62,7 @@ class Client:
             self.longest = max(self.longest, (monotonic() - began - may_wait_s, command.__name__))
 
     def ask(self, command: Callable[..., _T], *args: Any) -> _T:
-        """Run a command that may run twice, such as a read, until there is an answer."""
+        """Run a command that may run twice, such as a read, until there is a response."""
         while True:
             with suppress(Refused, Unknown):
                 return self.call(command, *args)

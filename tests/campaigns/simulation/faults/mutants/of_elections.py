@@ -63,7 +63,7 @@ def deaf_leader_stays(patches: Patches) -> None:
 
 @mutant("G6b", aim="mute successors")
 def old_leader_is_not_told(patches: Patches) -> None:
-    """A leader or candidate of a lower term gets no answer at all."""
+    """A leader or candidate of a lower term gets no response at all."""
     told = "return [Send(peer, TermNotice(engine.term))]"
     patches.rewrite(Guard, "_append_entries", (told, "return []"))
     patches.rewrite(Guard, "_request_vote", (told, "return []"))

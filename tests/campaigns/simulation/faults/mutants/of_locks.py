@@ -24,7 +24,7 @@ def lock_is_entered_on_a_lost_lease(patches: Patches) -> None:
 
 @mutant("X16c", aim="locks")
 def lease_counts_from_its_response(patches: Patches) -> None:
-    """A client counts the rest of its lease from the answer to a keep-alive, not from the request."""
+    """A client counts the rest of its lease from the response to a keep-alive, not from the request."""
     patches.rewrite(Lease, "_sent", ("sent_at + result.ttl_ms", "self._loop.time() + result.ttl_ms"))
 
 

@@ -41,7 +41,7 @@ def stale_requests_run(patches: Patches) -> None:
 
 @mutant("X3")
 def responses_are_lost_at_a_restart(patches: Patches) -> None:
-    """After a restart the sessions are there, but not the answers to their requests."""
+    """After a restart the sessions are there, but not the responses to their requests."""
     patches.rewrite(Sessions, "load", ("session.answers = dict(record.answers)", "session.answers = {}"))
     patches.rewrite(Sessions, "_replay", ("if isinstance(answer, bytes):", "if False:"))
 

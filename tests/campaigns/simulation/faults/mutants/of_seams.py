@@ -17,7 +17,8 @@ from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Outdated
 catalogue = Catalogue()
 mutant = catalogue.mutant
 
-# --- S3: proposals and their answers ----------------------------------------------------------------------------------
+# --- S3: proposals and their responses
+# ----------------------------------------------------------------------------------
 
 
 @mutant("S3a")

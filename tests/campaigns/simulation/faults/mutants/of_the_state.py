@@ -129,7 +129,7 @@ def wiped_node_is_let_in(patches: Patches) -> None:
 
 @mutant("D13d", aim="last replacement")
 def replaced_member_is_kept_out(patches: Patches) -> None:
-    """A node that was away while a member was replaced under its name refuses the new member for good."""
+    """A node that was unavailable while a member was replaced under its name refuses the new member for good."""
     patches.rewrite(
         Roster, "judge", ("if self._is_admitted(identity):", "if member is None and self._is_admitted(identity):")
     )
