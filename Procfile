@@ -4,7 +4,7 @@ users-store: kvstore dev --nodes 3 --data-dir data/users-store --base-port 7511 
 redis: kvstore redis --listen 127.0.0.1:6380 --endpoints "kvstore://127.0.0.1:7421,127.0.0.1:7422?secret_file=data/access/redis"
 console: kvstore console --listen 127.0.0.1:7400 --endpoints 127.0.0.1:7421,127.0.0.1:7422,127.0.0.1:7423
 users: python -m services.users --port 8001 --metrics-port 8005 --orders-url http://127.0.0.1:8002 --trusted-proxy 127.0.0.1 --no-second-factor --store-credit
-orders: python -m services.orders --port 8002 --metrics-port 8006 --mail-directory data/mail --users-url http://127.0.0.1:8001 --trusted-proxy 127.0.0.1
+orders: python -m services.orders --port 8002 --metrics-port 8006 --email-directory data/mail --users-url http://127.0.0.1:8001 --trusted-proxy 127.0.0.1
 psp: python -m services.admin sandbox-psp --port 8003 --webhook-url http://127.0.0.1:8002/v1/webhooks/sandbox
 worker: python -m services.orders worker --metrics-port 8004
 pages: python -m services.pages --port 8000 --demo data --console-url http://127.0.0.1:7400

@@ -26,7 +26,7 @@ from services.shared.problems import field_problem, unusable_value
 from services.shared.store.sealing import Personal
 
 # CLDR also has two-letter codes for groups of countries, for parts of a country, and for tests. They are left out here.
-# The remaining codes are those of ISO 3166-1, and XK: ISO has no code for Kosovo, but people there get email.
+# The remaining codes are those of ISO 3166-1, and XK: ISO has no code for Kosovo, but people there get post.
 _NOT_COUNTRIES: Final = frozenset(["AC", "CP", "CQ", "DG", "EA", "EU", "EZ", "IC", "QO", "TA", "UN", "XA", "XB", "ZZ"])
 COUNTRIES: Final = frozenset(filter(re.compile(r"[A-Z]{2}").fullmatch, Locale("en").territories)) - _NOT_COUNTRIES
 
@@ -40,7 +40,7 @@ _CODES_BY_REGION: Final = frozenset({"US", "CA"})
 
 
 class PostalAddress(Struct, frozen=True):
-    """A postal address, as services store it and answer with it. `country` is a code of ISO 3166-1, with two
+    """A postal address, as services store it and return it. `country` is a code of ISO 3166-1, with two
     letters."""
 
     name: Personal[str]

@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from services.shared.store.ids import ID_MAX, Timestamp
 
-PROVIDER: Final = "store_credit"  # its name as a way to pay
+PROVIDER: Final = "store_credit"  # its name as a payment method
 REQUESTS_PATH: Final = "/v1/credit-requests"
 SECRET_VARIABLE: Final = "STORE_CREDIT_SECRET"  # noqa: S105  # a name, not a secret
 CREDIT_MAX: Final = 2**53 - 1  # exact in JavaScript
@@ -36,7 +36,7 @@ class CreditOperation(StrEnum):
 
 
 class CreditRefusal(StrEnum):
-    """Why a request has had no effect. A refusal is the final answer to its key."""
+    """Why a request has had no effect. A refusal is final for its idempotency key."""
 
     NO_ACCOUNT = "no_account"  # a guest, or an erased account
     ACCOUNT_BLOCKED = "account_blocked"
@@ -73,7 +73,7 @@ class Hold(Struct, frozen=True, tag_field="v", tag=1):
 
 class CreditResult(Struct, frozen=True):
     """The result of a key: it has taken effect, or it has a `refusal`, or no request with this key has arrived.
-    `hold` is the present state of the key's payment, if that has ever held credit. `amount` is that of the first
+    `hold` is the current state of the key's payment, if that has ever held credit. `amount` is that of the first
     request with this key."""
 
     is_done: bool

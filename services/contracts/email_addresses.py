@@ -4,7 +4,7 @@
 quotes. This address is stored, shown, and used for emails. So an email cannot reach another mailbox than the one that
 was checked.
 
-`normalise_email` returns the same name for all spellings of an address. Two accounts cannot have the same name, and
+`normalise_email` returns one canonical form for all spellings of an address. That form is unique among accounts, and
 attempts to sign in are counted by it. It accepts any text, because people type anything to sign in.
 
 `users/email_index.py` finds an account by its email.
@@ -62,7 +62,7 @@ def mailbox_of(email: str) -> str:
 
 
 def inbox_of(email: str) -> str:
-    """Return the plainest address that reaches the same person as this stored one: in small letters, without the part
+    """Return the plainest address that reaches the same person as this stored one: in lower case, without the part
     from + to @, and without dots that the provider ignores. Unlike `mailbox_of`, it is safe to send a secret there."""
     local, _, domain = email.lower().rpartition("@")
     local = local.partition("+")[0] or local

@@ -1,5 +1,4 @@
-"""Invoices and credit notes, as the order service stores them and answers with them. docs/shop/invoices.md has the
-rules."""
+"""Invoices and credit notes, as the order service stores them and returns them. docs/shop/invoices.md has the rules."""
 
 from __future__ import annotations
 

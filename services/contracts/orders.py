@@ -41,7 +41,7 @@ class CaptureMode(StrEnum):
 
 
 class RefundOrigin(StrEnum):
-    """The party that gave the money back: the shop, or a person at the provider's own desk. Only version 1.0.0
+    """The party that gave the money back: the shop, or a person in the provider's dashboard. Only version 1.0.0
     recorded a `chargeback` as a refund, and only staff see those."""
 
     SHOP = "shop"
@@ -284,7 +284,7 @@ class PaymentFlow(StrEnum):
 
     @property
     def is_by_hand(self) -> bool:
-        """Whether staff record the money that comes and goes, because no provider tells of it."""
+        """Whether staff record the money that comes and goes, because no provider tell of it."""
         return self in (PaymentFlow.TRANSFER, PaymentFlow.ON_DELIVERY)
 
     @property
@@ -299,7 +299,7 @@ class PaymentFlow(StrEnum):
 
 
 class PaymentMethodBody(Struct, frozen=True):
-    """A way to pay. Send `provider` with the payment. `title` is in English. If there is a `pay_within_s`, an order
+    """A payment method. Send `provider` with the payment. `title` is in English. If there is a `pay_within_s`, an order
     that is paid in this way has at least this many seconds to be paid."""
 
     provider: str
@@ -517,7 +517,8 @@ _PARTIES: Final = {
 
 
 class Turn(Struct, frozen=True):
-    """A step that an order waits for. `number` is the payment, shipment, return or refund that it is about, or 0."""
+    """A pending step that an order waits for. `number` is the payment, shipment, return or refund that it is about, or
+    0."""
 
     step: Step
     number: int = 0
@@ -574,7 +575,7 @@ class EventBody(Struct, frozen=True):
 
 
 class IntervalStatistics(Struct, frozen=True):
-    """The events of one interval. Later changes count in their own interval. `placed`, `paid` and `lost` are the
+    """The figures of one interval. Later changes count in their own interval. `placed`, `paid` and `lost` are the
     orders that were placed, confirmed, and cancelled or expired. `revenue` is the captured less the refunded money, in
     minor units by currency. A refund counts when it succeeds. If no money has moved, the currency is left out."""
 

@@ -113,7 +113,7 @@ class OwnerMailsBody(Struct, frozen=True):
 
 
 class Alarm(StrEnum):
-    """Something about the whole shop that its owner must learn."""
+    """An alert: a problem of the whole shop that its owner must know about."""
 
     UNPAID_ORDERS = "unpaid_orders"
     UNPAID_MAILS = "unpaid_mails"
@@ -123,7 +123,7 @@ class Alarm(StrEnum):
 
 
 class AlarmBody(Struct, frozen=True):
-    """An alarm, and when it was last raised."""
+    """An alert, and when it was last raised."""
 
     alarm: Alarm
     raised_at: Timestamp
@@ -166,7 +166,7 @@ class SetupBody(Struct, frozen=True):
     - `has_shipping`: there are shipping costs, and they fit each variant that is for sale.
     - `has_tax`: each country has a rate for each tax class that is for sale, or is listed for export. Or there are no
       rates, and the seller's details say why no tax is due.
-    - `providers`: the names of the ways to pay. With `test_providers`, anybody can order without real money.
+    - `providers`: the names of the payment methods. With `test_providers`, anybody can order without real money.
     - `test_mail`: the newest test email through the present server and sender, or null.
     - `shop_url`: where the links in emails lead.
     - `texts`: the legal texts that exist in at least one language.
@@ -231,7 +231,7 @@ async def ask_for_shop(orders_url: str) -> ShopBody | None:
             session.get(f"{orders_url.rstrip('/')}/v1/shop", allow_redirects=False) as response,
         ):
             if not 0 < (response.content_length or 0) <= _BODY_BYTES_MAX:
-                raise aiohttp.ClientPayloadError("the answer has no length, or is too long")
+                raise aiohttp.ClientPayloadError("the response has no length, or is too long")
             return msgspec.json.decode(await response.read(), type=ShopBody)
     except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
         log.debug("cannot read the shop's name now", error=str(error) or type(error).__name__)

@@ -1,8 +1,8 @@
 """The state machines of orders, payments, refunds, shipments and returns, as tables.
 
 A table has every possible transition. If there is none for an event in a state, the event is refused with `Problem`
-`order_state`, which names the state. Guards and effects are texts for people: they say what the transaction checks and
-writes (`draft.py`). The tables in `docs/shop/orders.md` are generated from these.
+`order_state`, which names the state. Guards and effects are only documentation: they say what the transaction checks
+and writes (`draft.py`). The tables in `docs/shop/orders.md` are generated from these.
 """
 
 from __future__ import annotations
@@ -104,7 +104,7 @@ ORDER: Final = StateMachine(
     ),
     Transition(
         _O.CONFIRMED, _OE.LOSE_PAYMENT, _O.PENDING_PAYMENT,
-        "the authorisation has lapsed, or somebody voided it at the provider",
+        "the authorisation has expired, or somebody voided it at the provider",
         "stock moves from allocated to reserved; a later job for expiry is written; the order needs attention",
     ),
     Transition(
@@ -178,7 +178,7 @@ PAYMENT: Final = StateMachine(
     Transition(_P.CREATED, _PE.WITHDRAW, _P.FAILED, "it has no job, so it was never sent"),
     Transition(
         _P.AUTHORISING, _PE.GET_NO_ANSWER, _P.UNKNOWN,
-        "the provider did not answer", "a worker asks the provider for the result",
+        "the provider did not respond", "a worker asks the provider for the result",
     ),
     Transition(
         _P.AUTHORISING, _PE.REQUIRE_ACTION, _P.REQUIRES_ACTION, "", "the customer has to open a page of the provider",
@@ -333,7 +333,7 @@ SHIPMENT: Final = StateMachine(
     ),
     Transition(
         _S.SHIPPED, _SE.LOSE_PART, _S.SHIPPED,
-        "some of its goods are left", "the same for the missing pieces",
+        "some of its goods are left", "the same for the missing units",
     ),
     Transition(
         _S.SHIPPED, _SE.COME_BACK, _S.RETURNED_TO_SENDER,
@@ -386,7 +386,7 @@ RETURN: Final = StateMachine(
     Transition(_R.PARTIALLY_RECEIVED, _RE.RECEIVE, _R.RECEIVED, "the rest arrived"),
     Transition(
         _R.APPROVED, _RE.CLOSE, _R.CLOSED,
-        "", "the customer may request another return of the pieces that did not arrive",
+        "", "the customer may request another return of the units that did not arrive",
     ),
     Transition(_R.PARTIALLY_RECEIVED, _RE.CLOSE, _R.CLOSED),
 )  # fmt: skip

@@ -29,7 +29,7 @@ class AccountForStaffBody(AccountBody, frozen=True):
 
 
 class ChangedAccountBody(AccountForStaffBody, frozen=True):
-    """An account whose sessions have ended. While `orders_acknowledged` is false, the order service may still accept
+    """An account whose sessions were revoked. While `orders_acknowledged` is false, the order service may still accept
     their access tokens, for ten minutes at most. To ask again, repeat the request."""
 
     orders_acknowledged: bool

@@ -74,15 +74,15 @@ def provider_options(command: F) -> F:
     help="Time to pay an order. After that the order expires, and its goods can be sold to others.",
 )
 @click.option(
-    "--order-pieces",
+    "--order-units",
     type=click.IntRange(1),
-    default=Limits().order_pieces,
+    default=Limits().order_units,
     show_default=True,
-    help="The most pieces of one product in an order.",
+    help="The most units of one product in an order.",
 )
 @click.option(
     "--declined-cards", type=click.IntRange(0), default=DECLINED_CARDS, show_default=True,
-    help="The most cards of one customer that may be declined in an hour. A network address may have five times as"
+    help="The most cards of one customer that may be declined in an hour. An IP address may have five times as"
     " many. 0: no limit.",
 )  # fmt: skip
 def main(
@@ -92,7 +92,7 @@ def main(
     psp_url: str,
     return_origins: tuple[str, ...],
     pay_within_minutes: float,
-    order_pieces: int,
+    order_units: int,
     declined_cards: int,
     customer_kib_per_day: int,
     webhook_networks: tuple[IPv4Network | IPv6Network, ...],
@@ -133,7 +133,7 @@ def main(
         providers=load_providers(providers, psp_url),
         return_origins=return_origins,
         pay_within_s=pay_within_minutes * 60,
-        limits=Limits(order_pieces=order_pieces),
+        limits=Limits(order_units=order_units),
         declined_cards=declined_cards,
         allowance=allowance("orders", customer_kib_per_day),
         webhook_networks=webhook_networks,

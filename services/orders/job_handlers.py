@@ -1,18 +1,20 @@
-"""The handlers of the order service's jobs: they talk to the payment provider, and let orders expire.
+"""The job handlers of the order service: they call the payment provider, and let unpaid orders expire.
 
-`services/orders/providers/provider.py` has the rules for callers of a provider. This module keeps them as follows:
-- A request's key and content are in the payment's record before the request is sent, and never change after that.
-- If a request may have been sent before, ask the provider for its result first. If there is none, send the same
-  request. A worker that dies records nothing, so the age of the request decides (`_result_of`).
-- A request that the provider refuses has had no effect. But an earlier copy of it may have had one. So a request fails
-  by a refusal only if the provider has no result for its key.
+`services/orders/providers/provider.py` has the rules for callers of a provider. This module follows them:
+- A request's idempotency key and content are stored in the payment's record before the request is sent, and never
+  change after that.
+- If a request may have been sent before, ask the provider for its result first. If there is none, retry with the same
+  key. A worker that crashes leaves no record, so any request that is not brand-new may have been sent (`_result_of`).
+- A refused request has had no effect, but an earlier attempt with the same key may have had one. Example: a charge
+  succeeds, its response is lost, and the retry is refused. The payment therefore fails only if the provider has no
+  result for the key.
 
-The usual payment needs one request to the provider, one transaction, and no read: its job has a copy of the order
-(`draft.py`). The transaction compares that the order is still the same.
+A typical payment needs one request to the provider, one transaction, and no read: its job has a copy of the order
+(`draft.py`). The transaction commits only if the order is unchanged.
 
-Only one worker at a time does the job of a payment. But the customer may cancel the order at the same time, for
-example. Then the payment's state has changed when the response of the provider comes. So the handler writes nothing,
-and the job is tried again at once.
+Only one worker at a time runs the job of a payment, but others can change the order meanwhile. Example: the customer
+cancels while the provider is being called. The handler then finds the payment in another state, writes nothing, and the
+job is retried immediately.
 """
 
 from __future__ import annotations
@@ -90,7 +92,7 @@ from services.shared.telemetry.tracing import call, join, traceparent
 from services.shared.work import jobs
 from services.shared.work.worker import Handler, Worker
 
-# Reason codes of jobs that are tried again or parked. docs/shop/orders.md lists them.
+# Reason codes of jobs that are retried or dead-lettered. docs/shop/orders.md lists them.
 PROVIDER_UNKNOWN: Final = "provider_unknown"
 PROVIDER_BUSY: Final = "provider_busy"
 PROVIDER_PENDING: Final = "provider_pending"
@@ -98,11 +100,11 @@ PROVIDER_MISSING: Final = "provider_missing"
 PAYMENT_MOVED: Final = "payment_moved"
 VOID_REFUSED: Final = "void_refused"
 PROVIDER_REFUSED: Final = "provider_refused"  # the `failure` of a payment or refund, and not a reason of a job
-KEY_REUSED: Final = "key_reused"  # the `failure` of a refund whose key belongs to one that a restore has taken back
+KEY_REUSED: Final = "key_reused"  # the `failure` of a refund whose key was used by one that a restore lost
 
-# The reasons for which a job may be parked, and what staff can do. `internal`, a bug, is not in the list.
+# The reasons for which a job may be dead-lettered, and what staff can do. `internal`, a bug, is not in the list.
 PARK_REASONS: Final = {
-    PROVIDER_UNKNOWN: "The provider gave no usable answer for hours. Retry when it works again.",
+    PROVIDER_UNKNOWN: "The provider gave no usable response for hours. Retry when it works again.",
     PROVIDER_BUSY: "The provider accepted no request for hours. It is too busy, or it does not accept the shop's API"
     " key. The worker's log has its message. Retry when the cause is gone.",
     PROVIDER_PENDING: "The provider has had no result for hours. Ask the provider, then retry.",
@@ -112,11 +114,11 @@ PARK_REASONS: Final = {
     VOID_REFUSED: "The provider refuses to void an authorisation. Ask the provider, then retry.",
     DOCUMENT_FAILED: "An invoice or a credit note cannot be made. The worker's log says why. Correct it, then retry.",
     "contended": "Others kept changing the order. Retry.",
-    MAILER_FAILED: "The mail server took no mail for hours. The service's log says why. Retry when it works again.",
-    EMAIL_REFUSED: "The mail server refuses this mail or its receiver. If the cause is at the server, correct it, then"
-    " retry.",
-    TEMPLATE_FAILED: "The template of a mail has an error. The service's log names it. Correct it, restart the service,"
+    MAILER_FAILED: "The mail server took no email for hours. The service's log says why. Retry when it works again.",
+    EMAIL_REFUSED: "The mail server refuses this email or its recipient. If the cause is at the server, correct it,"
     " then retry.",
+    TEMPLATE_FAILED: "The template of an email has an error. The service's log names it. Correct it, restart the"
+    " service, then retry.",
     Worker.STORE_REFUSED: "The store refuses the change. The worker's log says why. Correct the cause, then retry.",
     Worker.UNREADABLE: "This version cannot read the job: a newer version wrote it, or it is damaged. Upgrade all"
     " workers, then retry.",
@@ -126,11 +128,12 @@ PARK_REASONS: Final = {
 
 # Each poll fails only if somebody changed the order while the provider was asked about the charge.
 _POLLS_MAX: Final = 8
-# Looks that fail within this time share one new job, which is due at the end of it. Otherwise each webhook and each
-# customer who comes back from the bank would leave a job while the provider is unavailable.
+# Provider lookups that fail within this window share one retry job, which is due at its end. Otherwise each webhook,
+# and each customer who returns from the bank, would leave a job while the provider is unavailable.
 POLL_AGAIN_MS: Final = 10_000
 # A request of at most this age is sent without asking the provider about it first. Another worker may have sent it, but
-# the provider still knows its key if it keeps keys for `_KEYS_KEPT_MS`. The difference allows for clocks and pauses.
+# the provider still knows its key if it keeps idempotency keys for `_KEYS_KEPT_MS`. The difference allows for clock
+# skew and process pauses.
 _KEYS_KEPT_MS: Final = 3_600_000
 _NEW_MS: Final = 60_000
 
@@ -138,8 +141,8 @@ log = structlog.get_logger("services.orders")
 
 
 class OrderJobs:
-    """The handlers of all jobs of the order service. One per worker process. `share` returns the worker's part
-    of the queue, from 0 to 1."""
+    """The handlers of all jobs of the order service. One per worker process. `share` returns the worker's fair share of
+    the queue, from 0 to 1."""
 
     def __init__(self, store: kvstore.Client, *providers: Provider, share: Callable[[], float] = lambda: 1.0) -> None:
         self._store = store
@@ -168,7 +171,7 @@ class OrderJobs:
         }
 
     async def also_parked(self, job: Job, code: str) -> tuple[list[kvstore.Compare], list[kvstore.Operation]]:
-        """If a job of an order is parked, mark the order in the same transaction, so that staff look at it."""
+        """Flag an order for staff, in the transaction that dead-letters its job."""
         if job.kind not in (PAYMENT_JOB, REFUND_JOB, EXPIRY_JOB):
             return [], []
         found = await self._orders.read(int(job.subject.partition("-")[0]))
@@ -184,8 +187,8 @@ class OrderJobs:
             await self._budget.do_expiry(run)
 
     async def _waits_for_admin(self, run: JobRun, order_id: int) -> bool:
-        """Postpone a job that could end an unpaid order, if a restore may have lost its payment. Return whether it was
-        postponed."""
+        """Postpone a job that could expire or cancel an unpaid order, if a restore may have lost its payment. Return
+        whether it was postponed."""
         if not (await read_restore(self._store)).doubts(order_id):
             return False
         await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=now_ms() + PAUSE_MS)])
@@ -194,13 +197,13 @@ class OrderJobs:
     async def do_changes(self, run: JobRun) -> None:
         """Read a page of a provider's events."""
         if run.job.subject in self._paces:
-            await self._paces[run.job.subject].turn()
+            await self._paces[run.job.subject].acquire()
         await read_changes(run, self._providers.get(run.job.subject), self._inbox)
 
     # --- payments -----------------------------------------------------------------------------------------------------
 
     async def do_payment(self, run: JobRun) -> None:
-        """Do the next thing for a payment. Its state says what that is."""
+        """Take the next step of a payment, according to its state: authorise, capture, void or reconcile it."""
         order_id, attempt = _subject(run)
         is_new = not (run.job.attempt or run.job.once) and now_ms() - run.job.created_ms < _NEW_MS
         found = copied_order(run.job.arguments, run.revision) if is_new else None
@@ -231,8 +234,9 @@ class OrderJobs:
                 await run.finish()
 
     def _wants_regular_poll(self, found: FullOrder, payment: Payment) -> bool:
-        """Return whether a round of the reconciliation should ask about a payment. Customers who wait come first. If
-        the provider lists its events, only the orders that are still to be shipped are worth a call of their own."""
+        """Return whether the periodic reconciliation should look up a payment. Calls for waiting customers have
+        priority. If the provider has an event feed, only orders that are still to be shipped are looked up
+        individually."""
         if payment.provider not in self._providers:
             return True
         is_listed = isinstance(self._providers[payment.provider], Changes)
@@ -240,9 +244,9 @@ class OrderJobs:
         return is_needed and not self._paces[payment.provider].is_crowded
 
     async def _reconcile(self, run: JobRun, order_id: int, attempt: int, refund_number: int = 0) -> None:
-        """Find out whether money moved at the provider without the shop. The order must not change between the read of
-        the order and the provider's response. Otherwise a change by the shop would look like one by somebody else.
-        `refund_number` is a refund of which the provider has news."""
+        """Reconcile a payment with the provider's charge, to find external changes such as a chargeback. The order must
+        not change between the read of the order and the provider's response. Otherwise a change by the shop would look
+        like one by somebody else. `refund_number` is a refund for which the provider has sent an event."""
         for _ in range(_POLLS_MAX):
             found = await self._orders.read(order_id)
             assert found is not None  # orders are never deleted
@@ -256,8 +260,8 @@ class OrderJobs:
             except Again:
                 if not run.job.once or run.job.arguments.get("is_regular"):
                     raise
-                # The provider sends a webhook only once, so ask until there is a response. (The reconciliation needs no
-                # retry: it comes again anyway.)
+                # The provider sends a webhook only once, so retry until it responds. (The periodic reconciliation needs
+                # no retry: it runs again anyway.)
                 again_ms = (now_ms() // POLL_AGAIN_MS + 1) * POLL_AGAIN_MS
                 await run.finish(success=[jobs.put(Service.ORDERS, run.job.kind, run.job.subject, due_ms=again_ms)])
                 return
@@ -280,11 +284,11 @@ class OrderJobs:
         return failures
 
     async def _authorise(self, run: JobRun, payment: Payment) -> Result | ProviderRefused:
-        """Return the result of a payment, and send it if it has none. Raises `Again`."""
+        """Return the result of an authorisation. Send the request if the provider has no result yet. Raises `Again`."""
         provider = self._provider(payment)
         abilities = provider.method.abilities
         if payment.is_unwanted and Ability.VOID_UNSEEN in abilities:
-            # It need not be sent: the void that follows also stops a copy that another worker may have sent.
+            # It need not be sent: the void that follows also cancels a request that another worker may have sent.
             return await self._find(payment, _lookup(payment)) or Pending("")
         request = Authorise(
             key=payment.request_key,
@@ -373,7 +377,7 @@ class OrderJobs:
         await self._orders.finish(run, payment.order_id, decide)
 
     async def _present_result(self, payment: Payment) -> Result:
-        """Return the present state of the payment at the provider, including changes by others. Raises `Again` if there
+        """Return the current state of the payment at the provider, including changes by others. Raises `Again` if there
         is none now."""
         key = request_key(payment.order_id, payment.attempt, Operation.AUTHORISE)
         found = await self._find(payment, Lookup(key, payment.created_ms, payment.charge))
@@ -386,15 +390,15 @@ class OrderJobs:
         found = await self._present_result(payment)
         if isinstance(found, Succeeded):
             return found.charge
-        if isinstance(found, Declined) and not payment.captured:  # some providers answer this after a lapse
+        if isinstance(found, Declined) and not payment.captured:  # some providers return this after expiry
             return Charge(payment.charge, payment.currency, payment.authorised, 0, 0, is_voided=True)
         return None
 
     # --- refunds ------------------------------------------------------------------------------------------------------
 
     async def do_refund(self, run: JobRun) -> None:
-        """Send a pending refund, and record the result. If the refund has succeeded, find out whether that still
-        holds."""
+        """Send a pending refund, and record the result. If the refund has succeeded, check that it has not failed
+        since."""
         order_id, number = _subject(run)
         found = await self._orders.read(order_id)
         asked = found.refunds.get(number) if found is not None else None
@@ -432,8 +436,8 @@ class OrderJobs:
         await self._orders.finish(run, order_id, decide, found)
 
     async def _grant(self, payment: Payment, request: Refund) -> Result | ProviderRefused:
-        """Give a refund as store credit. The user service never forgets a key, so the request is sent without asking
-        first. Raises `Again`."""
+        """Give a refund as store credit. The user service keeps idempotency keys for ever, so the request is sent
+        without asking first. Raises `Again`."""
         provider = self._providers.get(credit.PROVIDER)
         if not isinstance(provider, StoreCredit):
             raise Again(PROVIDER_MISSING)
@@ -459,16 +463,16 @@ class OrderJobs:
         *,
         ask: bool = False,
     ) -> Result | ProviderRefused:
-        """Return the present result of a request, and send it if it has none. Every request goes through here.
+        """Return the current result of a provider request, and send the request if it has none. All requests use this.
 
-        The provider is asked first, unless this is the first attempt of a request so new that the provider still knows
-        the key of any copy. With `ask` it is always asked. Raises `Again`."""
+        The result is looked up first. The exception is the first attempt of a recent request: there the idempotency key
+        prevents a duplicate. With `ask` the lookup is never skipped. Raises `Again`."""
         is_new = abs(now_ms() - lookup.sent_ms) < _NEW_MS and not (ask or run.job.attempt or run.job.once)
         if not is_new or self._provider(payment).method.keys_kept_ms < _KEYS_KEPT_MS:
             found = await self._find(payment, lookup)
             if found is not None:
                 return found
-        await self._paces[payment.provider].turn()
+        await self._paces[payment.provider].acquire()
         result = await self._ask(payment, send, request)
         # After a refused capture or void, the caller looks at the whole charge.
         if isinstance(result, ProviderRefused) and isinstance(request, Authorise | Refund):
@@ -479,7 +483,7 @@ class OrderJobs:
         self, payment: Payment, send: Callable[..., Awaitable[Result]], request: Struct
     ) -> Result | ProviderRefused:
         """Send a request for a payment. Return the result, or the refusal of the request. Raises `Again` if the
-        provider gives no usable answer, or if the same request may succeed later."""
+        provider gives no usable response, or if the same request may succeed later."""
         try:
             with call(f"provider {type(request).__name__.lower()}", {}):
                 return await send(request, traceparent=traceparent() or None)
@@ -494,9 +498,9 @@ class OrderJobs:
             return refused
 
     async def _find(self, payment: Payment, lookup: Lookup) -> Result | None:
-        """Return the present result of a request, or None if the provider has none. Raises `Again`."""
+        """Return the current result of a request, or None if the provider has none. Raises `Again`."""
         provider = self._provider(payment)
-        await self._paces[payment.provider].turn()
+        await self._paces[payment.provider].acquire()
         try:
             with call("provider find", {}):
                 return await provider.find(lookup, traceparent=traceparent() or None)
@@ -504,14 +508,14 @@ class OrderJobs:
             raise await self._unknown(payment) from error
 
     async def _unknown(self, payment: Payment) -> Again:
-        """Record that an authorisation may have happened. Return the exception for the job."""
+        """Record that the outcome of an authorisation is unknown. Return the exception for the job."""
         if payment.state is PaymentState.AUTHORISING:
             await self._orders.apply(payment.order_id, lambda draft: payment_rules.lost(draft, payment.attempt))
         return Again(PROVIDER_UNKNOWN)
 
 
 def _may_move_by_itself(payment: Payment) -> bool:
-    """Return whether the provider may have news of a payment for which no request is in progress."""
+    """Return whether a payment can change at the provider while the shop has no request in flight."""
     if payment.flow.is_by_hand:
         return False
     if payment.state in (PaymentState.VOIDED, PaymentState.FAILED):
@@ -520,7 +524,7 @@ def _may_move_by_itself(payment: Payment) -> bool:
 
 
 def _lookup(payment: Payment) -> Lookup:
-    """Return what the shop knows of the present request of a payment."""
+    """Return what the shop knows of the current request of a payment."""
     return Lookup(payment.request_key, payment.requested_ms or payment.created_ms, payment.charge)
 
 
@@ -531,7 +535,7 @@ def _check_state(draft: Draft, payment: Payment) -> None:
 
 
 def _store_new_key(payment: Payment, draft: Draft) -> None:
-    """Record that the provider refused to void the payment: the next request needs a new key."""
+    """Record that the provider refused to void the payment: the next request needs a new idempotency key."""
     _check_state(draft, payment)
     payment_rules.void_refused(draft, payment.attempt)
 

@@ -2,20 +2,21 @@
 
 | event | is written, below `orders/` |
 |---|---|
-| `session.ended` | the session's marks (`services/shared/auth/ended_sessions.py`) |
-| `session.all_ended` | the marks that refuse all older tokens, and the restore (`records/restores.py`) |
-| `account.blocked`, `account.unblocked` | the mark of the mailbox, and the job of `fulfilment/blocks.py` |
+| `session.ended` | the session's revocation markers (`services/shared/auth/ended_sessions.py`) |
+| `session.all_ended` | the markers that refuse all older tokens, and the restore (`records/restores.py`) |
+| `account.blocked`, `account.unblocked` | the marker of the mailbox, and the job of `fulfilment/blocks.py` |
 | `account.erased` | `erased-user/{id}`, which orders and notes compare, and the job of `erasure.py` |
-| `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no mark: it may run twice |
+| `guest.erased`, `contact.erased` | the job of `erasure.py` for one order. It needs no marker: it may run twice |
 
 Rules
-1. An event is believed only with a signature, and is applied by one transaction.
-2. An event is applied only if its mark is missing. So events may come twice, late, and in any order. A block
-   and its end undo each other, so they are not applied a second time.
+1. An event is accepted only with a valid signature, and is applied by one transaction.
+2. An event is applied only if its marker is missing, so duplicate, late and reordered events are harmless. A block and
+   an unblock undo each other, so they are not applied a second time.
 3. An event of an unknown type is acknowledged, and has no effect.
 4. `orders/user-events` has the id of the event up to which none is missing. Each request names the last event that we
-   have acknowledged. If that is a later one, our store was restored, and the response asks for the events in between.
-   The user service also asks while it has nothing to send (`services/shared/events/rounds.py`).
+   have acknowledged. Example: we have event 40, and a request says that we acknowledged 50. Our store was restored, so
+   the response asks for everything after 40. The user service also asks while it has nothing to send
+   (`services/shared/events/rounds.py`).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A process that does the order service's durable jobs: `python -m services worker`. Any number may run. It is a part
 of that service, and has its master key. It also keeps the index for staff up to date (`staff/index.py`).
 
-It serves no customers. With a `Listener` it answers the same three paths for monitoring as the services do: `/livez`,
+It serves no customers. With a `Listener` it serves the same three paths for monitoring as the services do: `/livez`,
 `/readyz` (200 while the worker has its lease and reaches the store) and `/metrics` (`services.shared.work.metrics`).
 """
 
@@ -46,7 +46,7 @@ log = structlog.get_logger("services.worker")
 
 
 class Listener(Struct, frozen=True):
-    """The address at which a worker answers monitoring requests."""
+    """The address at which a worker serves monitoring requests."""
 
     host: str
     port: int

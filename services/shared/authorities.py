@@ -1,4 +1,5 @@
-"""The CAs with which a service checks other servers: those of the system, and those in `SSL_CERT_FILE`."""
+"""The CAs with which a service verifies the TLS certificates of other servers: those of the system, and those in
+`SSL_CERT_FILE`."""
 
 from __future__ import annotations
 

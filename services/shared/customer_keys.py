@@ -1,4 +1,4 @@
-"""The keys of a service, as processes and commands use them."""
+"""Checks, unlocks and rotates a service's encryption keys, for its processes and commands."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ async def _check(store: kvstore.Client, service: Service) -> None:
 async def keep_unlocked(
     store: kvstore.Client, service: Service, notice: Callable[[kvstore.Client], Awaitable[object]]
 ) -> None:
-    """Unlock the keys after each restore, until the task is cancelled. That puts them under the present master key.
+    """Unlock the keys after each restore, until the task is cancelled. That puts them under the current master key.
     This is for a service without keys of customers: it has nothing to erase first. `notice` is called before,
     because the keys may be the only sign of the restore."""
     personal = personal_data(store, service)

@@ -1,4 +1,5 @@
-"""Loads the packages of the shop quickly, and says what to type if one is missing. This module needs none of them."""
+"""Speeds up the imports of a command, and explains how to install a missing package. It uses only the standard
+library."""
 
 from __future__ import annotations
 

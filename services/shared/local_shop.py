@@ -1,4 +1,4 @@
-"""Where the shop of `make run` has its services and stores. A command uses them if nobody tells it of others."""
+"""The addresses of the services and stores of `make run`. Commands use them as defaults."""
 
 from __future__ import annotations
 

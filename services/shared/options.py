@@ -1,4 +1,4 @@
-"""The checks that all options of the shop's commands get, and how the commands print their result."""
+"""Validation for all command-line options of the shop, and the output of a command's result."""
 
 from __future__ import annotations
 

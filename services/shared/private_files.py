@@ -5,8 +5,8 @@ Emails, payments and logs are private from the moment at which their files are m
 
 A secret never comes from the command line, because everybody on the machine can read that. It comes from an environment
 variable, or from the file in `data/secrets` that has the name of the variable. If there is neither, the first process
-that needs the secret makes the file. So a shop for development works at once, and no two shops have the same secret.
-A process that runs takes up a changed file by itself (`renewed_secret`). A changed variable needs a restart.
+that needs the secret makes the file. So a shop for development works at once, and no two shops have the same secret. A
+running process reloads a changed file (`renewed_secret`). A changed variable needs a restart.
 
 In the shop of `make run`, each program also has an access key for the store. Its file in `data/access` has the line
 NAME:SECRET, which `?secret_file=` in a URL takes.
@@ -30,7 +30,7 @@ import kvstore
 
 T = TypeVar("T")
 Renewed: TypeAlias = Callable[[], T] | T
-"""A secret, or a function that returns what it is now. `newest` takes both."""
+"""A secret, or a function that returns its current value. `newest` takes both."""
 
 SECRETS: Final = Path("data/secrets")
 ADMIN: Final = "admin"  # the access key of the operator

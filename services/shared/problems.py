@@ -1,8 +1,8 @@
-"""The error answers of the services: RFC 9457 bodies, each with a stable code.
+"""The error responses of the services: RFC 9457 bodies, each with a stable code.
 
 Code below a handler raises `Problem(code, detail)`. The application (`shared/serving/app.py`) turns it into the
 response. `PROBLEMS` lists all codes; no other code can be raised. `retryable` tells a program that the same request may
-succeed if it is sent again later, unchanged.
+succeed if it is retried later, unchanged.
 """
 
 from __future__ import annotations
@@ -47,10 +47,10 @@ PROBLEMS: dict[str, Kind] = {
     "wrong_code": Kind(403, "The code of the second factor is wrong"),
     "forbidden": Kind(403, "Your role may not do this"),
     "invalid_refresh_token": Kind(401, "The refresh token is not valid"),
-    "refresh_token_reused": Kind(401, "The refresh token was used before, so its session has ended"),
+    "refresh_token_reused": Kind(401, "The refresh token was used before, so its session is revoked"),
     "sign_in_throttled": Kind(429, "Too many attempts with a password or a code", retryable=True),
     "registration_throttled": Kind(429, "Too many registrations from your address", retryable=True),
-    "mail_throttled": Kind(429, "Too many mails were requested", retryable=True),
+    "mail_throttled": Kind(429, "Too many emails were requested", retryable=True),
     # accounts
     "email_taken": Kind(409, "An account with this email exists already"),
     "common_password": Kind(422, "This password is too easy to guess"),
@@ -59,7 +59,7 @@ PROBLEMS: dict[str, Kind] = {
     "own_account": Kind(409, "Another admin has to do this"),
     "account_blocked": Kind(403, "This account is blocked"),
     "email_not_confirmed": Kind(409, "The account's email is not confirmed"),
-    "invalid_mail_token": Kind(422, "The token from the mail is wrong or has expired"),
+    "invalid_mail_token": Kind(422, "The token from the email is wrong or has expired"),
     "too_many_addresses": Kind(409, "The account has too many addresses"),
     "last_admin": Kind(409, "This account is the last admin"),
     "admin_account": Kind(409, "This account is an admin"),
@@ -71,7 +71,7 @@ PROBLEMS: dict[str, Kind] = {
     "unknown_product": Kind(422, "There is no such product"),
     "invalid_file": Kind(422, "The file cannot be read as a list of products"),
     "import_running": Kind(409, "Another import is running"),
-    "invalid_picture": Kind(422, "The file cannot be used as a picture"),
+    "invalid_picture": Kind(422, "The file cannot be used as an image"),
     "product_unavailable": Kind(409, "This product is not for sale"),
     "product_changed": Kind(409, "The product has changed"),
     "sku_taken": Kind(409, "Another product has this SKU"),
@@ -108,20 +108,20 @@ PROBLEMS: dict[str, Kind] = {
     "too_many_carts": Kind(409, "You have too many carts"),
     "too_many_lines": Kind(409, "The cart has too many products"),
     "order_state": Kind(409, "The order's state does not allow this"),
-    "not_in_order": Kind(422, "The order does not have this product, or has fewer pieces of it"),
+    "not_in_order": Kind(422, "The order does not have this product, or has fewer units of it"),
     "total_changed": Kind(409, "The total has changed"),
     "amount_not_due": Kind(409, "Another amount is due"),
     "payment_in_progress": Kind(409, "Another payment of this order is in progress"),
     "too_many_payments": Kind(409, "The order has too many payment attempts"),
     "too_many_declines": Kind(429, "Too many cards were declined", retryable=True),
-    "email_not_verified": Kind(403, "This way to pay needs a verified email"),
-    "payment_needs_account": Kind(403, "This way to pay is not for guests"),
+    "email_not_verified": Kind(403, "This payment method needs a verified email"),
+    "payment_needs_account": Kind(403, "This payment method is not for guests"),
     "too_many_refunds": Kind(409, "The order has too many refunds"),
     "too_many_notes": Kind(409, "The order has too many notes"),
     "customer_erased": Kind(409, "The account of the order's customer is erased"),
     "amount_too_large": Kind(422, "The amount is too large"),
-    "amount_too_small": Kind(422, "The amount is too small for this way to pay"),
-    "payment_method_unavailable": Kind(422, "This way to pay is not available"),
+    "amount_too_small": Kind(422, "The amount is too small for this payment method"),
+    "payment_method_unavailable": Kind(422, "This payment method is not available"),
     "provider_unavailable": Kind(503, "The payment provider is not available now", retryable=True),
     "order_in_doubt": Kind(409, "The shop is checking this order after a restore"),
     "restore_changed": Kind(409, "This restore does not wait for a confirmation"),

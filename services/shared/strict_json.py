@@ -1,4 +1,4 @@
-"""Reads JSON that a stranger has written."""
+"""Parses untrusted JSON."""
 
 from __future__ import annotations
 

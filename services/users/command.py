@@ -59,7 +59,7 @@ from services.users.erasure.retention import Retention
 )  # fmt: skip
 @click.option(
     "--orders-url", envvar="ORDERS_URL", default=ORDERS_URL, show_default=True,
-    help="Address of the order service, which is told of ended sessions and erased accounts.",
+    help="Address of the order service, which is notified of revoked sessions and erased accounts.",
 )  # fmt: skip
 @click.option(
     "--second-factor/--no-second-factor", default=True, show_default=True,
@@ -111,7 +111,7 @@ def main(
 
     mailer, templates = open_email(options, EXAMPLES)
     if mailer is None:
-        raise click.UsageError("The user service needs mails: set MAIL_URL, or give --mail-directory")
+        raise click.UsageError("The user service needs email: set MAIL_URL, or give --email-directory")
     retention = Retention(
         history_s=history_hours * 3600,
         log_s=log_hours * 3600,
@@ -177,7 +177,7 @@ def create_staff(
 @endpoints_option("users", Service.USERS)
 @click.option("--email", required=True)
 def reset_second_factor(endpoints: str, email: str) -> None:
-    """Remove the second factor of an account, and end its sessions.
+    """Remove the second factor of an account, and revoke its sessions.
 
     This is for the last admin, who has lost the phone and the recovery codes. Then the password is enough to enrol a
     new one.

@@ -11,14 +11,16 @@ restore (`services/admin/reconcile_credit.py`).
 | `credit-closed` | not empty while the ledger is corrected. Its revision tells whether the store was restored |
 
 Rules
-1. One transaction writes the effect of a request and its receipt. Receipts do not expire. So a request has its
-   effect once, however often and however late it comes. A refusal has a receipt too.
+1. One transaction writes the effect of a request and its receipt. Receipts do not expire. Requests are therefore
+   idempotent, however late a retry comes. A refusal has a receipt too.
 2. If a hold is released before it arrives, its key gets the refusal `released`.
-3. A hold is captured once, and that frees its rest. It never lapses: only the order service knows whether it is needed.
+3. A hold is captured once, which releases the remainder. It never expires: only the order service knows whether it is
+   needed.
 4. An erased account gets no grant and no refund, because nobody could spend them. Its holds still end as usual.
 5. The records are bookkeeping, and name a person only by id. So they outlive an erasure.
 6. Only a grant makes new credit, and the grants of a day have a limit. That bounds what a thief of the secret can make.
-7. A restored ledger may have credit that was spent since. So it is closed until it is corrected: it answers no request.
+7. A restored ledger may have credit that was spent since. So it is closed until it is corrected: it rejects all
+   requests.
 """
 
 from __future__ import annotations
@@ -160,7 +162,7 @@ class CreditLedger:
         entries = (msgspec.json.decode(record.value, type=CreditEntry) for record in page.data)
         return page.showing(body_of(CreditEntryBody, one, order_id=int(one.key.partition(":")[0])) for one in entries)
 
-    async def answer(self, request: CreditRequest) -> CreditResult:
+    async def execute(self, request: CreditRequest) -> CreditResult:
         """Carry out a request, unless its key has a result already. Return the result. Raises `Problem`
         `invalid_body`, and `LedgerClosed`."""
         _check(request)

@@ -1,7 +1,7 @@
-"""The index of emails: it finds the account of an email, and keeps an email from belonging to two accounts.
+"""The unique index from email address to account.
 
-The keys of the index have a pseudonym of each email, and not the email itself. So the index can find one email, but not
-all that begin with some letters.
+The keys of the index have a pseudonym of each email, and not the email itself. It supports exact lookups, but no prefix
+search.
 """
 
 from __future__ import annotations

@@ -1,26 +1,26 @@
 """Emails as durable jobs: a transaction writes the job, and a worker sends the email.
 
-A job only names the kind of email and the user. The worker draws the token, and stores its hash (`mailed/…`) before it
-sends the email. So no record contains a token. If a worker dies or the mailer fails, the email is sent again with a new
-token. The first token stays valid, because the first email may have arrived. A token's time begins when it is drawn,
-so an email that is late still has a link that works.
+A job only names the kind of email and the user. The worker generates the token, and stores its hash (`mailed/…`) before
+it sends the email. So no record contains a token. If a worker dies or the mailer fails, the email is sent again with a
+new token. The first token stays valid, because the first email may have arrived. A token's lifetime starts when it is
+generated, so a delayed email still has a working link.
 
 A job never names an address. The email goes to the account's email. There are two exceptions, and the account's own
 records have their addresses: the new email that is to be confirmed, and the former one, which gets a notice.
 
-If the account was secured since somebody asked for a token (`sessions.py`), no token is emailed.
+If all access to the account was revoked after the request (`Sessions.revoke_all`), no token is emailed.
 
 Asking for an email does not tell whether an account exists. For an unknown email, the service writes a job for user 0,
 and the worker does nothing.
 
-Anybody can register with another person's email. So a stranger can let the shop send emails to somebody. Two rules keep
+Anybody can register with another person's email. So a stranger can make the shop send unwanted emails. Two rules keep
 that harmless:
 - An email has nothing that a user has written: see `EmailMessage`.
-- Each mailbox gets only some. Requests for further tokens are refused (`EMAIL_ACCOUNT`). Further notices are dropped
-  (`EMAIL_NOTICE`), because the change that they tell of has happened already. Notices about the second factor are never
-  dropped: no stranger can cause them, and a thief must not be able to hide them behind others. Requests for a
-  new password count by address. So the worker limits those to all unverified `ada+…@` together: anybody can register
-  many of them.
+- Each mailbox has a rate limit. Requests for further tokens are refused (`EMAIL_ACCOUNT`). Further notices are dropped
+  (`EMAIL_NOTICE`), because the change that they report has happened already. Notices about the second factor are never
+  dropped: no stranger can cause them, and a thief must not be able to hide them behind others. Password resets are
+  counted for each exact address. An attacker could register `ada+1@…`, `ada+2@…` and so on, so the worker applies one
+  shared limit to all such unverified addresses.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ EXAMPLES: Final[dict[str, dict[str, str]]] = {
 
 TOKEN_TTL_S: Final = 1800  # long enough to find the email, and no longer
 # An address that is not the account's email is kept this long for its email. While the mail server is down, the job is
-# parked, and staff may need a long weekend to retry it.
+# dead-lettered, and staff may need a long weekend to retry it.
 OTHER_EMAIL_KEPT_S: Final = 7 * 24 * 3600
 _LEASE_FILLS_S: Final = 1800.0
 TOKEN_CHARS_MAX: Final = 100  # ours have 60 at most
@@ -111,13 +111,13 @@ def _former_key(job: Job) -> bytes:
 
 
 def split_token(token: str) -> tuple[str, str]:
-    """Split a emailed token into the user's id and the hash of its secret. Both are empty if it is not a token."""
+    """Split an emailed token into the user's id and the hash of its secret. Both are empty if it is not a token."""
     user, _, secret = token.strip().partition(".")
     return (user, secret_hash(secret)) if secret else ("", "")
 
 
-class Mailing:
-    """Sends the emails of durable jobs. Make one per process."""
+class EmailJobs:
+    """The handler of the email jobs. Make one per process."""
 
     def __init__(
         self,
@@ -142,12 +142,12 @@ class Mailing:
         job = run.job
         purpose, user_id = str(job.arguments["purpose"]), int(job.arguments["user"])
         try:
-            message = await self._mail(job)
+            message = await self._message(job)
             # Only the first attempt counts. Otherwise a mail server that is down would use up what a mailbox may get.
             if message is not None and (job.attempt > 0 or await self._may_send(message)):
                 await self._mailer.send(message)
         except (NotSent, OSError) as error:
-            log.error("mail failed", kind=purpose, user=user_id, attempt=job.attempt, why=str(error))
+            log.error("email failed", kind=purpose, user=user_id, attempt=job.attempt, why=str(error))
             raise job_failure(error) from None
         await run.finish(success=[kvstore.Delete(_former_key(job))] if purpose == NOTICE_EMAIL else [])
 
@@ -163,11 +163,11 @@ class Mailing:
             counter = AttemptCounter(rule, await mailbox_name(self._store, to))
             await self._throttle.count_attempt("mail_throttled", [counter])
         except Problem:
-            log.warning("a mail was dropped, because its mailbox has got too many", kind=kind, mail=email_id)
+            log.warning("an email was dropped by the rate limit of its mailbox", kind=kind, email_id=email_id)
             return False
         return True
 
-    async def _mail(self, job: Job) -> EmailMessage | None:
+    async def _message(self, job: Job) -> EmailMessage | None:
         """Return the email, or None if there is nothing to send. Raises `NotSent`."""
         personal, purpose, user_id = (
             personal_data(self._store, Service.USERS),
@@ -187,26 +187,29 @@ class Mailing:
         address = email_or_none(to)
         if address is None:
             # The last defence: a mailer would send "x<victim@example.com>" to another mailbox.
-            log.error("the account's email is not valid, so no mail is sent", kind=purpose, user=user_id)
+            log.error("the account's email is not valid, so no email is sent", kind=purpose, user=user_id)
             return None
         is_limited = purpose == RESET and "+" in address and not user.is_email_verified and job.attempt == 0
         if is_limited and not await self._has_room(EMAIL_ACCOUNT, address, RESET, job.subject):
             return None
         values = (await self._known.recent()).in_emails(self._templates.shop_url)
         if purpose in _PAGES:
-            token = await self._draw(purpose, user, to, job.arguments["secured"])
+            token = await self._new_token(purpose, user, to, job.arguments["secured"])
             if not token:
                 return None
             values["link"] = f"{self._templates.shop_url}{_PAGES[purpose]}?token={token}"
         return self._templates.write(job.subject, purpose, address, user.language, values, token)
 
-    async def _draw(self, purpose: str, user: User, to: str, secured: int) -> str:
-        """Draw a new token, and store its hash. Returns an empty text if the account was erased or secured
-        meanwhile."""
+    async def _new_token(self, purpose: str, user: User, to: str, secured: int) -> str:
+        """Generate a new token, and store its hash. Returns an empty text if the account was erased, or all access
+        revoked, meanwhile."""
         secret, now = secrets.token_urlsafe(32), self._clock_ms()
-        mailed = EmailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
+        emailed = EmailedToken(purpose, to, now, now + TOKEN_TTL_S * 1000, secured)
         key = emailed_key(user.id, secret_hash(secret))
-        lease, value = await self._lease.take(), await personal_data(self._store, Service.USERS).encode(mailed, user.id)
+        lease, value = (
+            await self._lease.take(),
+            await personal_data(self._store, Service.USERS).encode(emailed, user.id),
+        )
         result = await self._store.txn(
             compare=[
                 kvstore.Compare(user_key(user.id), kvstore.Target.VERSION, kvstore.Relation.GREATER, 0),

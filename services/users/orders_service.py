@@ -1,6 +1,6 @@
 """The order service as a receiver of this service's events.
 
-The order service is a configured subscriber (`services/shared/events/rounds.py`). It gets ended sessions, blocks and
+The order service is a configured subscriber (`services/shared/events/rounds.py`). It gets revoked sessions, blocks and
 erasures, in the order of the log. Nothing here depends on it: if it is unavailable, the responses say so, and it gets
 the events later.
 """
@@ -28,7 +28,7 @@ from services.users.records import ERASURES, EVENTS, decode_erased, erased_key
 ORDERS: Final = Service.ORDERS.value
 # A delivery takes some 50 ms. The pages wait longer than this for a response.
 WAIT_S: Final = 2.0
-# After this time, the end of a session is not sent any more, so a backlog does not hold up newer events. Tokens live
+# After this time, a session's revocation is not sent any more, so a backlog does not hold up newer events. Tokens live
 # for ten minutes. The rest is for wrong clocks.
 _SESSIONS_MATTER_MS: Final = 3_600_000
 

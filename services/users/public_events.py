@@ -1,7 +1,7 @@
 """The events of accounts for other services (`services/shared/events/log.py`). They have no personal data.
 
-The order service needs the mailbox of a blocked account. Anybody can test a guessed email against its hash, so the log
-has the hash only in encrypted form, and `with_mailbox` decrypts it for that one subscriber.
+The order service needs the mailbox of a blocked account. A plain hash of an email could be brute-forced, so the log has
+the hash only in encrypted form, and `with_mailbox` decrypts it for that one subscriber.
 """
 
 from __future__ import annotations

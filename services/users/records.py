@@ -6,18 +6,18 @@
 | `user-email/{pseudonym}` | the user's id. So an email belongs to one account | at erasure, or with a new email |
 | `user-newest/{inverted id}` | empty. All accounts, newest first | at erasure |
 | `user-role/{role}/{inverted id}` | empty. Accounts with a role, newest first | at erasure, or with a new role |
-| `known-address/{user}` | `KnownAddresses`: network addresses with the right password | at erasure |
+| `known-address/{user}` | `KnownAddresses`: IP addresses with the right password | at erasure |
 | `address/{user}/{inverted id}` | `Address`: a postal address | by its owner, or at erasure |
 | `session/{user}/{session}` | `Session` | when it ends; 30 days after its last refresh |
-| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of a emailed token | when used; within two hours |
+| `mailed/{user}/{hash}` | `EmailedToken`: the purpose of an emailed token | when used; within two hours |
 | `email-change/{user}` | `EmailChange`: a new email that is not confirmed yet | when confirmed; after a week |
 | `former-email/{user}/{mail}` | `EmailChange`: an email that gets a notice | when it is sent; after a week |
 | `throttle/{rule}/{whom}` | `Attempts`: a counter of `throttle.py` | four hours after the last attempt |
-| `secured/{user}` | empty. Its revision says when the account was last secured: see `sessions.py` | at erasure |
+| `secured/{user}` | empty. Its revision says when all access was last revoked: see `sessions.py` | at erasure |
 | `audit/…`, `activity/{user}/…`, `audit-about/…` | see `services/shared/store/audit_log.py` | after 180 days |
 | `customer-key/{id}` | see `services/shared/store/personal_data.py` | at erasure |
 | `second-factor/{user}` | `SecondFactor`: see `second_factor.py` | at a reset, with the role, or at erasure |
-| `enrolment/{user}` | `SecondFactor` that is not confirmed yet | when the account is secured |
+| `enrolment/{user}` | `SecondFactor` that is not confirmed yet | when all access is revoked |
 | `signing-keys` | `KeyRing`: see `signing_keys.py` | never |
 | `erased-user/{id}` | `ErasedUser`. The id is never used again | never |
 | `erased-order/{id}` | empty. An admin has erased the guest of this order | never |
@@ -83,7 +83,7 @@ class User(Struct, frozen=True, tag_field="v", tag=1):
     blocked_reason: Personal[str] = ""
     password_changed_ms: int = 0
     is_email_confirmed: bool = False
-    second_factor_ms: int = 0  # when the present one was enrolled, or 0
+    second_factor_ms: int = 0  # when the current one was enrolled, or 0
     is_email_verified: bool = False  # somebody has used a link that was emailed to `email`
     language: str = "en"  # of the emails
 
@@ -113,7 +113,7 @@ class StoredUser(Struct, frozen=True):
 
 
 class KnownAddresses(Struct, frozen=True, tag_field="v", tag=1):
-    """Network addresses from which the right password came, the newest first."""
+    """IP addresses from which the right password came, the newest first."""
 
     addresses: Personal[tuple[str, ...]] = ()
 
@@ -142,7 +142,7 @@ class Session(Struct, frozen=True, tag_field="v", tag=1):
 
 class EmailedToken(Struct, frozen=True, tag_field="v", tag=1):
     """The purpose of a token that was emailed to `email`. `secured` is the revision of `secured/{user}` when somebody
-    asked for the email, or 0. The token is good as long as it is the present one."""
+    asked for the email, or 0. The token is good as long as it is the current one."""
 
     purpose: str
     email: Personal[str]

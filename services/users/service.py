@@ -1,4 +1,4 @@
-"""The user service without HTTP: creates its parts and connects them, for the application and for commands."""
+"""Assembles the components of the user service, without HTTP, for the application and for commands."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ from services.users.authentication.sessions import Sessions
 from services.users.authentication.signing_keys import SigningKeys, rotate
 from services.users.credit import CreditLedger
 from services.users.email_index import find_account
-from services.users.email_jobs import KIND, Mailing
+from services.users.email_jobs import KIND, EmailJobs
 from services.users.erasure.erased_list import ErasedList
 from services.users.erasure.erasure import FORGET_KIND, Erasure
 from services.users.erasure.retention import Retention
@@ -99,8 +99,8 @@ class UserService:
         self.erasure = Erasure(store, credentials, self.sessions, self.audit, self.log, settings.retention, clock_ms)
         path = settings.erased_list
         self.erased_list = None if path is None else ErasedList(store, self.erasure, self.sessions, path)
-        mailing = Mailing(store, settings.mailer, settings.templates, throttle, clock_ms, settings.orders_url)
-        handlers = {KIND: mailing.handle, FORGET_KIND: self.erasure.forget_activity}
+        email_jobs = EmailJobs(store, settings.mailer, settings.templates, throttle, clock_ms, settings.orders_url)
+        handlers = {KIND: email_jobs.handle, FORGET_KIND: self.erasure.forget_activity}
         self.worker = Worker(store, queue_of(Service.USERS), handlers, at_once=_JOBS_AT_ONCE)
 
 
@@ -116,7 +116,7 @@ async def rotate_keys(store: kvstore.Client, *, drop_old: bool) -> str:
 
 
 async def reset_second_factor(store: kvstore.Client, email: str) -> User:
-    """Remove the second factor of an account, and end its sessions. Raises `Problem` `not_found`."""
+    """Remove the second factor of an account, and revoke its sessions. Raises `Problem` `not_found`."""
     user_id = await find_account(store, email)
     if user_id is None:
         raise Problem("not_found", "No account has this email")

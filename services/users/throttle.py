@@ -1,19 +1,23 @@
-"""Throttles for sign-ins, registrations and emails. The counters are in the store, so all processes count together.
+"""Rate limits with exponential backoff for sign-ins, registrations and emails. The counters are in the store, so all
+processes count together.
 
-Each attempt raises a counter's level by one. The level sinks by one every `leak_s`. The first `free` attempts have no
-pause. From then on, each attempt doubles the pause until the next one, up to `pause_max_s`. An attempt within a pause
-is refused and does not count. So the wait in `Retry-After` never grows because a client asks again. An attempt counts
-before the password is checked, so a hundred attempts at the same moment do not get around the pause. If the password is
-right, the attempt no longer counts.
+Each counter is a leaky bucket: an attempt raises its level by one, and the level falls by one every `leak_s`. The first
+`free` attempts need no pause. Each further one doubles the pause, up to `pause_max_s`. Example: after five free
+attempts, the pauses are 1 s, 2 s, 4 s and so on.
+
+An attempt during a pause is refused and not counted, so retrying never increases `Retry-After`. An attempt is counted
+before the password is checked, so a hundred concurrent attempts cannot bypass the pause. If the password is right, the
+count is undone.
 
 A sign-in has three counters:
 - **for the account and the address**: somebody who guesses from one address soon has to wait, and nobody else does.
 - **for the account, from all addresses**: it slows down an attack from many addresses to one guess in `pause_max_s`. It
   does not apply to addresses from which the right password came before (`known-address/`). So an attack does not lock
   out the owner at a usual place. From a new place, the owner can reset the password by email.
-- **for the address, over all accounts**: it slows down somebody who tries one password on many accounts.
+- **for the address, over all accounts**: it slows down somebody who tries one password on many accounts (password
+  spraying).
 
-Attempts with an unknown email count in the same way. Counters name an account and a network address by pseudonyms.
+Attempts with an unknown email count in the same way. Counters name an account and an IP address by pseudonyms.
 
 Cost of an attempt: one read of all its counters, and one write. Another write lowers the counters again, and may be
 part of another transaction. Counters are deleted by their lease.
@@ -48,7 +52,7 @@ _RACES_MAX: Final = 8
 
 
 class Rule(NamedTuple):
-    """How fast a kind of attempt may be repeated: see above."""
+    """The rate limit of one kind of attempt: see above."""
 
     name: str
     free: int
@@ -72,7 +76,7 @@ SIGN_IN_ADDRESS: Final = Rule("sign-in-address", 100, 36.0, 1.0, 60.0)
 # Some 100 guesses a day, each with a chance of three in a million. The owner is warned by email long before that helps.
 SECOND_FACTOR: Final = Rule("second-factor", 5, 900.0, 30.0, 900.0)
 REGISTRATION: Final = Rule("registration", 20, 180.0, 5.0, 600.0)
-# A stranger can send at most some 50 emails a day to a `mailbox_name`. Every email has a token that works for as long
+# An attacker can send at most some 50 emails a day to a `mailbox_name`. Every email has a token that works for as long
 # as the longest pause. So somebody who keeps asking for emails in the owner's name does not lock the owner out.
 EMAIL_ACCOUNT: Final = Rule("mail-account", 3, 1200.0, 60.0, 1800.0)
 # Notices without a token, such as "your password was changed": five at once, and then one an hour.
@@ -85,7 +89,7 @@ for _rule in (*_OF_SIGN_INS, REGISTRATION, EMAIL_ACCOUNT, EMAIL_NOTICE, EMAIL_FR
 
 
 class Attempts(Struct, frozen=True, tag_field="v", tag=1):
-    """The record of a counter: its level at `at_ms`, and when the next attempt is allowed."""
+    """The record of a leaky bucket: its level at `at_ms`, and when the next attempt is allowed."""
 
     level: float
     at_ms: int
@@ -122,7 +126,7 @@ class RaisedCounter(NamedTuple):
         return RaisedCounter(self.counter, _decode(record.value), record.mod_revision, record.lease)
 
     def lowered(self, now_ms: int) -> kvstore.Put:
-        """Return the write that no longer counts the attempt. Compare `unchanged` in the same transaction."""
+        """Return the write that undoes the count of the attempt. Compare `unchanged` in the same transaction."""
         level = max(0.0, _sunk(self.counter.rule, self.attempts, now_ms) - 1)
         return kvstore.Put(self.counter.key, _encode(Attempts(level, now_ms, now_ms)), lease=self.lease)
 
@@ -174,22 +178,21 @@ async def account_name(store: kvstore.Client, email: str) -> str:
 
 
 async def reset_name(store: kvstore.Client, email: str) -> str:
-    """Return the name by which requests for a new password count. Each address has its own: a request for another
-    `ada+…@` brings the account `ada+shop@` no token, so it must not use up hers."""
+    """Return the counter name for password resets. Each exact address has its own, so requests for `ada+x@…` cannot use
+    up the limit of `ada+shop@…`."""
     return f"reset-{await account_name(store, index_name(email))}"
 
 
 async def mailbox_name(store: kvstore.Client, email: str) -> str:
-    """Return the pseudonym by which the emails to an email count. All of `ada+…@` count together, but apart from
-    `ada@`. Anybody can invent such an address. Its emails are of no use to the account `ada@`, so they must not use up
-    hers."""
+    """Return the pseudonym under which emails to an address are counted. All `ada+…@` share one limit, and `ada@` has
+    its own. Otherwise an attacker could invent such addresses to use up the limit of `ada@`."""
     name = index_name(email)
     mailbox = mailbox_of(name)
     return await account_name(store, mailbox if mailbox == name else f"+ {mailbox}")
 
 
 async def address_name(store: kvstore.Client, address: str) -> str | None:
-    """Return the name of a network address in counters, or None if it is not counted."""
+    """Return the name of an IP address in counters, or None if it is not counted."""
     counted = counted_address(address)
     return await personal_data(store, Service.USERS).hide(counted) if counted is not None else None
 

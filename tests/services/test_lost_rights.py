@@ -173,7 +173,7 @@ def test_each_look_at_a_person_is_recorded(endpoints: dict[str, Endpoint]) -> No
     looks = set()
     for name, one in endpoints.items():
         shown, is_own = (
-            one.answers.get(200),
+            one.responses.get(200),
             one.path.startswith(("/v1/users/me", "/v1/sessions")),
         )
         if one.method == "GET" and one.access is not Access.ANYONE and not is_own and shown is not EventStream:

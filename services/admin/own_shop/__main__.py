@@ -132,7 +132,7 @@ def _processes(variables: dict[str, str], email: str, port: int, store_port: int
     proxy = "--trusted-proxy 127.0.0.1"
     arguments = {
         "users": f"--port {port + 1} --orders-url {orders} {proxy} {credit}",
-        "orders": f"--port {port + 2} --users-url {users} {proxy} --mail-directory data/mail",
+        "orders": f"--port {port + 2} --users-url {users} {proxy} --email-directory data/mail",
         "worker": "",
         "pages": f"--port {port} --users-url {users} --orders-url {orders} {proxy}",
     }

@@ -1,7 +1,7 @@
 """The responses about products and their stock, and the limits that a client has to know.
 
-A product is what has a page. A variant is what is sold, and its SKU names it in carts, orders and stock. A product
-without options has one variant.
+A product has one page in the shop, such as "Hoodie". Customers buy one of its variants, such as "Hoodie (Blue, M)". A
+SKU identifies the variant in carts, orders and stock. A product without options has one variant.
 """
 
 from __future__ import annotations

@@ -56,10 +56,10 @@ class TransferApi:
         """Import products from a CSV file of Shopify, of WooCommerce, or of this shop.
 
         A worker does it, while your session lasts. A shop has one import at a time. To import the same file again
-        doubles nothing."""
+        creates no duplicates."""
         if query.currency not in MINOR_DIGITS:
             raise parameter_problem("currency", "invalid_value", f"ISO 4217 has no currency {query.currency} today")
-        return _answer(await self._imports.create(body, query.currency, call.staff, is_dry_run=query.dry_run), 202)
+        return _response(await self._imports.create(body, query.currency, call.staff, is_dry_run=query.dry_run), 202)
 
     @get("/v1/imports/latest", {200: ImportBody}, access=Access.STAFF, problems=("not_found",))
     async def read_latest_import(self, call: Call) -> web.Response:
@@ -67,21 +67,21 @@ class TransferApi:
         latest, _ = await self._imports.latest()
         if latest is None:
             raise Problem("not_found", "Nobody has sent a file to import yet")
-        return _answer(latest)
+        return _response(latest)
 
     @post("/v1/imports/{id}/start", {200: ImportBody}, access=Access.STAFF)
     async def start_import(self, call: Call, id: Id) -> web.Response:
         """Import the file of a finished dry run, or continue a stopped import.
 
         Any other import stays as it is."""
-        return _answer(await self._imports.start(id, call.staff))
+        return _response(await self._imports.start(id, call.staff))
 
     @post("/v1/imports/{id}/stop", {200: ImportBody}, access=Access.STAFF)
     async def stop_import(self, call: Call, id: Id) -> web.Response:
         """Stop an import.
 
         It ends within seconds. The products that it has written stay, and each of them is whole."""
-        return _answer(await self._imports.stop(id, call.staff))
+        return _response(await self._imports.stop(id, call.staff))
 
     @get("/v1/imports/{id}/remarks", {200: Media(_CSV)}, access=Access.STAFF)
     async def read_import_remarks(self, call: Call, id: Id) -> web.Response:
@@ -100,7 +100,7 @@ class TransferApi:
         return await self._file(export(self._store, name_image))
 
     async def _file(self, parts: AsyncIterator[bytes], header: bytes = b"") -> web.Response:
-        """Answer with a whole file. A stream that breaks off would look like a smaller catalogue."""
+        """Respond with a whole file. A truncated stream would look like a smaller catalogue."""
         if self._files >= _FILES_MAX:
             raise Problem("overloaded", "Other files are being made; try again in a moment")
         self._files += 1
@@ -113,5 +113,5 @@ class TransferApi:
         return web.Response(body=content, content_type=_CSV, charset="utf-8")
 
 
-def _answer(found: Import, status: int = 200) -> web.Response:
+def _response(found: Import, status: int = 200) -> web.Response:
     return json_response(encode(found.body()), status)

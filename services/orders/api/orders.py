@@ -1,4 +1,5 @@
-"""Endpoints of orders: place, read, find, count, cancel, follow their events, and attend to them."""
+"""Endpoints of orders: place, read, search, count and cancel them, follow their events, and clear their attention
+codes."""
 
 from __future__ import annotations
 
@@ -163,12 +164,11 @@ class OrderEndpoints:
         If there is too little stock of one product, nothing is ordered. Pay the order before `expires_at`; after that
         it expires, and its goods are sold to others. An order that costs nothing is confirmed at once.
 
-        With `payment`, the same request begins to pay the order. That is the payment with the attempt 1. An order that
-        costs nothing gets no payment.
+        With `payment`, the same request starts the payment, as attempt 1. An order that costs nothing gets no payment.
 
         With `payment` and `wait`, the response comes when the payment has a result, and shows the order as it is then.
-        A repeated request shows it as it is by that time. If the order is still `pending_payment`, read the payment: it
-        has failed, needs the customer, or takes longer. The order stays, and can be paid with another card.
+        A retry shows the order's current state. If the order is still `pending_payment`, read the payment: it has
+        failed, needs the customer, or takes longer. The order stays, and can be paid with another card.
         """
         return await self._place(call, call.caller.user_id, body, query.wait)
 
@@ -180,18 +180,18 @@ class OrderEndpoints:
         guest can do all that a customer can do under `/v1/orders/{id}`, for two years. Keep it secret, and also the
         Idempotency-Key: it must have at least 16 random characters.
 
-        The limits for a customer count for all guests at one network address together. Guests cannot pay cash on
-        delivery or with store credit, and cannot use a coupon that has a limit for each customer.
+        All guests at one IP address share the limits of one customer. Guests cannot pay cash on delivery or with store
+        credit, and cannot use a coupon that has a limit for each customer.
         """
         email = body.checked_contact().email
         user_id = await network_number(self._personal, client_address(call.request))
-        # An address of this machine may be that of a proxy. Then all guests of the shop would count as one.
+        # A loopback address may be that of a proxy. Then all guests of the shop would count as one.
         user_id = user_id or await guest_number(self._personal, mailbox_of(email))
         call.count_change(user_id, Role.CUSTOMER)
         response = await self._place(call, user_id, body, query.wait)
         if response.status != 201:
             return response
-        order = _decode_body(response.body)  # a repeated request may come from another address than the first
+        order = _decode_body(response.body)  # a retry may come from another IP address
         token = await signed_token(self._personal, order.id, order.user_id)
         return replace(response, body=encode(GuestOrderBody(order, token)))
 
@@ -199,7 +199,7 @@ class OrderEndpoints:
         how = body.payment
         flow = None if how is UNSET else self._methods.flow_of(how.provider)
         has_card = flow is not None and flow.takes_cards
-        # The network address costs time, so it is read only if a limit needs it.
+        # Parsing the IP address costs CPU time, so it is read only if a limit needs it.
         address = client_address(call.request) if has_card or body.coupon is not UNSET else ""
         buyer = Shopper(user_id, address, await network_number(self._personal, address) if has_card else 0)
         place = partial(self._placement.place, call.command, buyer, body, call.caller_if_any)
@@ -265,7 +265,7 @@ class OrderEndpoints:
         needs_colleague = call.caller.role is Role.STAFF and await self._orders.is_own(call.caller, found)
         order, is_staff = found.order, call.caller.is_staff
         is_unpaid = order.state is OrderState.PENDING_PAYMENT and not order.is_first_paying
-        restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()  # the usual sale saves a read
+        restore = await read_restore(self._store) if is_staff or is_unpaid else Restore()  # a typical sale saves a read
         overview = overview_of(found, now_ms(), restore, is_staff=is_staff, needs_colleague=needs_colleague)
         return json_response(encode(overview))
 
@@ -370,7 +370,7 @@ class OrderEndpoints:
         problems=("order_state",),
     )
     async def withdraw_link(self, call: Call, id: Id) -> Response:
-        """Withdraw the link to a guest's order
+        """Revoke the link to a guest's order
 
         All tokens of the order stop working. The guest gets a new link by email.
         """
@@ -420,7 +420,7 @@ class OrderEndpoints:
             if (country := draft.order.quote.country) not in ("", ship_to.country):
                 detail = f"Tax and shipping are those for {country}. For another country, cancel and order again"
                 raise field_problem("/country", "country_fixed", detail, problem="country_fixed")
-            return Response(200, b"{}")  # a stored address would outlive an erasure. Each copy of the request has it
+            return Response(200, b"{}")  # a stored address would outlive an erasure. A retry sends it again
 
         response = await self._orders.change(call.command, call.caller, id, change)
         return replace(response, body=encode(_shown(ship_to))) if response.status == 200 else response
@@ -452,14 +452,14 @@ class OrderEndpoints:
         """Erase the email and the addresses of a guest's order
 
         This is possible when the order is completed, cancelled or expired, and owes no refund. The notes of staff and
-        all typed texts go too, and it gets no more emails. The orders of an account are erased with the account.
+        all free texts go too, and it gets no more emails. The orders of an account are erased with the account.
 
         A paid order keeps a hidden proof until `proof_kept_until`. Invoices keep the buyer for as long as
         `GET /v1/invoicing` says. A restore does not undo the erasure.
         """
         await self._keep_buyer(call, id)
         response = await self._orders.change(call.command, call.caller, id, forget_guest)
-        if response.status == 200:  # also for a repeated request, whose first copy may have ended here
+        if response.status == 200:  # also for a retry, whose first attempt may have stopped here
             await forget_notes(self._store, [id])
             await self._reports.send([id])
         return response
@@ -491,8 +491,8 @@ class OrderEndpoints:
     async def attend_order(self, call: Call, id: Id) -> Response:
         """Mark an order as attended
 
-        This removes all codes for which staff have to look at the order, also a code that came a moment ago.
-        A hold stays until the order is released, and `refund_by_hand` until the refund is marked as paid.
+        This clears all attention codes of the order, also one that was added a moment ago. A hold stays until the order
+        is released, and `refund_by_hand` until the refund is marked as paid.
         """
         return await self._orders.change(call.command, call.caller, id, attend)
 
@@ -516,7 +516,7 @@ class OrderEndpoints:
         """List the events of an order, the newest first"""
         order, _ = await self._order(call, id)
         page = await self._page_of_events(order, query)
-        # A stored event means that the order has changed since it was read. Then it may tell more events itself.
+        # A stored event means that the order has changed since it was read. Its record may then imply more events.
         if order.is_first_paying and any(record.mod_revision for record in page.data):
             page = await self._page_of_events((await self._order(call, id))[0], query)
         events = [event_of(decode_event(record.value), for_staff=call.caller.is_staff) for record in page.data]
@@ -535,7 +535,7 @@ class OrderEndpoints:
         `EventBody` as the data. The stream begins with the first event. To continue an earlier stream, send the id of
         its last event as `Last-Event-ID`.
 
-        The stream ends when the token expires or the session ends. Then open a new one with a new token.
+        The stream ends when the token expires or the session is revoked. Then open a new one with a new token.
         """
         order, _ = await self._order(call, id)
         return await self._feed.stream(call.request, call.caller, order)

@@ -1,11 +1,12 @@
 """Endpoints of payments and refunds, and of the provider's webhooks.
 
-No endpoint calls the provider. It stores a job and answers, and a worker does the job. Clients wait for the result
+No endpoint calls the provider. It enqueues a job and responds, and a worker runs the job. Clients wait for the result
 (`results.py`), or follow the order's events. A webhook, and a customer who comes back from the bank, have the same
 effect: a worker asks the provider about the payment now.
 
-Most webhooks only repeat the provider's response to a request of the shop. They need nothing, not even a read, also if
-they come before that answer: the job that sent the request stays until the response is stored.
+Most webhooks only repeat the provider's response to one of our requests. They are acknowledged without even a read.
+That is safe even if the webhook arrives first, because the job that sent the request is retried until the response is
+stored.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ from services.shared.store.personal_data import personal_data
 from services.shared.store.records import encode
 
 # If a webhook that repeats a response is older than this, the provider or the shop was unavailable. Then the request's
-# job may be in a long pause, or parked.
+# job may be in a long pause, or dead-lettered.
 _RESPONSE_FRESH_MS: Final = 30_000
 
 Number = Annotated[int, Meta(ge=1, le=999_999)]
@@ -193,7 +194,7 @@ class PaymentEndpoints:
 
     @get("/v1/payment-methods", {200: list[PaymentMethodBody]}, reads_token=False)
     async def list_payment_methods(self, call: Call, query: MethodsQuery) -> web.Response:
-        """List the ways to pay an amount
+        """List the payment methods an amount
 
         A provider is left out if it does not take the currency, or if the amount is too small or too large for it. So
         the list may be empty.
@@ -248,14 +249,14 @@ class PaymentEndpoints:
             if method.flow is PaymentFlow.ACCOUNT and call.caller.user_id != draft.order.user_id:
                 raise Problem("forbidden", f"Only the customer may pay with {method.name}: pay in another way")
             if is_proved:
-                payment_rules.prove(draft)
+                payment_rules.verify_email(draft)
             if limits is not None and draft.order.reservation is not Reservation.DAYS:
                 draft.reserve(Reservation.DAYS, limits)
             payment = payment_rules.pay(draft, method, body.token, body.capture, body.return_url or "")
             return draft.put(payment, network=network)
 
         async def change() -> Response:
-            return await self._budget.with_alarm(self._orders.change(call.command, call.caller, id, pay))
+            return await self._budget.with_alert(self._orders.change(call.command, call.caller, id, pay))
 
         return await (self._results.with_card(call.caller.user_id, network, change) if has_card else change())
 
@@ -275,7 +276,7 @@ class PaymentEndpoints:
         is_right = hmac.compare_digest(body.code.encode(), (await confirmation_code(self._personal, id)).encode())
         if not (is_right or call.caller.is_staff or is_own_mailbox(call.caller, await read_ship_to(self._store, id))):
             raise unusable_value("/code", "invalid_value", "Open the link in the email about this order")
-        return await self._orders.change(call.command, call.caller, id, payment_rules.prove)
+        return await self._orders.change(call.command, call.caller, id, payment_rules.verify_email)
 
     @get("/v1/orders/{id}/payments", {200: list[PaymentBody]}, access=Access.SIGNED_IN)
     async def list_payments(self, call: Call, id: Id) -> web.Response:

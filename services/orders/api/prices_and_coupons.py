@@ -1,7 +1,7 @@
 """Endpoints of the tables of tax and shipping, and of coupons.
 
-They are money. So a change takes effect only while the member of staff is signed in, and the same transaction writes
-it into the audit log.
+These settings decide what customers pay. A change therefore commits only if the staff session is still valid, and the
+same transaction writes it into the audit log.
 """
 
 from __future__ import annotations

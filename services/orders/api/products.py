@@ -173,7 +173,7 @@ class ProductApi:
         """
         file = await self._images.file(hash, size)
         if file is None:
-            raise Problem("not_found", "There is no such picture")
+            raise Problem("not_found", "There is no such image")
         return web.Response(body=file, content_type=_WEBP, headers={"Cache-Control": _FOR_EVER})
 
     async def _response(self, call: Call, stored: StoredProduct | None, name: str) -> web.Response:

@@ -1,4 +1,4 @@
-"""Endpoints for the time after a restore (`records/restores.py`)."""
+"""Endpoints with which an admin reviews and confirms a restore from backup (`records/restores.py`)."""
 
 from __future__ import annotations
 

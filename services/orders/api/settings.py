@@ -1,6 +1,6 @@
-"""Endpoints of the shop's name, logo and legal texts, of the test email, and of the state of all first steps.
+"""Endpoints of the shop's name, logo and legal texts, of the test email, and of the setup checklist.
 
-Customers take these for the owner's own words. So only admins change them, and each change is in the audit log.
+Customers trust these as the owner's own words, so only admins change them, and each change is in the audit log.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ from services.shared.store.ids import now_ms, timestamp
 from services.shared.store.owners import Service
 from services.shared.store.records import body_of, encode, read_keys, read_ranges, revision_of
 
-_PNG: Final = "image/png"  # some mail programs show no WebP
+_PNG: Final = "image/png"  # some email clients show no WebP
 _LOGO_PIXELS: Final = (480, 120)  # twice the largest size in which it is shown. The file has at most 175 KB
 _TEST_EMAIL_WITHIN_S: Final = 10.0  # the pages wait 15 seconds for a response
 _FAILURE_CHARS_MAX: Final = 300
@@ -219,7 +219,7 @@ class ShopApi:
         """Send a test email
 
         The response comes when the mail server has taken or refused the email, after at most ten seconds. An email that
-        fails is not tried again.
+        fails is not retried.
         """
         to = checked_email(body.email)
         # The entry in the audit log comes first. So a former admin sends nothing.
@@ -272,7 +272,7 @@ class ShopApi:
     async def read_setup(self, call: Call) -> web.Response:
         """Read what the shop still needs before it opens
 
-        Payments and emails are as the process that answers has them.
+        Payments and emails are as the process that responds has them.
         """
         (identity, priced, invoicing, tested), (texts,), survey = await asyncio.gather(
             read_keys(self._store, (IDENTITY_KEY, TABLES_KEY, SETTINGS_KEY, TEST_EMAIL_KEY)),
@@ -306,7 +306,7 @@ class ShopApi:
 
     @get("/v1/shop/alarms", {200: list[AlarmBody]}, access=Access.STAFF)
     async def list_alarms(self, call: Call) -> web.Response:
-        """List the alarms of the last three days"""
+        """List the alerts of the last three days"""
         raised = await recent_alerts(self._store)
         return json_response(encode([AlarmBody(alarm, timestamp(at_ms)) for alarm, at_ms in raised.items()]))
 
@@ -320,7 +320,7 @@ class ShopApi:
             async with asyncio.timeout(_TEST_EMAIL_WITHIN_S):
                 await self._mailer.send(message)
         except TimeoutError:
-            return f"the mail server has not answered in {_TEST_EMAIL_WITHIN_S:g} seconds"
+            return f"the mail server has not responded in {_TEST_EMAIL_WITHIN_S:g} seconds"
         except (NotSent, OSError) as error:
             return str(error) or type(error).__name__
         return ""

@@ -6,10 +6,10 @@ The cache may be stale, and that does no harm. The transaction that uses a cache
 record has changed, the transaction fails, and the caller reads the item again.
 
 Stock is never cached and never compared. It changes only by `Add`, so two customers who buy the same product do not
-make each other's transactions fail.
+conflict.
 
-Prices and stock are money. So a change takes effect only while the member of staff is signed in, and the same
-transaction writes it into the audit log.
+A change of prices or stock commits only if the staff session is still valid, and the same transaction writes it into
+the audit log.
 """
 
 from __future__ import annotations
@@ -195,7 +195,7 @@ class Catalogue:
         return StoredProduct(write.product, result.ranges[-1].records[0].mod_revision)
 
     async def change(self, prepare: Callable[[], Awaitable[ProductWrite]], by: StaffRequest | None) -> StoredProduct:
-        """Commit the write that `prepare` returns. If somebody else was faster, call `prepare` again, which has to read
+        """Commit the write that `prepare` returns. After a conflict, call `prepare` again, which has to read
         the product again. Raises `Problem`: those of `prepare` and `commit`."""
         for _ in range(PUT_ATTEMPTS):
             write = await prepare()
@@ -235,7 +235,7 @@ class Catalogue:
         reads = [kvstore.Range(image_file_key(name, "small"), keys_only=True) for name in new]
         for at, found in zip(new.values(), await read_ranges(self._store, reads), strict=True):
             if not found:
-                raise field_problem(f"/pictures/{at}/hash", "not_found", "The shop has no such picture: upload it")
+                raise field_problem(f"/pictures/{at}/hash", "not_found", "The shop has no such image: upload it")
 
     # --- the cache of items -------------------------------------------------------------------------------------------
 
@@ -317,7 +317,7 @@ def refusal_of(write: ProductWrite, refusal: kvstore.Refused) -> Exception:
     if refusal.code == "out_of_range" and isinstance(add := write.operations[refusal.operation[0]], kvstore.Add):
         return _out_of_range(sku_in(add.key.split(b"/")[-2]), add.delta)
     if refusal.code in ("request_too_large", "too_many_operations"):
-        return Problem("product_too_large", "Too many variants and pictures change at once: do it in two steps")
+        return Problem("product_too_large", "Too many variants and images change at once: do it in two steps")
     return refusal
 
 
@@ -331,7 +331,7 @@ def no_product(sku: str) -> Problem:
 
 def _out_of_range(sku: str, delta: int) -> Problem:
     if delta < 0:
-        detail = f"There are fewer than {-delta} pieces of {sku} on hand"
+        detail = f"There are fewer than {-delta} units of {sku} on hand"
         return field_problem("/delta", "insufficient_stock", detail, problem="insufficient_stock")
     detail = f"The stock of {sku} would be above {STOCK_MAX}"
     return field_problem("/delta", "stock_too_large", detail, problem="stock_too_large")

@@ -1,7 +1,7 @@
 """The tree of categories. A category has an id, so a new name or place changes no product.
 
 Each process keeps the whole tree. Each change also writes `VERSION_KEY` and compares it. So one small read tells
-whether the tree is fresh, and two changes at the same time can make neither a circle nor two equal names.
+whether the tree is fresh, and two changes at the same time can create neither a cycle nor duplicate names.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Categories:
         self._tree = Tree({}, 0)
         self._ids = Ids()
         self._reading = asyncio.Lock()  # after a change, one request reads the tree for all
-        self._changing = asyncio.Lock()  # the changes of one process do not make each other fail
+        self._changing = asyncio.Lock()  # the changes of one process do not conflict
 
     async def tree(self) -> Tree:
         """Return the tree as it is now."""

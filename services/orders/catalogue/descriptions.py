@@ -1,7 +1,7 @@
-"""The descriptions of products: simple HTML, cleaned by `nh3`.
+"""The descriptions of products: simple HTML, sanitised by `nh3`.
 
-A clean description has text, lists, tables and links. It has no scripts, styles, forms, frames or images. So it runs
-nothing, and makes the browser of a customer ask no other server.
+A clean description has text, lists, tables and links. It has no scripts, styles, forms, frames or images. It cannot run
+code, or make the customer's browser load anything from another server.
 """
 
 from __future__ import annotations

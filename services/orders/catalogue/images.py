@@ -55,7 +55,7 @@ class Images:
             held = images.get(image.hash, PictureInput(image.hash))
             images[image.hash] = PictureInput(image.hash, alt or held.alt, held.source or source)
             if len(images) > IMAGES_MAX:
-                raise Problem("product_too_large", f"A product may have at most {IMAGES_MAX} pictures: remove one")
+                raise Problem("product_too_large", f"A product may have at most {IMAGES_MAX} images: remove one")
             variants = tuple(replace(one, picture=image.hash) if one.sku in skus else one for one in given.variants)
             given = replace(given, pictures=tuple(images.values()), variants=variants)
             return await self._catalogue.prepare(given, before, by, files=[image])

@@ -1,4 +1,4 @@
-"""A product as staff, an import or the seed give it, and the rules that make a record of it."""
+"""The input form of a product, from staff, an import or test data, and its validation and conversion to a record."""
 
 from __future__ import annotations
 
@@ -58,11 +58,11 @@ CustomerLimit = Annotated[
     Meta(
         ge=0,
         le=QUANTITY_MAX,
-        description="How many pieces a customer may have in one order, and in all unpaid orders together. With 0 the "
+        description="How many units a customer may have in one order, and in all unpaid orders together. With 0 the "
         "general limits of the shop apply.",
     ),
 ]
-Weight = Annotated[int, Meta(ge=0, le=10**9, description="The weight of one piece, in grams.")]
+Weight = Annotated[int, Meta(ge=0, le=10**9, description="The weight of one unit, in grams.")]
 IsCounted = Annotated[bool, Meta(description="If it is false, orders leave the stock alone, and it is never sold out.")]
 NeedsShipping = Annotated[bool, Meta(description="False for a service or a download: it costs no shipping.")]
 
@@ -185,7 +185,7 @@ def _images(given: ProductInput, before: Product | None) -> tuple[ProductImage, 
     held = before.pictures if before else ()
     if given.pictures is None:
         return held
-    _refuse_repeated((one.hash for one in given.pictures), "/pictures/{}/hash", "The picture is named twice")
+    _refuse_repeated((one.hash for one in given.pictures), "/pictures/{}/hash", "The image is named twice")
     sources = {one.hash: one.source for one in held}
     return tuple(ProductImage(one.hash, one.alt, one.source or sources.get(one.hash, "")) for one in given.pictures)
 
@@ -201,6 +201,6 @@ def _variants(given: ProductInput, before: Product | None, hashes: set[str]) -> 
             raise field_problem(f"/variants/{at}/sku", "too_many_bytes", detail)
         image = held.get(one.sku, "") if one.picture is None else one.picture
         if image not in known:
-            raise field_problem(f"/variants/{at}/picture", "not_combinable", "Choose one of the product's pictures")
+            raise field_problem(f"/variants/{at}/picture", "not_combinable", "Choose one of the product's images")
         variants.append(Variant(**asdict(one) | {"picture": image if image in hashes else ""}))
     return tuple(variants)

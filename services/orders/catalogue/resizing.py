@@ -81,8 +81,7 @@ def image_of_upload(upload: bytes) -> Image.Image:
 
 
 def image_of(image: Image.Image) -> ResizedImage:
-    """Return the image of an image in the mode RGB. A small image is not enlarged. Raises `Problem`
-    `invalid_picture`."""
+    """Return the resized files of an RGB image. A small image is not enlarged. Raises `Problem` `invalid_picture`."""
     files = {size: _encoded(_fitted(image, side), FILE_BYTES_MAX[size]) for size, side in SIDES.items()}
     return image_of_files(files)
 

@@ -1,7 +1,8 @@
 """The transaction that writes a product. `product_write` is the only way to write one.
 
 It writes the record together with all that follows from it: the handle, the items of the variants that changed, the
-index of images, and the event. It compares the revision of the record that was read. So these always agree.
+index of images, and the event. It commits only if the record is unchanged since it was read, so all of these stay
+consistent.
 
 Products with the same image share its files. The transaction that takes an image from its last product also deletes
 the files.

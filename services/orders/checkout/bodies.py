@@ -1,7 +1,7 @@
 """The responses about carts: the lines with the prices and stock of this moment, and what keeps them from being
 ordered.
 
-They promise nothing: the transaction that places the order checks prices and stock again.
+They guarantee nothing: the transaction that places the order checks prices and stock again.
 """
 
 from __future__ import annotations

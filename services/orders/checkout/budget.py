@@ -1,16 +1,16 @@
-"""The budget for unpaid orders: strangers cannot keep the stock from paying customers.
+"""The budget for unpaid orders limits how much stock they can reserve. It prevents inventory hoarding.
 
-Accounts, mailboxes and network addresses cost nothing. So all unpaid orders of the shop count together.
+An attacker can get any number of accounts, emails and IP addresses, so the limit applies to all unpaid orders together.
 
 | `Order.reservation` | the order | such orders may hold, of the shop's stock and of each product |
 |---|---|---|
-| `paying` | came with a payment at once, such as a card | any amount, for `PAYING_MS` |
+| `paying` | came with an immediate payment, such as a card | any amount, for `PAYING_MS` |
 | `large` | the same, has over `SMALL_UNITS`, and waits for the customer | half of what the next two leave |
-| `minutes` | came without a payment, or its payment has not paid it | half |
+| `minutes` | came without a payment, or its payment did not succeed | half |
 | `days` | is paid by bank transfer or cash on delivery | `Budget.stock_percent` |
 
 Example: a shop has 600 units, and `stock_percent` is 25. Orders by transfer may hold 150 of them. A further one is
-refused, and the owner gets an alarm. An order by card is still taken. If its card is declined, it must fit into the
+refused, and the owner gets an alert. An order by card is still taken. If its card is declined, it must fit into the
 300 units for `minutes`. If it does not fit, it expires at once.
 
 The limits are bounds on `Add`, so the store checks them in the order's transaction (`records/unpaid_counts.py`).
@@ -73,7 +73,7 @@ class UnpaidBudget:
         self._summing = asyncio.Lock()
 
     async def limits(self, order: Order, reservation: Reservation) -> dict[bytes, int]:
-        """Return the limits that must hold after an order has got this reservation, by key. Raises `KvError`."""
+        """Return the limits that must hold after an order gets this reservation, by key. Raises `KvError`."""
         skus = [line.sku for line in order.lines if line.is_counted]
         settings, *numbers = await read_keys(self._store, [BUDGET_KEY, *_stock_keys(skus)])
         budget, stocks = budget_in(settings), _stocks(numbers)
@@ -98,12 +98,12 @@ class UnpaidBudget:
         return limits
 
     async def _limit_of_large(self, own_stock: int) -> dict[bytes, int]:
-        """A stranger can leave a payment page open. But these orders have a count of their own, so that other unpaid
+        """An attacker can leave a payment page open. But these orders have a count of their own, so that other unpaid
         orders cannot use their share up. A paying customer may buy all units of a product."""
         held = await read_values(self._store, map(units_key, (Reservation.MINUTES, Reservation.DAYS)), int)
         return {units_key(Reservation.LARGE): max(0, max(own_stock, await self._stock_of_shop()) - sum(held)) // 2}
 
-    async def with_alarm(self, command: Awaitable[T]) -> T:
+    async def with_alert(self, command: Awaitable[T]) -> T:
         """Return the result of a command. If the budget refuses it, also tell the owner."""
         try:
             return await command
@@ -113,8 +113,8 @@ class UnpaidBudget:
             raise
 
     async def do_expiry(self, run: JobRun) -> None:
-        """Let an order expire if its time is over. If it `is_paying`, count it in the budget. If it does not fit, its
-        time is over now."""
+        """Let an order expire if its payment deadline has passed. If it `is_paying`, count it in the budget. If it does
+        not fit, it expires now."""
         found = await self._orders.read(order_id := int(run.job.subject))
         if found is None or not found.order.is_paying or now_ms() >= found.order.expires_ms:
             await self._orders.finish(run, order_id, cancellation_rules.expire, found)

@@ -1,7 +1,7 @@
 """A product's `customer_limit`: how many units of it the unpaid orders of one customer may hold together.
 
-An order with such a product reads the customer's recent orders. Its transaction compares their number, so two orders at
-the same time cannot pass together. Cash on delivery counts as unpaid, and so does an order that costs nothing.
+An order with such a product reads the customer's recent orders. Its transaction checks that their number is unchanged,
+so two concurrent orders cannot both pass. Cash on delivery counts as unpaid, and so does an order that costs nothing.
 
 In a flash sale most customers order only once. So the first order of a customer reads nothing: its transaction compares
 that there are no others.

@@ -1,29 +1,31 @@
-"""Placing an order: one transaction, which is one round trip to the store.
+"""Places an order in one transaction, which is one round trip to the store.
 
-The transaction compares
-- that there is no idempotency record, and no order with the same id;
-- that the customer's account is not erased. This process may not know yet that the session has ended;
-- that the customer's mailbox is not blocked. Otherwise the order is placed on hold (`fulfilment/blocks.py`);
-- that each SKU's item is unchanged since its price was read. The cache may be stale: then the transaction fails,
-  and the products are read and priced again;
-- that the tables of tax and shipping and the coupons are unchanged. They are cached in the same way;
-- that the cart is unchanged, if the order is placed from one.
+The transaction commits only if these conditions hold (its *comparisons*):
+- there is no record for the idempotency key, and no order with the same id;
+- the customer's account is not erased. This process may not know yet that the session is revoked;
+- the customer's email address is not blocked. Otherwise the order is placed on hold (`fulfilment/blocks.py`);
+- the record of each SKU (its `Item`) is unchanged since its price was read. The cache may be stale: then the
+  transaction fails, and the products are read and priced again;
+- the tables of tax and shipping and the coupons are unchanged. They are cached in the same way;
+- the cart is unchanged, if the order is placed from one.
 
 It writes
 - the stock of each product: `Add(on_hand, -quantity, min=0)` and `Add(reserved, +quantity)`. The quantities of one
-  product are summed first. If there is too little stock, the store refuses the whole transaction. If the stock of a
-  product is not counted, nothing is written for it;
-- the counts of unpaid orders, unless the order is paid at once. The store refuses them above the budget (`budget.py`);
+  product are summed first. If there is too little stock, the store refuses the whole transaction. Products without
+  stock tracking are skipped;
+- the counters of unpaid orders, unless the order is paid immediately. The store refuses the transaction if they exceed
+  their limits (`budget.py`);
 - the uses of the coupon, if there is one: `Add(uses, 1, max=limit)`;
-- the order with its prices, its delivery address, its index entries, and the job for its expiry. If the request has
-  a payment, that payment and its job take the place of the job for expiry;
-- the buyer for its invoices, if they are on;
-- the cart as ordered, and the idempotency record. The response to a copy of the request is made again from the order.
+- the order with its prices, its delivery address, its index entries, and the job that lets it expire. If the request
+  includes a payment, the payment and its job replace the expiry job;
+- the buyer for its invoices, if invoicing is enabled;
+- the cart as ordered, and the idempotency record. For a retry, the response is rebuilt from the order.
 
 An order that costs nothing is confirmed at once, and its stock is allocated.
 
-Stock and uses are never compared. So customers who buy the same product, or have the same coupon, do not make each
-other's transactions fail.
+Stock and coupon uses change by atomic `Add`, and are never compared. Example: two customers order one mug each at the
+same moment. If two mugs are on hand, both transactions commit without a conflict. If one is on hand, the second
+customer gets `insufficient_stock`.
 """
 
 from __future__ import annotations
@@ -94,7 +96,7 @@ _PLACED: Final = ORDER.next(None, OrderEvent.PLACE)
 
 
 class LineItemInput(RequestBody, frozen=True):
-    """Some units of one product, as a client sends them."""
+    """A quantity of one product, as a client sends it."""
 
     sku: Sku
     quantity: Annotated[int, Meta(ge=1, le=QUANTITY_MAX, examples=[1])]
@@ -269,16 +271,16 @@ class OrderPlacement:
             created = creation(order, ship_to, payment)
             return self._attempt(created, requested, products, order, unchanged, terms, limits)
 
-        return await self._budget.with_alarm(command.run(self._store, prepare, self._first_response))
+        return await self._budget.with_alert(command.run(self._store, prepare, self._first_response))
 
     async def _first_response(self, order_id: int, expires_ms: int) -> bytes:
-        """Return the body with which an order was answered when it was placed."""
+        """Return the original response body of a placed order, for a retry."""
         record = await self._store.get(order_key(order_id))
-        assert record is not None, "one transaction writes an order and its answer, and orders are never deleted"
+        assert record is not None, "one transaction writes an order and its response, and orders are never deleted"
         return placed_body(decode_order(record.value), expires_ms)
 
     async def _with_canonical_skus(self, lines: tuple[OrderLineInput, ...]) -> tuple[OrderLineInput, ...]:
-        """Return the lines with their SKUs as the shop typed them."""
+        """Return the lines with the catalogue's spelling of their SKUs."""
         skus = await self._catalogue.canonical_skus([line.sku for line in lines])
         return tuple(replace(line, sku=sku) for line, sku in zip(lines, skus, strict=True))
 
@@ -290,7 +292,8 @@ class OrderPlacement:
         stored = await read_cart(self._store, user_id, given.cart_id)
         cart = stored.cart
         check_active(cart)
-        # Ordering the cart raised its version. If that order has ended early, the version before it is also valid.
+        # Ordering the cart raised its version. If that order expired or was cancelled, the previous version is also
+        # valid.
         if given.cart_version not in (UNSET, cart.version, cart.version - stored.was_ordered):
             detail = f"The cart has version {cart.version} now"
             raise field_problem("/cart_version", "cart_changed", detail, problem="cart_changed")
@@ -311,7 +314,7 @@ class OrderPlacement:
         self, given: OrderInput, requested: RequestedLines, user_id: int, terms: Terms, is_proved: bool
     ) -> tuple[list[StoredItem], Order, Payment | None]:
         """Return the products, the order with their prices, and its payment. Raises `Problem`, also if the provider
-        does not take this total."""
+        does not accept this total."""
         demand: dict[str, int] = {}
         for line in requested.lines:
             demand[line.sku] = demand.get(line.sku, 0) + line.quantity
@@ -333,7 +336,7 @@ class OrderPlacement:
         method = self._methods.chosen(how.provider, how.token, how.capture, how.return_url, "/payment")
         reservation = Reservation.DAYS if method.flow.is_by_hand else Reservation.PAYING
         if method.flow in (PaymentFlow.REDIRECT, PaymentFlow.QR) and order.units > SMALL_UNITS:
-            reservation = Reservation.LARGE  # a refusal now is better than a payment page that ends at once
+            reservation = Reservation.LARGE  # better to refuse now than to open a payment page that expires at once
         order = replace(order, is_mailed=is_mailed, is_proved=is_proved, reservation=reservation)
         payment = new_payment(order, order.created_ms, method, how.token, how.capture, how.return_url or "")
         return products, order, payment
@@ -360,7 +363,7 @@ class OrderPlacement:
             quantity = demand[product.sku]
             limit = self._limits.in_order(product.customer_limit)
             if quantity > limit:
-                detail = f"An order may have at most {limit} pieces of {{}}"
+                detail = f"An order may have at most {limit} units of {{}}"
                 raise _line_problem("too_many_pieces", detail, {product.sku}, requested, "quantity")
             goods.append((product, quantity))
         now = now_ms()
@@ -473,8 +476,8 @@ def _personal_part(given: OrderInput) -> ShipTo | None:
 
 
 def _check_for_sale(products: Sequence[StoredItem], requested: RequestedLines) -> None:
-    """Raise `Problem` unless the products are sold as the customer saw them: `product_unavailable`,
-    `product_changed`."""
+    """Raise `Problem` if a product is no longer for sale, or has changed since the customer saw it:
+    `product_unavailable`, `product_changed`."""
     names: dict[str, str] = {}
     for stored in products:
         if stored.item.is_active:
@@ -506,5 +509,5 @@ def _line_problem(code: str, detail: str, skus: set[str], requested: RequestedLi
 
 
 def _insufficient(short: OrderLine, requested: RequestedLines) -> Problem:
-    detail = f"There are fewer than {short.quantity} pieces of {{}}"
+    detail = f"There are fewer than {short.quantity} units of {{}}"
     return _line_problem("insufficient_stock", detail, {short.sku}, requested, "quantity")

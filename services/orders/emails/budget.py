@@ -1,7 +1,8 @@
-"""The budget for emails about unpaid orders. Anybody can cause them, to any mailbox, and unwanted emails cost the shop
-the reputation that also carries its receipts and password resets.
+"""The rate limit for emails about unpaid orders. Anybody can trigger them, to any address. Unwanted emails damage the
+sender reputation on which receipts and password resets also depend.
 
-The shop sends at most `Budget.emails_per_hour` of them. An unproved mailbox gets at most `UNPROVED_MAX` of those a day.
+The shop sends at most `Budget.emails_per_hour` of them. An unverified address gets at most `UNVERIFIED_MAX` of those a
+day.
 
 | key, after `orders/` | holds nothing: its version is the number of emails. A lease deletes it |
 |---|---|
@@ -25,13 +26,13 @@ from services.shared.store.owners import Service
 from services.shared.store.personal_data import personal_data
 
 HOUR_MS: Final = 3600_000
-UNPROVED_MAX: Final = 10  # one for each order of a guest who tries hard
+UNVERIFIED_MAX: Final = 10  # one for each order of a guest who tries hard
 _DAY_MS: Final = 24 * HOUR_MS
 _BY_STRANGERS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.CANCELLED, OrderEmail.EXPIRED)
 
 
 def is_counted(order: Order, kind: OrderEmail) -> bool:
-    """Return whether a stranger could have caused this email at no cost."""
+    """Return whether an attacker could have triggered this email at no cost."""
     return kind in _BY_STRANGERS and not order.captured
 
 
@@ -48,7 +49,7 @@ class EmailBudget:
         limits = {of_shop: budget_in(await self._store.get(BUDGET_KEY)).emails_per_hour}
         if not order.is_proved:
             mailbox = await personal_data(self._store, Service.ORDERS).pseudonym(f"mailbox {inbox_of(email)}")
-            limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNPROVED_MAX
+            limits[f"orders/mailbox/{mailbox}/{now_ms() // _DAY_MS}".encode()] = UNVERIFIED_MAX
         lease = await self._lease.take()
         few = [kvstore.Compare(key, kvstore.Target.VERSION, kvstore.Relation.LESS, limits[key]) for key in limits]
         result = await self._store.txn(few, [kvstore.Put(key, b"", lease=lease) for key in limits])

@@ -1,9 +1,11 @@
-"""Makes the emails to the shop's owner: summaries of the shop's notices (`rules/notifications.py`) and of alarms.
+"""Sends the shop's owner digests of notifications (`rules/notifications.py`) and alerts.
 
-A sale writes nothing for them. Each process follows the log of events, and adds the notices to one record, `Unsent`.
-When the next email may go, one transaction empties that record and writes the email's job. It compares the record, so
-any number of processes may try. A quiet shop tells its owner within seconds. A flash sale gives a few emails at once,
-and then one in each `PAUSE_MS`.
+They add no write to a sale. Each process follows the event log, and collects the notifications in one record, `Unsent`.
+When the rate limit allows an email, one compare-and-set empties that record and enqueues the email. Any number of
+processes may attempt this.
+
+Example: in a quiet shop, the owner gets an email within seconds of an order. In a flash sale, the owner gets a burst of
+a few emails, and then one every `PAUSE_MS`.
 """
 
 from __future__ import annotations
@@ -34,12 +36,12 @@ from services.shared.store.records import encode, read_keys, revision_of
 from services.shared.work import jobs
 
 EVERY_S: Final = 2.0
-PAUSE_MS: Final = 600_000  # at most 144 emails a day, whatever strangers order
-AT_ONCE: Final = 5  # after a quiet time, this number of emails needs no pause
+PAUSE_MS: Final = 600_000  # at most 144 emails a day, whatever attackers order
+AT_ONCE: Final = 5  # the burst size
 _NAMED_MAX: Final = 10  # orders under one heading. The back office has the others
 _RECORDS_AT_ONCE: Final = 1000  # of the log: a few milliseconds of CPU time
 _DAY_MS: Final = 24 * 3600_000
-_PARKED: Final = "parked_jobs"  # it is told like an alarm, while a job waits for a person
+_PARKED: Final = "parked_jobs"  # sent like an alert, while there is a dead letter
 
 _ATTENTION: Final = "attention"
 # The notices that have a heading of their own in the template. Any other is `_HELD` or `_ATTENTION`.
@@ -62,11 +64,11 @@ class Orders(Struct):
 
 
 class Unsent(Struct, tag_field="v", tag=1):
-    """The news that the owner has not got yet.
+    """The notifications that are not yet sent to the owner.
 
     - `after`: the key of the newest record of the log that was read.
     - `rested_ms`: when the shop may send `AT_ONCE` emails again. Each email adds `PAUSE_MS`.
-    - `told_ms`: when each alarm was last told.
+    - `told_ms`: when each alert was last sent.
     """
 
     after: str = ""
@@ -92,8 +94,8 @@ async def keep_summing_up(store: kvstore.Client) -> None:
 
 
 async def sum_up(store: kvstore.Client) -> bool:
-    """Collect the news, and write the job of an email if one may go. Return False if the log has more: then call this
-    again. Raises `KvError`."""
+    """Collect new notifications, and enqueue a digest if the rate limit allows it. Return False if the log has more:
+    then call this again. Raises `KvError`."""
     settings, stored = await read_keys(store, (OWNER_KEY, UNSENT_KEY))
     if settings is None:
         return True
@@ -114,19 +116,19 @@ async def sum_up(store: kvstore.Client) -> bool:
     writes: list[kvstore.Operation] = []
     now = now_ms()
     if not page.more and unsent.rested_ms - now <= (AT_ONCE - 1) * PAUSE_MS:
-        raised = await _alarms(store) if OwnerMailKind.ALARMS in kinds else {}
-        alarms = [name for name, at_ms in raised.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
-        if alarms or unsent.news:
+        raised = await _raised_alerts(store) if OwnerMailKind.ALARMS in kinds else {}
+        alerts = [name for name, at_ms in raised.items() if at_ms >= unsent.told_ms.get(name, 0) + _DAY_MS]
+        if alerts or unsent.news:
             subject = f"{OWNER_SUMMARY}-{now}"
-            job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=alarms)
+            job = jobs.put(Service.ORDERS, jobs.EMAIL_JOB, subject, mail=OWNER_SUMMARY, news=unsent.news, alarms=alerts)
             writes.append(job)
-            told_ms = unsent.told_ms | dict.fromkeys(alarms, now)
+            told_ms = unsent.told_ms | dict.fromkeys(alerts, now)
             unsent = Unsent(unsent.after, {}, max(unsent.rested_ms, now) + PAUSE_MS, told_ms)
     if encode(unsent) == unchanged:
         return True
     writes.append(kvstore.Put(UNSENT_KEY, encode(unsent)))
     result = await store.txn([kvstore.unchanged(UNSENT_KEY, revision_of(stored))], writes)
-    return not (result.succeeded and page.more)  # if another process was faster, it does the rest
+    return not (result.succeeded and page.more)  # if another process won the race, it does the rest
 
 
 def _heading(notice: str) -> str:
@@ -135,7 +137,7 @@ def _heading(notice: str) -> str:
     return notice if notice in _KINDS else _HELD if notice in tuple(HoldReason) else _ATTENTION
 
 
-async def _alarms(store: kvstore.Client) -> dict[str, int]:
+async def _raised_alerts(store: kvstore.Client) -> dict[str, int]:
     raised = {alarm.value: at_ms for alarm, at_ms in (await recent_alerts(store)).items()}
     parked = await store.range(prefix=jobs.queue_of(Service.ORDERS).parked_prefix, limit=1, keys_only=True)
     return raised | {_PARKED: now_ms()} if parked.records else raised

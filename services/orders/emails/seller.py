@@ -18,14 +18,15 @@ _ATTACHED: Final = (TextName.TERMS, TextName.RETURNS, TextName.IMPRINT)
 
 
 class Papers(NamedTuple):
-    """`invoicing` has the seller's details, if the shop has given them."""
+    """The seller's details and legal texts for a confirmation. `invoicing` has the seller's details, if the shop has
+    given them."""
 
     invoicing: Invoicing | None = None
     attachments: tuple[Attachment, ...] = ()
 
 
 class KnownPapers:
-    """Keeps the papers for `FRESH_S`, so that a sale reads nothing for them. One per process."""
+    """Caches the `Papers` for `FRESH_S`, so that a sale reads nothing for them. One per process."""
 
     def __init__(self, store: kvstore.Client) -> None:
         self._store = store

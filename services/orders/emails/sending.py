@@ -1,9 +1,11 @@
 """Sends the emails about orders. Each process of the order service takes part.
 
 The jobs have a queue of their own, so a mail server that is slow or down delays no payment. An email that fails is
-tried again for about three days. Then, or if the server refuses it for good, its job is parked until staff retry it.
+retried for about three days. After that, or after a permanent rejection, its job becomes a dead letter that staff
+can retry.
 
-An email that is over the budget (`budget.py`) waits for the next hour. If its order has ended, it is not sent.
+An email that is over the budget (`budget.py`) waits for the next hour. If its order has expired or was cancelled, it is
+not sent.
 """
 
 from __future__ import annotations
@@ -74,7 +76,7 @@ class OrderEmails:
         try:
             writes = await send(job)
         except (NotSent, OSError) as error:
-            log.error("mail failed", mail=job.subject, attempt=job.attempt, why=str(error))
+            log.error("email failed", email_id=job.subject, attempt=job.attempt, why=str(error))
             raise job_failure(error) from None
         await _next_tick()
         await run.finish(success=writes)

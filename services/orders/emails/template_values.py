@@ -27,7 +27,7 @@ TEST_EMAIL: Final = "test"
 # Each of these may be the customer's first email of an order. They have the address, the seller and the terms.
 CONFIRMATIONS: Final = (OrderEmail.RECEIVED, OrderEmail.PAYMENT_DUE, OrderEmail.PAID)
 
-# By the first word of the carrier's name, in small letters.
+# By the first word of the carrier's name, in lower case.
 _TRACKING: Final = {
     "dhl": "https://www.dhl.com/global-en/home/tracking.html?tracking-id=",
     "dpd": "https://tracking.dpd.de/status/en_US/parcel/",

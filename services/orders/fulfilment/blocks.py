@@ -1,11 +1,11 @@
 """Puts the orders of a blocked customer on hold, also those that they place as a guest or with another account.
 
 `orders/blocked/{pseudonym of a mailbox}` lists who has blocked this mailbox: the ids of blocked accounts, and 0 for an
-admin who has blocked the email of an order. An erasure leaves it, because a thief must not get a new start by one.
+admin who has blocked the email of an order. It survives an erasure, so that a fraudster cannot lift a block that way.
 
-The transaction that places an order compares the marks of its mailboxes, and places it on hold if there is one. It is
-not refused: the thief would learn of the block, and use another email. The transaction that writes a mark also writes
-a job, which finds the orders from before it.
+The transaction that places an order checks these markers, and places it on hold if there is one. It is not refused: the
+fraudster would learn of the block, and use another email. The transaction that writes a marker also enqueues a job,
+which puts the earlier orders on hold.
 """
 
 from __future__ import annotations
@@ -39,21 +39,22 @@ decode_block: Final = msgspec.json.Decoder(frozenset[int]).decode
 
 
 async def block_keys(store: kvstore.Client, contact: ShipTo | ContactBody | None, of_account: str = "") -> list[bytes]:
-    """Return the keys of the marks that would hold an order. `of_account` is the `mailbox_hash` of its account."""
+    """Return the keys of the block markers that would hold an order. `of_account` is the `mailbox_hash` of its
+    account."""
     of_contact = mailbox_hash(inbox_of(contact.email)) if contact is not None and contact.email else ""
     personal = personal_data(store, Service.ORDERS)
     return [BLOCKED + (await personal.pseudonym(f"blocked {one}")).encode() for one in {of_contact, of_account} if one]
 
 
 async def is_customer_blocked(store: kvstore.Client, user_id: int, contact: ShipTo | None) -> bool:
-    """Return whether the account or the contact of an order is blocked. This reads all marks, because an order does
-    not know the mailbox of its account. So use it only for rare commands of staff."""
+    """Return whether the account or the contact of an order is blocked. This reads all block markers, because an order
+    does not know the mailbox of its account. So use it only for rare commands of staff."""
     keys = await block_keys(store, contact)
     return any([one.key in keys or user_id in _ids_in(one) async for one in store.scan(prefix=BLOCKED)])
 
 
 def block(key: bytes, stored: kvstore.Record | None, user_id: int = 0) -> list[kvstore.Put]:
-    """Return the writes that block a mailbox for an account, or with 0 for an admin. `stored` is its present mark."""
+    """Return the writes that block a mailbox for an account, or with 0 for an admin. `stored` is its current marker."""
     return [kvstore.Put(key, encode(sorted(_ids_in(stored) | {user_id}))), _job(key.decode(), user_id)]
 
 

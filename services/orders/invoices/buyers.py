@@ -1,7 +1,7 @@
 """The buyer on an order's documents.
 
 A sale writes nothing for it: the documents show the billing address of the order. Documents never change, and they
-outlive an erasure. So whoever changes or deletes an order's address calls `keep_buyer` first.
+outlive an erasure. Code that changes or deletes an order's address must therefore call `keep_buyer` first.
 """
 
 from __future__ import annotations

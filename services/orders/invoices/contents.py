@@ -1,4 +1,5 @@
-"""Makes a document from its cause. This is pure, and takes all figures from the order's frozen quote."""
+"""Builds an invoice or credit note from its `Cause`. This is pure, and takes all figures from the order's frozen
+quote."""
 
 from __future__ import annotations
 

@@ -19,7 +19,7 @@ _TYPES: Final = {
     DocumentKind.CREDIT_NOTE: "381",
     DocumentKind.CORRECTION: "383",
 }
-_PIECE: Final = "C62"
+_UNIT_CODE: Final = "C62"
 _NOT_IN_XML: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _COUNTRY_CODES: Final = {"XK": "1A"}  # the standard's list has another code for Kosovo
 
@@ -76,7 +76,7 @@ def _line(document: DocumentBody, place: int, line: DocumentLine) -> dict[str, A
         "BT-153": line.name or unnamed,
         "BT-155": line.sku,
         "BT-129": str(line.quantity),
-        "BT-130": _PIECE,
+        "BT-130": _UNIT_CODE,
         "BT-146": net,
         "BT-149": str(line.quantity),
         "BT-131": net,

@@ -1,8 +1,9 @@
-"""Gives numbers to the waiting documents, and forgets the buyers of old ones.
+"""Issues invoices and credit notes with gapless numbers, and erases their buyers after the retention period.
 
-A sale never touches the counter, so sales do not make each other fail. It only appends a `Cause`. One transaction takes
-many causes: it deletes them, writes their documents, and moves the counter, if nobody else has moved it. So any number
-of processes may try at once, and may die at any moment. No number is left out, and no cause gets two.
+A sale never touches the counter, so sales do not conflict. It only appends a `Cause`: a request for a document. One
+transaction processes a batch of causes: it deletes them, writes their documents, and advances the counter by
+compare-and-set. Any number of processes may try, and may crash at any moment. No number is skipped, and no cause gets
+two.
 
 If a document cannot be made, the transaction sets its cause aside without a number, and all other orders go on. Later
 causes of that order follow it, because each document builds on the earlier ones. A job of the order tries them again,
@@ -67,8 +68,8 @@ log = structlog.get_logger("services.orders")
 
 
 async def issue_some(store: kvstore.Client, prefix: bytes = WAITING) -> bool:
-    """Give numbers to the oldest documents that wait under `prefix`. Return whether none is left there. Raises
-    `KvError`, and `Again` if a document that was set aside fails again."""
+    """Issue the oldest pending documents under `prefix`. Return whether none is left there. Raises `KvError`, and
+    `Again` if a document that was set aside fails again."""
     reads = [
         kvstore.Range(prefix, kvstore.prefix_end(prefix), BATCH),
         *map(kvstore.Range, (COUNTER_KEY, SETTINGS_KEY)),
@@ -175,8 +176,8 @@ async def summaries_of(store: kvstore.Client, order_ids: Sequence[int]) -> dict[
 
 
 async def forget_buyer(store: kvstore.Client, run: JobRun) -> None:
-    """The handler of `FORGET_BUYER`. Delete the buyer of an order's documents, or come again when the shop need not
-    keep the newest one any more."""
+    """The handler of `FORGET_BUYER`. Delete the buyer of an order's documents, or reschedule the job for the end of the
+    newest one's retention period."""
     order_id = int(run.job.subject)
     if not await issue_all(store):  # a waiting document counts too
         raise Again("contended")

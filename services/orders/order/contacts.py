@@ -2,12 +2,13 @@
 
 A guest has no account. The shop knows two things of a guest:
 
-- **A number for the network address**, which is the order's `user_id`. Anybody can invent an email, but not a network
-  address. So all limits for a customer count by this number. Several guests may have the same one. It gives no right.
+- **A pseudonymous number for the IP address**, which is the order's `user_id`. An email is easy to invent and an IP
+  address is not, so all per-customer limits use this number. Several guests may share it, and it grants no access.
 - **A token for each order.** It has the id of the order and its `user_id`, signed with a key of the shop. Its holder is
-  the customer on the endpoints of this one order. Nothing is stored for it, so an email can make it again.
-  It also has the order's `withdrawn_links`. So staff can end all tokens that were given out. A restore may have lost
-  that, so it ends the tokens of all orders in the backup. The first use of such a token makes the shop send a new one.
+  the customer on the endpoints of this one order. It is stateless, so it can be generated again for an email. It
+  includes the counter `withdrawn_links`: staff revoke all earlier tokens by raising it. A restore may lose a
+  revocation, so it revokes the tokens of all orders in the backup. The first use of such a token makes the shop email a
+  new one.
 """
 
 from __future__ import annotations
@@ -65,12 +66,12 @@ def is_own_mailbox(caller: Caller | None, contact: ShipTo | None) -> bool:
 
 
 async def confirmation_code(personal: PersonalData, order_id: int) -> str:
-    """Return the code with which a customer proves that they read the emails of an order. Only an email may have it."""
+    """Return the code with which a customer verifies the email address of an order. Only an email may have it."""
     return await personal.pseudonym(f"order confirmation {order_id}")
 
 
 async def network_number(personal: PersonalData, address: str) -> int:
-    """Return the number by which limits count a network address, or 0 for an address of this machine. It is one of
+    """Return the number by which limits count an IP address, or 0 for an address of this machine. It is one of
     `GUEST_IDS`. Some 256 addresses of IPv4 have the same number, so even the shop cannot turn it back."""
     counted = counted_address(address)
     return 0 if counted is None else await guest_number(personal, counted)
@@ -94,7 +95,7 @@ def link_number(order: Order, restore: Restore) -> int:
 
 
 def _replace_link(restore: Restore, draft: Draft) -> None:
-    """Record that a restore has ended the order's link. This change sends the new one."""
+    """Record that a restore has revoked the order's link. This change sends the new one."""
     draft.set(withdrawn_links=link_number(draft.order, restore))
 
 
@@ -121,7 +122,7 @@ async def verify_guest(
             with suppress(kvstore.Again):  # others kept changing the order. The next use of the link tries again
                 await apply(order_id, partial(_replace_link, restore))
         raise token_problem(
-            "invalid_token", "The shop has withdrawn this link: use that of a newer mail, or ask the shop"
+            "invalid_token", "The shop has revoked this link: use that of a newer email, or ask the shop"
         )
     if order_id < first_id(now_ms() - TOKEN_LASTS_MS):
         raise token_problem("token_expired", "The link to this order is too old: ask the shop")

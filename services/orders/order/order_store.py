@@ -1,17 +1,17 @@
-"""Reads orders with their parts, and changes them.
+"""Reads and changes orders with their parts: payments, refunds, shipments and returns.
 
-A change reads the order, decides, and writes in one transaction. If somebody else has changed the order in between, it
-starts again.
+A change reads the order, applies a rule to a draft (`rules/draft.py`), and commits the draft in one transaction. If the
+order was changed concurrently, the commit fails and the change is retried (compare-and-set).
 
-- `change` is for commands of people. The transaction also writes the command's idempotency record and, for commands of
-  staff, an entry in the audit log.
+- `change` is for users' requests with an idempotency key (commands). The transaction also writes the command's
+  idempotency record and, for commands of staff, an entry in the audit log.
 - `finish` is for durable jobs. The transaction also deletes the job.
 - `apply` is for other changes.
 
 Each of them joins the trace of the sale, with the jobs and events that it writes.
 
 An order with at most one payment and no other part is read in one request, by key. Other parts are read after that, at
-the same revision, and in pages if they are larger than one result of the store (1 MiB). So even the largest order can
+the same revision, and in pages if they are larger than one response of the store (1 MiB). So even the largest order can
 be read and changed.
 """
 
@@ -99,7 +99,8 @@ class OrderStore:
         return encode(part_body(found)), part.mod_revision
 
     async def is_own(self, caller: Caller, found: FullOrder) -> bool:
-        """Return whether the order belongs to the caller's account, or has the caller's mailbox as its contact."""
+        """Return whether the order belongs to the caller's account, or has the caller's email address as its
+        contact."""
         if found.order.user_id == caller.user_id:
             return True
         ship_to = await read_ship_to(self._store, found.order.id) if caller.mailbox else None
@@ -129,7 +130,7 @@ class OrderStore:
             is_flagged = False
             if caller.is_staff:
                 is_flagged = staff_rights.check(found, draft, caller.role, is_own=await self.is_own(caller, found))
-            response = changed if isinstance(changed, Response) else _answer(found, draft.order, changed)
+            response = changed if isinstance(changed, Response) else _response(found, draft.order, changed)
             operations = draft.operations()
 
             def refused(refusal: kvstore.Refused) -> Problem:
@@ -147,9 +148,9 @@ class OrderStore:
         write: Write | None = None,
         known: FullOrder | None = None,
     ) -> bool:
-        """Change an order without a command. `decide` changes the draft. `write` carries out the transaction, and may
-        add to it. `known` is the order as the caller has seen it: it is read only if it has changed since. Return False
-        if there is no such order. Raises `Again` if others kept changing it."""
+        """Change an order without a command. `decide` changes the draft. `write` commits the transaction, and may add
+        to it. `known` is the order as the caller has seen it: it is read only if it has changed since. Return False if
+        there is no such order. Raises `Again` if others kept changing it (contention)."""
         for _ in range(ATTEMPTS_MAX):
             found, known = known or await self.read(order_id), None
             if found is None:
@@ -164,8 +165,8 @@ class OrderStore:
     async def finish(
         self, run: JobRun, order_id: int, decide: Callable[[Draft], object], known: FullOrder | None = None
     ) -> None:
-        """Change an order and end a job, in one transaction. The arguments are those of `apply`. Raises `Again` and
-        `JobLost`."""
+        """Change an order and complete a job, in one transaction. The arguments are those of `apply`. Raises `Again`
+        and `JobLost`."""
         if not await self.apply(order_id, decide, run.finish, known):
             await run.finish()
 
@@ -173,8 +174,9 @@ class OrderStore:
         return (await self._store.txn(compare, success)).succeeded
 
 
-def _answer(before: FullOrder, order: Order, part: Part | None) -> Response:
-    """Return the response to a change of `part`, or of the order itself. A new part is answered with its path."""
+def _response(before: FullOrder, order: Order, part: Part | None) -> Response:
+    """Return the response to a change of `part`, or of the order itself. For a new part, it includes the part's
+    path."""
     if part is None:
         return Response(200, order_body(order))
     if part.number in parts_of(before, type(part)):
@@ -197,8 +199,8 @@ def _change_of(found: FullOrder, draft: Draft, *, is_flagged: bool) -> Change:
 
 
 def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], draft: Draft) -> Problem:
-    """Return the problem to answer with if the store refused because a product is not on hand, or because of the
-    budget for unpaid orders. Raises `refusal` if it refused for another reason."""
+    """Return the `Problem` for a transaction that the store refused for lack of stock, or because of the budget for
+    unpaid orders. Raises `refusal` if the reason is another one."""
     if refusal.code == "out_of_range":
         refused = operations[refusal.operation[0]]
         if isinstance(refused, kvstore.Add) and refused.key in draft.limits:
@@ -207,7 +209,7 @@ def _short_of(refusal: kvstore.Refused, operations: list[kvstore.Operation], dra
             return Problem("coupon_used_up", "The order's coupon is used up: raise its limit, or send the money back")
         for line in draft.order.lines:
             if isinstance(refused, kvstore.Add) and refused.key == on_hand_key(line.sku):
-                detail = f"There are fewer than {-refused.delta} pieces of {line.sku} on hand: restock, or refund them"
+                detail = f"There are fewer than {-refused.delta} units of {line.sku} on hand: restock, or refund them"
                 return Problem("insufficient_stock", detail)
     raise refusal
 

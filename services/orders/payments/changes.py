@@ -1,10 +1,10 @@
-"""Finds the events whose webhooks were lost, at the providers that can list them (`Changes`).
+"""Recovers lost webhooks by polling the event feed of the providers that have one (`Changes`).
 
-Each such provider has one durable job that never ends. A run reads one page of events, and takes each one as if its
-webhook had come. So the cost follows the number of changes, and not the number of orders.
+Each such provider has one recurring job. A run reads one page of events, and handles each one as if its webhook had
+come. So the cost follows the number of changes, and not the number of orders.
 
-The job knows the time from which it has to read. If the provider is unavailable, that time stays. If the store is
-restored from a backup, the time goes back with it.
+The job's cursor is a timestamp. It does not advance while the provider is unavailable, and a restore from backup moves
+it back.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from services.shared.work import jobs
 CHANGES_JOB: Final = "changes"  # its subject is the name of the provider
 # Goods are seldom packed sooner after a change, and it costs only 288 requests a day.
 EVERY_MS: Final = 300_000
-# Each reading begins this long before the last one began: clocks differ, and an event may appear late in the list.
+# Each poll overlaps the previous one by this much: clocks differ, and an event may appear late in the list.
 OVERLAP_MS: Final = 600_000
 
 log = structlog.get_logger("services.orders")

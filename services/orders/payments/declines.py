@@ -1,18 +1,19 @@
-"""The limit on declined cards. Without it, a thief could use the shop to find out which stolen cards still work.
+"""A rate limit on declined cards, against card testing. Without it, a fraudster could use the shop to find out which
+stolen cards still work.
 
-Each customer and each network address may have some declined cards in an hour. Then no card is taken from them for a
-while. A guest counts as a customer, by the network address (`order/contacts.py`).
+Each customer and each IP address may have some declined cards in an hour. Then no card is taken from them for a
+while. A guest counts as a customer, by the IP address (`order/contacts.py`).
 
-- A card counts from the moment when it is sent. So many cards at once do not get around the limit.
+- A card counts from the moment when it is sent. Concurrent attempts therefore cannot bypass the limit.
 - A card that pays takes one declined card off the count. So somebody who buys a lot may also mistype more often. That
   can only double the limit: a thief could pay with a good card after each test, and then cancel these orders.
 - The shop does not see the cards on a provider's own page. So each page counts as one card, which is declined if the
   page ends without a payment. The provider limits the attempts on one page.
 
-Each process counts in its memory, but it sees the payments of all processes by its watch (`results.py`). The
-declines are also in the store (`records/declined_cards.py`), and a process reads them when its watch begins. So a sale
-without a decline costs the store nothing. Cards that reach several processes in the same moment may pass before these
-hear of each other. The sender then waits so much longer.
+Each process counts in its memory, but it sees the payments of all processes by its watch (`results.py`). The declines
+are also in the store (`records/declined_cards.py`), and a process reads them when its watch begins. So a sale without a
+decline costs the store nothing. Cards that reach several processes in the same moment may pass before these hear of
+each other. The sender's wait is then longer by the same amount.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ _OPEN_MAX: Final = 100_000  # payments without a result, some 20 MB. Past this, 
 
 
 class Declines:
-    """Counts declined cards. One per process. A network address has the negative of its number as its name here,
+    """Counts declined cards. One per process. An IP address has the negative of its number as its name here,
     because a guest has the same number."""
 
     def __init__(self, of_customer: int, clock_s: Callable[[], float] = time.monotonic) -> None:
@@ -59,7 +60,7 @@ class Declines:
         self._count(_senders(user_id, network), -1)
 
     def learn(self, key: bytes, payment: Payment) -> None:
-        """Take note of a payment that has changed."""
+        """Update the counters for a payment that has changed."""
         if not payment.flow.takes_cards:
             return
         if payment.state in OPEN:
@@ -79,8 +80,9 @@ class Declines:
             self._limit(who).add(who, 1)
 
     def recall(self, keys: Iterable[bytes]) -> None:
-        """Count anew, from the entries of the last hour. They count as if they were new, so a restart never gives a
-        thief more cards. But they count only up to the limit: the cards that paid in this hour are not known."""
+        """Rebuild the counters from the entries of the last hour. They count as if they were new, so a restart never
+        gives a fraudster more attempts. But they count only up to the limit: the cards that paid in this hour are not
+        known."""
         self._of_customer.clear()
         self._of_network.clear()
         for key in keys:

@@ -1,4 +1,5 @@
-"""Takes the events of payment providers: each one once, whether it comes by a webhook or from the provider's list."""
+"""The inbox for events of payment providers. It deduplicates them, whether they come by webhook or from the event
+feed."""
 
 from __future__ import annotations
 
@@ -32,9 +33,9 @@ class Inbox:
         self._lease = SharedLease(store, INBOX_KEPT_S, _INBOX_LEASE_FILLS_S)
 
     async def take(self, provider: str, event: WebhookEvent) -> None:
-        """Have a worker ask the provider, unless the event has come before, or tells a result that is stored. After a
-        restore, the store may not know the event's request. Then the worker compares the charge with the payment,
-        or lists it as unknown.
+        """Enqueue a lookup at the provider, unless the event is a duplicate or reports a result that is already stored.
+        After a restore, the store may not know the event's request. Then the worker compares the charge with the
+        payment, or lists it as unknown.
 
         A warning holds the order at once, also if the payment has no result yet. Raises `Again`."""
         order_id, attempt, name, count = parts_of_key(event.key)
@@ -55,7 +56,7 @@ class Inbox:
             is_stored = is_known and payment.state not in IN_FLIGHT and not may_be_late
         if mark is not None or (is_stored and event.news is not News.CHANGE):
             return
-        if (warning := event.warning) is not None:  # before the mark, so that a crash cannot lose it
+        if (warning := event.warning) is not None:  # before the marker, so that a crash cannot lose it
             try:
                 await self._orders.apply(order_id, lambda draft: draft.hold(warning))
             except DAMAGED:  # such an order cannot be shipped either

@@ -1,15 +1,15 @@
 """The reconciliation of payments: it compares the payments of all recent orders with the provider's charges.
 
-Webhooks may be lost, and some providers send none for changes at their own desk. So changes must also be found without
+Webhooks may be lost, and some providers send none for changes in their dashboard. So changes must also be found without
 them (`reconciliation_rules.py`).
 
-Two durable jobs never end. One goes through the confirmed orders, which are still to be shipped. The other one goes
-through the orders that ended in the last months: the completed, the cancelled, then the expired ones. Each run
-reads one page of orders, and writes a job for each order's payment, as a webhook does. Then the job is due again: after
-a short pause, or at the end of a round, an hour after the round began.
+There are two recurring jobs. One goes through the confirmed orders, which are still to be shipped. The other one goes
+through the orders that ended in the last months: the completed, the cancelled, then the expired ones. Each run reads
+one page of orders, and writes a job for each order's payment, as a webhook does. Then the job is due again: after a
+short pause, or at the end of a round, an hour after the round began.
 
-So the number of requests to the provider has a limit, however many orders there are. With more orders, a round only
-takes longer. A provider that lists its events does not depend on that: see `changes.py`.
+The request rate at the provider is thus bounded, however many orders there are. With more orders, a round only takes
+longer. A provider that lists its events does not depend on that: see `changes.py`.
 
 The same rounds find the parcels that were shipped long ago (`fulfilment/old_parcels.py`).
 """
@@ -47,7 +47,7 @@ PAUSE_MS: Final = 2_000
 ROUND_MS: Final = 3_600_000
 # Banks accept a chargeback for 120 days.
 ENDED_FOR_MS: Final = 120 * 24 * 3_600_000
-# This key says that the two jobs exist. It is written once, because they never end.
+# This key says that the two jobs exist. It is written once, because they recur for ever.
 BEGUN: Final = b"orders/reconcile/begun"
 
 

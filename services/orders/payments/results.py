@@ -1,4 +1,4 @@
-"""Lets requests wait for the result of a payment, so that clients need not poll.
+"""Lets requests wait for the result of a payment, by long polling.
 
 One watch of all payments serves all waiting requests of a process. So a request that waits costs the store one read, or
 none if it has written the payment itself. The watch begins with the first such request. If it fails, the requests stop
@@ -69,10 +69,10 @@ class PaymentResults:
         # If the process may have few connections, most of them stay free for other requests.
         self._count_max = min(WAITING_MAX, connections_max() // 4)
         self._watching: asyncio.Task[None] | None = None
-        self._has_begun = asyncio.Event()  # the watch stands, or has failed
+        self._has_begun = asyncio.Event()  # the watch is established, or has failed
 
     async def begin(self) -> None:
-        """Return when the watch stands, or has failed. Call this before you write a payment for `wait`."""
+        """Return when the watch is established, or has failed. Call this before you write a payment for `wait`."""
         if self._watching is None:
             self._has_begun = asyncio.Event()
             self._watching = asyncio.create_task(self._watch())
@@ -135,7 +135,7 @@ class PaymentResults:
             self._leave(key, user_id, waiter)
 
     async def close(self, _: web.Application) -> None:
-        """Answer the waiting requests, and end the watch. For aiohttp's `on_shutdown`."""
+        """Respond to the waiting requests, and end the watch. For aiohttp's `on_shutdown`."""
         if self._watching is not None:
             self._watching.cancel()
             await asyncio.wait((self._watching,))

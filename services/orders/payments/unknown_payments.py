@@ -1,7 +1,8 @@
 """Finds the payments that a provider has taken for this shop, but of which the shop has no record.
 
 A restore loses the orders and payments since the backup, and the provider keeps their money. Such a payment is found by
-its next event (`inbox.py`), and by one pass through the providers' books after each restore (`records/restores.py`).
+its next event (`inbox.py`), and by one pass through the providers' transaction lists after each restore
+(`records/restores.py`).
 
 `orders/unknown-payment/{order}/{attempt}` has an `UnknownPaymentBody`. It goes when an event says that the money went
 back, and otherwise with its lease. The list leaves it out if the shop has learnt of the payment since.
@@ -64,7 +65,7 @@ class UnknownPayments:
         name, key, charge = (str(run.job.arguments[one]) for one in ("provider", "key", "charge"))
         if name not in self._providers:
             raise Again("provider_missing")
-        await self._paces[name].turn()
+        await self._paces[name].acquire()
         try:
             result = await self._providers[name].find(Lookup(key, charge=charge))
         except ProviderUnknown as error:
@@ -86,7 +87,7 @@ class UnknownPayments:
         following: dict[str, Any] | None = {"provider": later[0]} if later else None
         books: object = self._providers.get(name)
         if isinstance(books, Books):
-            await self._paces[name].turn()
+            await self._paces[name].acquire()
             try:
                 page = await books.charges(str(arguments.get("after", "")))
             except ProviderUnknown as error:
@@ -111,7 +112,7 @@ class UnknownPayments:
             raise Again("contended", 0.0)
 
     def _has_own_books(self, name: str) -> bool:
-        """Return whether a provider moves money outside the shop, and is the first of those with the same books."""
+        """Return whether a provider is external, and is the first of those that share its account."""
         method = self._providers[name].method
         is_outside = not (method.flow.is_by_hand or method.flow.needs_account)
         return is_outside and name == min(method.names_on_books & self._providers.keys())

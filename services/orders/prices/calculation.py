@@ -1,4 +1,4 @@
-"""The one calculation of prices. It is pure, and uses only integers. The numbers are the rules of
+"""The only code that calculates prices. It is pure, and uses only integers. The numbers are the rules of
 docs/shop/prices.md."""
 
 from __future__ import annotations

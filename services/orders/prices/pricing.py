@@ -1,4 +1,4 @@
-"""Reads the tables and the coupons, caches them for placing orders, and limits the guessing of codes.
+"""Reads the tables and the coupons, caches them for placing orders, and rate-limits the guessing of coupon codes.
 
 The cache may be stale, and that does no harm: the transaction of an order compares `Tables.unchanged`. A code that does
 not exist is never cached. So a new coupon works at once, and need not empty the caches.
@@ -50,7 +50,7 @@ _HOUR_S: Final = 3600.0
 
 
 class Shopper(NamedTuple):
-    """The person who wants a price. `user_id` is 0 for a guest who does not order yet. `address` is the network
+    """The person who wants a price. `user_id` is 0 for a guest who does not order yet. `address` is the IP
     address, or empty. `network` is its number, if the person pays by card."""
 
     user_id: int
@@ -81,7 +81,7 @@ class Pricing:
         if terms is None:
             self._count(shopper, is_wrong=False)
             terms = await self.read(code, shopper.user_id)
-        # This counts after the read. Otherwise guesses at the same moment would get around the limit.
+        # This counts after the read. Otherwise guesses at the same moment would bypass the limit.
         self._count(shopper, is_wrong=terms.offer is None or not terms.offer.is_published(now_ms()))
         return terms
 

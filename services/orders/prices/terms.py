@@ -134,7 +134,7 @@ class Terms(Struct, frozen=True):
             raise coupon_problem("coupon_expired", f"The coupon ended at {coupon.ends_at}: order without it")
         if 0 < coupon.limit <= self.uses or 0 < coupon.customer_limit <= self.customer_uses:
             raise used_up(by_customer=not 0 < coupon.limit <= self.uses)
-        if coupon.customer_limit and not has_account:  # a guest could come again under another name
+        if coupon.customer_limit and not has_account:  # a guest could order again under another name
             raise coupon_problem("coupon_needs_account", "This coupon has a limit for each customer: sign in to use it")
         if coupon.currency not in (None, currency):
             raise coupon_problem("coupon_not_applicable", f"This coupon is for orders in {coupon.currency}")

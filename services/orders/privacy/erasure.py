@@ -2,15 +2,17 @@
 this job (`user_events.py`). If an admin erases a guest, a job does the same for each of the guest's orders.
 
 The orders stay. Their delivery addresses and the notes of staff are deleted, and so are the person's carts. If the
-person was staff, the audit log keeps their work, but not their network addresses.
+person was staff, the audit log keeps their work, but not their IP addresses.
 
 An order that is under way still needs its address. So does one that owes a refund, because staff may have to ask where
-the money should go. It gets a mark (`forget_by_ms`). The change that ends this need also deletes the address, in the
-same transaction (`draft.py`). The user was told a last date for this (`Retention` in the user service). On that date
-the same job runs again, and deletes the remaining addresses. Staff have to look at such an order: it cannot be shipped.
+the money should go. Such an order gets a deadline (`forget_by_ms`). The change after which the address is no longer
+needed also deletes the address, in the same transaction (`draft.py`). The user was told a last date for this
+(`Retention` in the user service). On that date the same job runs again, and deletes the remaining addresses. Staff have
+to look at such an order: it cannot be shipped.
 
 A customer can dispute a payment after the erasure. So a paid order does not delete its address and tracking numbers at
-once, but moves them into a `Proof`, which only admins can read. `FORGET_ORDER` deletes that when claims have ended.
+once, but moves them into a `Proof`, which only admins can read. `FORGET_ORDER` deletes that when the chargeback period
+is over.
 
 Each order that loses its address is reported to the user service, which tells us again after a restore
 (`erasure_reports.py`).
@@ -18,7 +20,7 @@ Each order that loses its address is reported to the user service, which tells u
 Invoices keep the buyer's name and billing address, for as long as the shop must keep them (`invoices/issuing.py`).
 
 An order keeps the user's id, which names nobody any more. The texts that people typed about it become unreadable when
-its address goes (`records/texts.py`). An order that has ended gets the mark too, so that a later text is not kept.
+its address goes (`records/texts.py`). An order that has ended gets the deadline too, so that a later text is not kept.
 
 An account's order with a damaged record loses its address at once. The job does all its other work, and then
 fails, so that staff see it and can retry it after the repair.
@@ -65,7 +67,7 @@ ADDRESS_ERASED: Final = "address_erased"
 
 
 async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """The handler of `FORGET_CUSTOMER`. It may safely run twice."""
+    """The handler of `FORGET_CUSTOMER`. It is idempotent."""
     user_id = int(run.job.subject)
     by_ms = int(run.job.arguments["by_ms"])
     is_last = now_ms() >= by_ms
@@ -78,7 +80,7 @@ async def forget_customer(store: kvstore.Client, orders: OrderStore, run: JobRun
 
 
 async def forget_order(store: kvstore.Client, orders: OrderStore, run: JobRun) -> None:
-    """The handler of `FORGET_ORDER`, whose subject is the id of an order. It may safely run twice.
+    """The handler of `FORGET_ORDER`, whose subject is the id of an order. It is idempotent.
 
     With the argument `by_ms`, an admin has erased a guest. Then it does nothing to the order of an account, because the
     user service cannot check the ids that it is given. Without it, the order has lost its address before. If a restore
@@ -107,7 +109,7 @@ def forget(draft: Draft, by_ms: int, *, is_last: bool) -> None:
 
 
 def forget_guest(draft: Draft) -> None:
-    """Erase the contact, the addresses and the typed texts of a guest's order. Raises `Problem` `order_state`."""
+    """Erase the contact, the addresses and the free texts of a guest's order. Raises `Problem` `order_state`."""
     if not is_guest(draft.order.user_id):
         raise Problem("order_state", "This order belongs to an account: erase the account")
     if draft.order.state not in _ENDED:

@@ -1,4 +1,4 @@
-"""Reports each order that has lost its contact to the user service. So a restore does not bring the contact back.
+"""Reports each order whose contact data was erased to the user service, so that a restore cannot undo the erasure.
 
 1. The transaction that removes the contact also writes `orders/unreported-erasure/{order}` (`Draft.forget_contact`).
 2. Each process sends these ids to the user service, and then deletes the keys. An id may be sent twice.

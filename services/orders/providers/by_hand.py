@@ -1,7 +1,8 @@
-"""Bank transfer and cash on delivery: ways to pay of which no provider tells. Staff record the money.
+"""Offline payment methods: bank transfer and cash on delivery. Staff record the payments manually.
 
-These adapters keep nothing and call nobody. The shop's own records are the books: staff mark a payment as paid
-(`payment_rules.mark_paid`), and a refund waits until staff have sent the money (`payment_rules.settle_outside`).
+These adapters are stateless, and make no external calls. The shop's own records are the source of truth: staff mark a
+payment as paid (`payment_rules.mark_paid`), and a refund waits until staff have sent the money
+(`payment_rules.settle_outside`).
 
 | variable | says |
 |---|---|
@@ -65,7 +66,7 @@ class _ByHand:
         return None
 
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
-        raise InvalidWebhook("no_webhooks", "This way to pay has no webhooks")
+        raise InvalidWebhook("no_webhooks", "This payment method has no webhooks")
 
 
 class BankTransfer(_ByHand):

@@ -278,7 +278,8 @@ async def a_copy_of_a_request_has_no_effect(rig: Rig) -> str | None:
 
 @_check
 async def a_request_whose_response_was_lost_is_found(rig: Rig) -> str | None:
-    """The shop knows only its key and its time. The provider forgets its idempotency keys, if the rig can make it."""
+    """The shop knows only the request's idempotency key and time. The provider forgets its idempotency keys, if the rig
+    can make it."""
     if reason := _lacks(rig):
         return reason
     lost, paid = _Payment(rig), _Payment(rig)
@@ -312,7 +313,7 @@ async def without_a_response_the_result_is_unknown(rig: Rig) -> str | None:
     async def lose(_session: object, _context: object, ended: aiohttp.TraceRequestEndParams) -> None:
         lost.append(ended.url)
         ended.response.close()
-        raise aiohttp.ClientConnectionError("the contract test has dropped this answer")
+        raise aiohttp.ClientConnectionError("the contract test has dropped this response")
 
     await (payment := _Payment(rig)).paid()
     refund, tracing = payment.refund(rig.amount // 4), aiohttp.TraceConfig()
@@ -324,7 +325,7 @@ async def without_a_response_the_result_is_unknown(rig: Rig) -> str | None:
     if not lost:
         return "the adapter does not use the HTTP client that it gets"
     for outcome in outcomes:
-        _is(ProviderUnknown, outcome, "an error for a lost answer")
+        _is(ProviderUnknown, outcome, "an error for a lost response")
     return None
 
 

@@ -1,14 +1,14 @@
-"""Store credit as a way to pay. The user service keeps it (`services/users/credit.py`), and is the provider.
+"""Store credit as a payment method. The user service keeps it (`services/users/credit.py`), and is the provider.
 
 A payment holds the credit, and captures it when the order is confirmed. If the order ends before that, it releases the
-credit. The user service never forgets a key, so every request may be sent again.
+credit. The user service keeps idempotency keys for ever, so every request can be retried.
 
 | variable | says |
 |---|---|
 | STORE_CREDIT_URL | the address of the user service |
-| STORE_CREDIT_SECRET | signs requests and answers. The user service has the same |
+| STORE_CREDIT_SECRET | signs requests and responses. The user service has the same |
 
-Only a signed answer to this very request is a result. Anything else is `ProviderUnknown`.
+Only a response that is signed for this exact request is trusted. Anything else is `ProviderUnknown`.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class StoreCredit:
         return _result_of(lookup.key, await self._send(CreditRequest(lookup.key), traceparent))
 
     async def verify(self, headers: Mapping[str, str], body: bytes, now_s: float) -> Webhook:
-        raise InvalidWebhook("no_webhooks", "This way to pay has no webhooks")
+        raise InvalidWebhook("no_webhooks", "This payment method has no webhooks")
 
     async def _do(self, request: CreditRequest, traceparent: str | None) -> Result:
         response = await self._send(request, traceparent)
@@ -135,15 +135,15 @@ class StoreCredit:
             ) as response:
                 if response.status != 200 or not 0 < (response.content_length or 0) <= _RESPONSE_BYTES_MAX:
                     advice = f"check its --store-credit and {SECRET_VARIABLE}. After a restore, run reconcile-credit"
-                    raise ProviderUnknown("bad_status", f"The user service answered {response.status}: {advice}")
+                    raise ProviderUnknown("bad_status", f"The user service returned {response.status}: {advice}")
                 content = await response.read()
             if verify(response.headers, secrets, content, time.time()) != response_id(request_id):
-                raise ProviderUnknown("bad_answer", "The answer belongs to another request")
+                raise ProviderUnknown("bad_answer", "The response belongs to another request")
             return msgspec.json.decode(content, type=CreditResult)
         except (aiohttp.ClientError, OSError) as error:
-            raise ProviderUnknown("no_answer", f"The user service does not answer: {error!r}") from error
+            raise ProviderUnknown("no_answer", f"The user service does not respond: {error!r}") from error
         except (BadSignature, msgspec.DecodeError) as error:
-            raise ProviderUnknown("bad_answer", f"The answer is not one of the user service: {error}") from error
+            raise ProviderUnknown("bad_answer", f"The response is not from the user service: {error}") from error
 
 
 def _result_of(key: str, response: CreditResult) -> Result | None:

@@ -27,9 +27,9 @@ def _origin(url: str) -> str:
 
 
 class PaymentMethods:
-    """The ways to pay. One per process. `providers` has them by name while the application runs. A `return_url` must
-    have the origin of one of `shop_urls`. Otherwise a thief could lead people from the shop's real payment page to a
-    false one."""
+    """The payment methods. One per process. `providers` has them by name while the application runs. A `return_url`
+    must have the origin of one of `shop_urls`. Otherwise a thief could lead people from the shop's real payment page to
+    a false one."""
 
     def __init__(self, to_open: Sequence[OpenProvider], shop_urls: Sequence[str]) -> None:
         self._to_open = to_open
@@ -45,7 +45,7 @@ class PaymentMethods:
             yield
 
     def offered(self, amount: int, currency: str) -> list[PaymentMethodBody]:
-        """Return the ways to pay an amount of minor units, in the order in which the deployment names them."""
+        """Return the payment methods an amount of minor units, in the order in which the deployment names them."""
         methods = (provider.method for provider in self.providers.values())
         return [
             PaymentMethodBody(one.name, one.title, one.flow, one.pay_within_ms // 1000 or None)
@@ -64,7 +64,9 @@ class PaymentMethods:
         provider = self.providers.get(name) if name else next(iter(self.providers.values()), None)
         if provider is None:
             code = "payment_method_unavailable"
-            raise field_problem(f"{pointer}/provider", code, "The shop does not offer this way to pay", problem=code)
+            raise field_problem(
+                f"{pointer}/provider", code, "The shop does not offer this payment method", problem=code
+            )
         method = provider.method
         if bool(token) is not (method.flow is PaymentFlow.TOKEN):
             detail = f"A payment with {method.name} {'takes no' if token else 'needs a'} token"

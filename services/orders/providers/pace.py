@@ -1,8 +1,9 @@
-"""Keeps the calls to a provider below the rate that its adapter declares (`Method.calls_per_s`).
+"""Client-side rate limit: keeps the calls to a provider below the rate that its adapter declares
+(`Method.calls_per_s`).
 
-Each worker uses the part of the rate that is its part of the queue. So the rate holds for any number of workers, and no
-call needs the store. A call waits for its turn inside its job. So waiting uses up no attempt, and the number of waiting
-calls has the same bound as the worker's jobs.
+Each worker gets the fraction of the rate that equals its fair share of the queue. Example: with 100 calls a second and
+four workers, each makes at most 25. This needs no coordination through the store. A call waits inside its job, so
+waiting costs no attempt, and no more calls can wait than the worker has jobs.
 """
 
 from __future__ import annotations
@@ -11,16 +12,17 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-# After a quiet time, the calls of this many seconds go at once. Providers count by the second.
+# The burst size, in seconds of calls. Providers count by the second.
 _BURST_S: Final = 0.2
-# With a longer line, customers would notice the wait.
+# With a longer queue, customers would notice the wait.
 _CROWDED_S: Final = 2.0
-# A worker that hands over its last partition still ends its jobs. A queue has at most a hundred partitions.
+# A worker that gives up its last partition still finishes its jobs. A queue has at most a hundred partitions.
 _SHARE_MIN: Final = 0.01
 
 
 class Pace:
-    """The turns of one worker at one provider. `share` returns the worker's part of the queue, from 0 to 1."""
+    """The rate limiter of one worker for one provider. `share` returns the worker's fair share of the queue, from 0 to
+    1."""
 
     def __init__(self, calls_per_s: float, share: Callable[[], float]) -> None:
         self._calls_per_s, self._share = calls_per_s, share
@@ -34,11 +36,11 @@ class Pace:
 
     @property
     def is_crowded(self) -> bool:
-        """Whether a call that is not necessary should be left out."""
+        """Whether the queue is so long that optional calls should be skipped."""
         return self._waiting > 0 and self._waiting * self._interval_s > _CROWDED_S
 
-    async def turn(self) -> None:
-        """Return when the next call may begin."""
+    async def acquire(self) -> None:
+        """Wait until the rate limit allows the next call."""
         if not self._calls_per_s:
             return
         loop = asyncio.get_running_loop()

@@ -4,23 +4,22 @@ A shop may have several providers, and each payment names its own. `Method` says
 
 Rules for callers
 1. Each request has an idempotency key, `order:attempt:operation` (`request_key`). Store the key and the time **before**
-   you call the provider. If you send a request again, send the same key and the same content.
+   you call the provider. For a retry, send the same key and the same content.
 2. A provider acts on a key only once, but it may forget keys (`Method.keys_kept_ms`). So if a request may have been
    sent before, ask with `find` first. `find` does not forget.
-3. There are four answers: `Succeeded`, `Declined`, `RequiresAction`, `Pending`. The last two end some time later in one
-   of the first two. A refund that has succeeded may still fail. `find` tells the present state at any time.
-4. `ProviderUnknown` means that nobody knows whether the request took effect. Ask with `find`. Never treat it as a
+3. There are four results: `Succeeded`, `Declined`, `RequiresAction`, `Pending`. The last two later turn into one of the
+   first two. A refund that has succeeded may still fail. `find` tells the current state at any time.
+4. `ProviderUnknown` means that the outcome is unknown, as after a timeout. Ask with `find`. Never treat it as a
    failure.
-5. `ProviderRefused` means that the request had no effect. An earlier copy of it may have had one.
-6. A webhook's event only tells you to look. Events may come twice, late, out of order, or never. The event names a key:
-   call `find` with it, as you would without the webhook. `WebhookEvent.news` says when that is not needed.
-   Only its `warning` is believed as it is, because a hold is always safe.
-7. After a restore, a new request may get the key of a forgotten one. So believe the amounts of a result, and not those
-   of the request. A result with another `refund_amount` belongs to another refund.
+5. `ProviderRefused` means that the request had no effect. An earlier attempt with the same key may have had one.
+6. A webhook is only a trigger to look up the state. Events may come twice, late, out of order, or never. The event
+   names a key: call `find` with it, as you would without the webhook. `WebhookEvent.news` says when that is not needed.
+   Only its `warning` is trusted directly, because a hold is always safe.
+7. After a restore, a new request may get the key of a forgotten one. So trust the amounts of a result, and not those of
+   the request. A result with another `refund_amount` belongs to another refund.
 
 `find` returns None if the provider has not acted on the key. The request may still be on its way, so it may take effect
-later. To be certain, send the same request again and use its response. Or void it, if the provider has
-`Ability.VOID_UNSEEN`.
+later. To be certain, retry the request and use its response. Or void it, if the provider has `Ability.VOID_UNSEEN`.
 
 Money is an integer of minor units (cents) and a currency. docs/shop/payments.md says what an adapter must do.
 """
@@ -63,7 +62,7 @@ class Ability(StrEnum):
 
 
 class Method(Struct, frozen=True, kw_only=True):
-    """A way to pay, as its provider declares it. Amounts are in minor units, and times in milliseconds.
+    """A payment method, as its provider declares it. Amounts are in minor units, and times in milliseconds.
 
     - `name` is stored in each payment, and is part of the webhooks' path. So it must never change.
     - `title` is for customers, in English: "Card".
@@ -112,8 +111,8 @@ class Method(Struct, frozen=True, kw_only=True):
 
 
 def request_key(order_id: int, attempt: int, operation: Operation, number: int = 1) -> str:
-    """Return the key `order:attempt:operation`. A payment may have several refunds, and a refused capture may be tried
-    again. From the second one on, the key ends in its number: `12:1:refund-2`."""
+    """Return the key `order:attempt:operation`. A payment may have several refunds, and a refused capture may be
+    retried. From the second one on, the key ends in its number: `12:1:refund-2`."""
     assert number >= 1, number
     key = f"{order_id}:{attempt}:{operation}" + (f"-{number}" if number > 1 else "")
     assert is_request_key(key), key
@@ -122,7 +121,7 @@ def request_key(order_id: int, attempt: int, operation: Operation, number: int =
 
 def next_request_key(key: str) -> str:
     """Return the key with which to request the same operation again, after the provider has refused it under `key`. A
-    refusal is the final answer to its key."""
+    refusal is final for its key."""
     order, attempt, operation, number = parts_of_key(key)
     return request_key(order, attempt, operation, number + 1)
 
@@ -244,16 +243,16 @@ class Lookup(_Request, frozen=True):
 
 
 class Charge(Struct, frozen=True):
-    """A charge as the provider's books show it now. It includes changes by the shop, by a person at the provider's own
-    desk, and by a bank. Amounts are in minor units.
+    """A charge as the provider's books show it now. It includes changes by the shop, by a person in the provider's
+    dashboard, and by a bank. Amounts are in minor units.
 
     - `authorised` ≥ `captured` ≥ `refunded`. A pending refund counts as refunded, a failed one does not.
     - `captured` ≥ `charged_back`: the amount that the customer's bank has taken back. A chargeback counts while it is
       open and when it is lost, but not when it is won. A bank may also take back money that was refunded before. So
       `refunded` and `charged_back` together may be more than `captured`.
     - `charged_back` ≥ `lost`: the part of it that the bank keeps for good. The rest is in open disputes.
-    - `is_voided`: the provider holds nothing any more, because the authorisation was voided or has lapsed. `authorised`
-      keeps its value.
+    - `is_voided`: the provider holds nothing any more, because the authorisation was voided or has expired.
+      `authorised` keeps its value.
     - `is_risky`: the provider suspects fraud, but has let the payment through. The order is put on hold.
     """
 
@@ -304,8 +303,8 @@ class Succeeded(Struct, frozen=True, tag_field="status", tag="succeeded"):
 
 
 class Declined(Struct, frozen=True, tag_field="status", tag="declined"):
-    """The provider said no. The request held, took or gave back nothing. `find` also answers this for a refund that
-    had succeeded, and has failed since."""
+    """The provider said no. The request held, took or gave back nothing. `find` also returns this for a refund that had
+    succeeded, and has failed since."""
 
     code: DeclineCode
     detail: str
@@ -334,7 +333,8 @@ Result = Succeeded | Declined | RequiresAction | Pending
 
 
 class ProviderUnknown(Exception):
-    """There was no usable answer. The request may have taken effect, or may do so later, or never. `code` is stable."""
+    """There was no usable response. The request may have taken effect, or may do so later, or never. `code` is
+    stable."""
 
     def __init__(self, code: str, detail: str) -> None:
         super().__init__(f"{detail} [{code}]")
@@ -359,18 +359,18 @@ class ProviderRefused(Exception):
 
 
 class News(StrEnum):
-    """The kind of news in an event. If an adapter is not sure, it says `CHANGE`."""
+    """The kind of change that an event reports. If an adapter is not sure, it says `CHANGE`."""
 
     ANSWER = "answer"  # only what the provider's response to the request says as well
-    RESULT = "result"  # the result of a request that was answered with `RequiresAction` or `Pending`
+    RESULT = "result"  # the result of a request that returned `RequiresAction` or `Pending`
     CHANGE = "change"  # anything else
 
 
 class WebhookEvent(Struct, frozen=True):
     """The provider says that something has changed for the request with `key`.
 
-    A charge may also change without a request of the shop: by a refund or a void at the provider's own desk, by a
-    chargeback, or because an authorisation lapsed. Then `key` is the key of the authorisation. `id` is the same each
+    A charge may also change without a request of the shop: by a refund or a void in the provider's dashboard, by a
+    chargeback, or because an authorisation expired. Then `key` is the key of the authorisation. `id` is the same each
     time the event is delivered. `kind` is the provider's own word, for logs.
 
     If the event is a sign of fraud, `warning` is the reason for which the order is put on hold, and `news` is `CHANGE`.
@@ -396,7 +396,7 @@ class WebhookEvent(Struct, frozen=True):
 
 class Webhook(Struct, frozen=True):
     """A webhook that comes from the provider. `events` are those that concern the shop. When they are stored, the shop
-    answers with `status` and with `body` as plain text."""
+    responds with `status` and with `body` as plain text."""
 
     events: tuple[WebhookEvent, ...] = ()
     status: int = 204
@@ -404,7 +404,7 @@ class Webhook(Struct, frozen=True):
 
 
 class InvalidWebhook(Exception):
-    """The webhook does not come from the provider, was changed on its way, or is too old. Answer 400, and change
+    """The webhook does not come from the provider, was changed on its way, or is too old. Respond with 400, and change
     nothing."""
 
     def __init__(self, code: str, detail: str) -> None:
@@ -436,7 +436,7 @@ class Provider(Protocol):
     async def refund(self, request: Refund, *, traceparent: str | None = None) -> Result: ...
 
     async def find(self, lookup: Lookup, *, traceparent: str | None = None) -> Result | None:
-        """Return the present result of a request, or None if the provider refused it or has not acted on it. The
+        """Return the current result of a request, or None if the provider refused it or has not acted on it. The
         response must not come from a cache or a search index, and must be right after the provider has forgotten the
         key."""
 
@@ -455,7 +455,7 @@ class ChangesPage(Struct, frozen=True):
 
 @runtime_checkable
 class Changes(Protocol):
-    """A provider that can list its events. Then the shop finds a lost webhook without asking about each payment."""
+    """A provider with an event feed. Then the shop finds a lost webhook without asking about each payment."""
 
     async def changes(self, since_ms: int, after: str = "") -> ChangesPage:
         """Return a page of the events of `News.CHANGE` since a time, in milliseconds since 1970. They have the same ids
@@ -484,9 +484,9 @@ class RefundEntry(Struct, frozen=True):
 
 @runtime_checkable
 class Books(Protocol):
-    """Everything on the provider's books, for the auditor. Lists come in the order of time, forwards or backwards, in
-    pages of at most `LIST_MAX`. `after` is the id of the last entry of the page before. An empty page is the end.
-    Raises `ProviderUnknown`."""
+    """The provider's lists of all charges and refunds, for the auditor. Lists come in the order of time, forwards or
+    backwards, in pages of at most `LIST_MAX`. `after` is the id of the last entry of the page before. An empty page is
+    the end. Raises `ProviderUnknown`."""
 
     @property
     def method(self) -> Method: ...

@@ -4,14 +4,15 @@ A payment begins as a Checkout Session (`cs_…`). When the customer has paid, t
 and its id becomes the id of the charge. Sessions, intents and refunds have our key in their metadata. So they can be
 found after Stripe has forgotten its idempotency keys.
 
-| answer to a request that changes something | meaning |
+| response to a request that changes something | meaning |
 |---|---|
 | 400, 402 or 404 with Stripe's error body | `ProviderRefused`, unless the error is about the idempotency key |
 | 401, 403 or 429 with that body | `ProviderRefused`, retryable |
 | anything else, or no response | `ProviderUnknown`. So is each failure of a request that only reads |
 
-Stripe answers a key with the same 500 for a day. So only sessions and refunds are sent with our key. Stripe captures or
-cancels an intent only once, whatever the key is. Stripe takes no part in traces, so `traceparent` is not sent.
+Stripe replays a 500 for the same idempotency key for a day. So only sessions and refunds are sent with our key. Stripe
+captures or cancels an intent only once, whatever the key is. Stripe takes no part in traces, so `traceparent` is not
+sent.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ from services.orders.providers.provider import (
 )
 from services.shared.private_files import Renewed, newest, renewed_secret, secret_file, variable
 
-API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` checks requests and answers by the OpenAPI file of this one
+API_VERSION: Final = "2026-08-26.dahlia"  # `make verify` checks requests and responses by the OpenAPI file of this one
 TIMEOUT_S: Final = 10.0  # no request waits for a bank: the customer does that, on Stripe's page
 RESPONSE_BYTES_MAX: Final = 4 * 1024 * 1024  # a page of a hundred intents with their charges has less than 1 MiB
 KEY_FIELD: Final = "shop_request"  # in the metadata
@@ -263,7 +264,7 @@ _List = Callable[[Any], Awaitable[stripe.StripeObject]]
 
 
 class _Transport(stripe.HTTPClient):
-    """Sends the package's requests. Its own client follows redirects, and reads answers of any size."""
+    """Sends the package's requests. Its own client follows redirects, and reads responses of any size."""
 
     name = "aiohttp"
 
@@ -283,10 +284,10 @@ class _Transport(stripe.HTTPClient):
                     body += part
                     if len(body) > RESPONSE_BYTES_MAX:
                         raise ProviderUnknown(
-                            "answer_too_large", f"the answer has more than {RESPONSE_BYTES_MAX} bytes"
+                            "answer_too_large", f"the response has more than {RESPONSE_BYTES_MAX} bytes"
                         )
         except TimeoutError:
-            raise ProviderUnknown("timeout", f"no answer within {self._timeout.total:g} s") from None
+            raise ProviderUnknown("timeout", f"no response within {self._timeout.total:g} s") from None
         except (aiohttp.ClientError, OSError) as error:
             raise ProviderUnknown("connection_lost", str(error)[:200] or type(error).__name__) from None
         _decode(body, dict)  # the package assumes an object
@@ -309,7 +310,7 @@ class _Failure(ProviderUnknown):
     """A response with Stripe's own error body. `_change` decides whether it is a refusal."""
 
     def __init__(self, status: int, error: _Error, headers: Mapping[str, str]) -> None:
-        super().__init__("provider_failed", f"Stripe answered with {status}: {(error.message or error.type)[:300]}")
+        super().__init__("provider_failed", f"Stripe responded with {status}: {(error.message or error.type)[:300]}")
         self.status, self.error = status, error
         self.is_replayed = headers.get("Idempotent-Replayed") == "true"
 

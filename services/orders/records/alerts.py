@@ -1,8 +1,8 @@
-"""Alarms: things about the whole shop that its owner must learn.
+"""Alerts: problems of the whole shop that its owner must know about.
 
-    await raise_alert(store, Alarm.UNPAID_ORDERS)
+    await raise_alert(store, Alert.UNPAID_ORDERS)
 
-An alarm is logged, and the back office shows it for `SHOWN_MS`. The owner gets an email, at most once a day for each
+An alert is logged, and the back office shows it for `SHOWN_MS`. The owner gets an email, at most once a day for each
 kind (`emails/owner.py`). A new kind needs words in `ALARMS` of `services/pages/wording.py`. The email has a general
 sentence for it, unless the template `owner-summary` has a better one.
 """
@@ -23,7 +23,7 @@ from services.shared.store.records import encode, read_keys
 
 __all__ = ["Alarm", "raise_alert", "recent_alerts"]
 
-SHOWN_MS: Final = 3 * 24 * 3600_000  # an alarm of Friday evening is still there on Monday
+SHOWN_MS: Final = 3 * 24 * 3600_000  # an alert of Friday evening is still there on Monday
 _AGAIN_AFTER_S: Final = 60.0  # a flood of requests must not become a flood of writes
 
 _raised_s: Final[WeakKeyDictionary[kvstore.Client, dict[Alarm, float]]] = WeakKeyDictionary()
@@ -32,7 +32,7 @@ log = structlog.get_logger("services.orders")
 
 
 async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
-    """Record an alarm, unless this process has done so within the last minute. Raises `KvError`."""
+    """Record an alert, unless this process has done so within the last minute. Raises `KvError`."""
     raised_s = _raised_s.setdefault(store, {})
     if alarm in raised_s and time.monotonic() - raised_s[alarm] < _AGAIN_AFTER_S:
         return
@@ -46,7 +46,7 @@ async def raise_alert(store: kvstore.Client, alarm: Alarm) -> None:
 
 
 async def recent_alerts(store: kvstore.Client) -> dict[Alarm, int]:
-    """Return the alarms of the last `SHOWN_MS`, each with its newest time in milliseconds. Raises `KvError`."""
+    """Return the alerts of the last `SHOWN_MS`, each with its newest time in milliseconds. Raises `KvError`."""
     records = zip(Alarm, await read_keys(store, map(alert_key, Alarm)), strict=True)
     raised = {alarm: decode_alert(record.value).raised_ms for alarm, record in records if record is not None}
     return {alarm: at_ms for alarm, at_ms in raised.items() if now_ms() - at_ms < SHOWN_MS}

@@ -2,7 +2,7 @@
 
     orders = await readable(store, records, decode_order)
 
-Code that reads the records of many orders leaves a damaged one out. The log names its key, and the owner gets an alarm.
+Code that reads the records of many orders leaves a damaged one out. The log names its key, and the owner gets an alert.
 Code that works on one order fails instead, because it must not decide without a part of that order.
 """
 
@@ -26,7 +26,7 @@ log = structlog.get_logger("services.orders")
 
 
 async def report_damage(store: kvstore.Client, key: bytes) -> None:
-    """Log the key of a damaged record, and raise the alarm. Raises `KvError`."""
+    """Log the key of a damaged record, and raise the alert. Raises `KvError`."""
     log.error("a damaged record is left out", record=key.decode(errors="replace"))
     await raise_alert(store, Alarm.DAMAGED_RECORD)
 

@@ -31,6 +31,6 @@ def record_decline(payment: Payment) -> tuple[kvstore.Delete, kvstore.Put]:
 
 
 def sender_of(key: bytes) -> tuple[int, int]:
-    """Return the customer and the number of the network address of an entry."""
+    """Return the customer and the number of the IP address of an entry."""
     *_, user_id, network = key.split(b"/")
     return int(user_id), int(network)

@@ -1,8 +1,8 @@
-"""The changes of orders and of their money, by time. The statistics are made from this.
+"""A time-ordered log of the changes of orders and their money, from which the statistics are computed.
 
 A change that pays or ends an order, or moves its money, writes a `Movement` at `orders/movement/{ms}/{order}/{n}`. That
-record never changes, so a later refund cannot change the day of its sale. The usual sale needs no record, because its
-order says the same for ever: see `first_movement`.
+record never changes, so a later refund cannot change the day of its sale. A typical sale needs no record, because its
+movement can be derived from the order: see `first_movement`.
 """
 
 from __future__ import annotations

@@ -12,7 +12,7 @@
 | `order-proof/{order}` | `Proof` |
 | `unreported-erasure/{order}` | nothing: see `erasure_reports.py` |
 | `order-note/{order}/{n}` | `Note` |
-| `order-event/{order}/{seq}` | `EventRecord`, without those that the order itself tells: see `first_events` |
+| `order-event/{order}/{seq}` | `EventRecord`, without those that are derived from the order: see `first_events` |
 | `payment/{order}/{attempt}` | `Payment` |
 | `payment-declined/{time}/…` | nothing: see `declined_cards.py` |
 | `refund/{order}/{n}`, `shipment/{order}/{n}`, `return/{order}/{n}` | `Refund`, `Shipment`, `Return` |
@@ -22,8 +22,8 @@
 | `job/…`, `worker/…`, `begun/…` | jobs about orders: see `services.shared.work.jobs` and `job_handlers.py` |
 
 The *parts* of an order are its payments, refunds, shipments and returns. Their numbers begin with 1, and have six
-digits in keys, so that they sort. The `machine` of a part is the table of its states. Its noun, such as `payment`,
-begins the part's key.
+digits in keys, so that they sort. The `machine` of a part is its state machine. Its noun, such as `payment`, begins the
+part's key.
 
 Some records leave out the fields that have their default value. So a default must never change.
 
@@ -68,7 +68,7 @@ from services.shared.store.ids import ID_MAX
 from services.shared.store.sealing import Personal
 
 TOTAL_MAX: Final = 2**53 - 1  # exact in JavaScript
-PAYING_MS: Final = 5 * 60_000  # time enough to type a card into the provider's page, and to confirm it at the bank
+PAYING_MS: Final = 5 * 60_000  # enough time to type a card into the provider's page, and to confirm it at the bank
 SMALL_UNITS: Final = 20  # of an order. A private customer seldom buys more, also in a flash sale
 _HOLD_REASONS: Final = frozenset(HoldReason)
 
@@ -76,7 +76,7 @@ _HOLD_REASONS: Final = frozenset(HoldReason)
 
 
 class StockHeld(StrEnum):
-    """The number in which the stock of an order's unshipped units counts: reserved, allocated, or neither."""
+    """The stock counter in which the stock of an order's unshipped units counts: reserved, allocated, or neither."""
 
     RESERVED = "reserved"
     ALLOCATED = "allocated"
@@ -84,7 +84,7 @@ class StockHeld(StrEnum):
 
 
 class Reservation(StrEnum):
-    """How long an unpaid order keeps its goods from other customers. `checkout/budget.py` explains each kind."""
+    """How long an unpaid order reserves its goods. `checkout/budget.py` explains each kind."""
 
     PAYING = "paying"
     LARGE = "large"
@@ -161,17 +161,17 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `coupon_max`: the coupon's `limit` at that time, or when a late transfer was accepted, or 0.
     - `is_written_off`: staff cancelled it, though the customer keeps goods whose cash never came.
     - `is_cancelled_by_shop`: staff have cancelled it, and not its customer. Version 1.0.0 did not record this.
-    - `withdrawn_links`: the links of a guest that have a lower number are withdrawn (`contacts.py`).
+    - `withdrawn_links`: the links of a guest that have a lower number are revoked (`contacts.py`).
     - `is_invoiced`: invoices were on when it was placed. `documents` counts its invoices and credit notes.
     - `edition`: how often staff have issued its invoice again.
-    - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each
-      change of the refunded money or of the attention codes. The expected answer to a capture or refund does not count.
+    - `changes`: counts the changes that staff must have seen before they act: each command of a person, and each change
+      of the refunded money or of the attention codes. The expected response to a capture or refund does not count.
     - `stock`: the number in which the stock of the unshipped units counts.
     - `live_payment`: the attempt of the live payment, or 0.
     - `payments`, `refunds`, `shipments`, `returns`, `events`: how many there are.
     - `refunded`: includes the pending refunds, whose amount is `refunds_pending`.
     - `disputes`: the chargebacks of its live payment. They are not refunds, and do not count in `refunded`.
-    - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with blanks between
+    - `needs_attention`: the codes for which staff have to look at the order, the oldest first, with spaces between
       them. The reasons of a hold are among them.
     - `forget_by_ms`: 0, unless the customer is erased. Then the address is deleted as soon as the order is no
       longer under way and owes no refund, and at this moment at the latest (`erasure.py`).
@@ -180,8 +180,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `trace`: the trace of the request that placed it, if that was recorded. Later changes join this trace.
     - `is_mailed`: it has a contact, and the shop sent emails when it was placed. So its changes cause emails.
     - `reservation`: None unless the order is unpaid. Orders of 1.0.0 have none, and do not count in the budget.
-    - `is_proved`: the customer has shown that they read the emails to the contact. Also true if the shop sends none,
-      and for orders of 1.0.0.
+    - `is_proved`: the contact's email address is verified. Also true if the shop sends none, and for orders of 1.0.0.
     - `with_payment`: the transaction that placed the order also stored its first payment.
     - `is_due_on_delivery`: the customer pays when the goods arrive, and staff have not marked that as paid yet.
     - `paid_ms`: when that payment paid the order, if this was the next thing that happened. Otherwise 0.
@@ -247,12 +246,13 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def is_unpaid(self) -> bool:
-        """Whether the order has goods, and the shop waits for their money."""
+        """Whether the order reserves goods that are not paid yet."""
         return self.state is OrderState.PENDING_PAYMENT or self.is_due_on_delivery
 
     @property
     def waits_for_confirmation(self) -> bool:
-        """Whether the customer has chosen a bank transfer, and gets days for it only after proving the mailbox."""
+        """Whether the customer has chosen a bank transfer, and must verify their email before the deadline is
+        extended."""
         return self.reservation is Reservation.DAYS and not self.is_proved
 
     @property
@@ -265,7 +265,7 @@ class Order(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
     @property
     def is_paying(self) -> bool:
-        """Whether it came with a payment at once, and does not count as an unpaid order yet."""
+        """Whether it came with an immediate payment, and does not count as an unpaid order yet."""
         return self.reservation in (Reservation.PAYING, Reservation.LARGE)
 
     @property
@@ -355,12 +355,13 @@ class Payment(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     """One attempt to pay an order. Amounts are in minor units.
 
     - `user_id`: the owner of the order.
-    - `request_key`: the key of the present or last request to the provider. It is stored before the provider is called.
+    - `request_key`: the idempotency key of the current or last request to the provider. It is stored before the
+      provider is called.
     - `requested_ms`: when that key was stored, or 0 for the authorisation, whose time is `created_ms`.
     - `provider`, `flow`: the provider's name, and what the customer does to pay.
     - `expires_ms`: the end of the time to pay, as the provider is told it. 0 if the flow is `token`.
     - `reference`: the proof with which staff marked it as paid, such as the number of a bank statement.
-    - `network`: the number of the network address from which a card came, or 0 (`declines.py`).
+    - `network`: the number of the IP address from which a card came, or 0 (`declines.py`).
     - `charge`: the provider's id of the charge.
     - `captures`, `capture_amount`: how often the shop has asked for a capture, and for how much the last time.
     - `is_unwanted`: the order has ended, or another card is tried. So this payment is voided or refunded. But if it has
@@ -542,7 +543,7 @@ class EventRecord(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1)
 
 
 def paid_events(order_id: int, at_ms: int) -> list[EventRecord]:
-    """Return the events with which the usual sale ends: the payment that came with the order has paid it."""
+    """Return the events with which a typical sale ends: the payment that came with the order has paid it."""
     return [
         EventRecord(order_id, 3, "payment.captured", at_ms, {"attempt": 1}),
         EventRecord(order_id, 4, "order.confirmed", at_ms),
@@ -550,7 +551,7 @@ def paid_events(order_id: int, at_ms: int) -> list[EventRecord]:
 
 
 def first_events(order: Order) -> list[EventRecord]:
-    """Return the events of the order's placement, and of the end of the usual sale. They have no records, because the
+    """Return the events of the order's placement, and of the end of a typical sale. They have no records, because the
     order says the same."""
     events = [EventRecord(order.id, 1, f"order.{order.first_state}", order.created_ms)]
     if order.with_payment:
@@ -561,7 +562,7 @@ def first_events(order: Order) -> list[EventRecord]:
 
 
 class InboxMark(Struct, frozen=True, tag_field="v", tag=1):
-    """A provider's event that was received. The mark makes a second copy of the event have no effect."""
+    """Marks a provider's event as received, so that a duplicate has no effect."""
 
     kind: str
     key: str

@@ -5,7 +5,7 @@
 | `product/{id}` | `Product`, with its variants |
 | `product-changed` | nothing. Each write of a product writes it, so that the search knows whether it is fresh |
 | `handle/{handle}` | the id of the product with this handle |
-| `item/{sku in small letters}/{sku}` | `Item`: all that a sale needs to know of a variant |
+| `item/{sku in lower case}/{sku}` | `Item`: all that a sale needs to know of a variant |
 | `category/{id}` | `Category` |
 | `picture/{hash}/small`, `picture/{hash}/large` | a WebP file |
 | `picture/{hash}/of/{id}` | nothing: the products that show this image |

@@ -1,4 +1,4 @@
-"""Notices that the store was restored from a backup, and keeps the shop from doing things twice.
+"""Detects a restore from backup, and keeps the shop from repeating work that the restore has lost.
 
 After a restore, the orders look as they did at the backup, but parcels have left and money has come since. The shop
 cannot know which. So from the moment when it notices the restore until an admin confirms it:
@@ -9,12 +9,12 @@ cannot know which. So from the moment when it notices the restore until an admin
 - emails about these orders wait, except a guest's new link.
 
 Two things are not undone by the confirmation. Workers list the payments that the shop has lost
-(`payments/unknown_payments.py`), and the links of guests are replaced, because one may have been withdrawn
+(`payments/unknown_payments.py`), and the links of guests are replaced, because one may have been revoked
 (`contacts.py`).
 
 The record `orders/restore` exists from the first start on. If it comes from a backup, the store was restored. Each
 reader checks that itself, so nothing is shipped before the shop has noticed. If only the user service was restored, its
-event tells (`user_events.py`). Then blocks may be lost, so shipping stops as well.
+event reports that (`user_events.py`). Then blocks may be lost, so shipping stops as well.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from services.shared.work import jobs
 RESTORE_KEY: Final = b"orders/restore"
 LIST_PAYMENTS_JOB: Final = "list-payments"
 PAUSE_MS: Final = 300_000  # of a job that waits for the confirmation. A longer one would delay the expiry after it
-_LOOK_EVERY_S: Final = 10.0  # only the alarm waits for this
+_LOOK_EVERY_S: Final = 10.0  # only the alert waits for this
 _LOOKS_PER_WRITE: Final = 8640  # a day. A record that is never written looks restored after 10^10 changes of the store
 _READS: Final = (kvstore.Range(RESTORE_KEY), kvstore.Range(keys_key(Service.ORDERS), keys_only=True))
 
@@ -49,8 +49,8 @@ log = structlog.get_logger("services.orders")
 
 
 class Lost(Struct, frozen=True):
-    """The time that a service has lost, in milliseconds: from the last change in its backup, or 0 if that is not known,
-    until it noticed the restore."""
+    """The period whose changes a restore has lost, in milliseconds: from the last change in its backup, or 0 if that is
+    not known, until it noticed the restore."""
 
     from_ms: int
     until_ms: int
@@ -89,7 +89,7 @@ class Restore(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
         return order_id < first_id(self.orders_ms)
 
     def doubts(self, order_id: int) -> bool:
-        """Return whether an order may have been paid in the lost time, and no admin has checked that yet."""
+        """Return whether an order may have been paid in the lost period, and no admin has checked that yet."""
         return self.orders is not None and self.has_restored(order_id)
 
 
@@ -126,7 +126,7 @@ async def read_stored_restore(store: kvstore.Client) -> tuple[Restore, kvstore.C
 
 
 async def watch_for_restores(store: kvstore.Client) -> None:
-    """Raise the alarm while a restore waits for an admin, until the task is cancelled."""
+    """Raise the alert while a restore waits for an admin, until the task is cancelled."""
     for number in itertools.count(1):
         try:
             restore, unchanged = await read_stored_restore(store)

@@ -1,4 +1,4 @@
-"""The texts that people type about an order: reasons, notes of returns and refunds, carriers, tracking numbers, and
+"""Encrypts the free texts of an order: reasons, notes of returns and refunds, carriers, tracking numbers, and
 references of payments. Any of them may have a name or a phone number.
 
 A command encrypts each such text with a key of its order (`Draft`). The field stays a string:
@@ -8,8 +8,8 @@ A command encrypts each such text with a key of its order (`Draft`). The field s
 So rules need not know of this, and each copy is encrypted too: in the order's history, in a job, in a stored response.
 The service decrypts them when it sends a response (`open_texts`). Nobody can type the first character.
 
-The key is `Order.text_key`, encrypted with the shop's key. The first text of an order makes it, so a sale pays nothing.
-Erasure removes it together with the address. From then on, all copies of these texts are empty.
+The key is `Order.text_key`, encrypted with the shop's key. The first text of an order makes it, so it adds no cost to a
+sale. Erasure removes it together with the address. From then on, all copies of these texts are empty.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Says which actions an order allows, so that no client has to know its rules.
+"""Computes which actions an order allows, so that no client has to know its rules.
 
-This module has no rules of its own either. It tries each rule on a draft, and throws the draft away. An action is
-allowed if its rule does not refuse. The work is bounded, because an order has a limited number of parts.
+This module has no rules of its own either. It does a dry run of each rule on a draft. An action is allowed if its rule
+does not refuse. The work is bounded, because an order has a limited number of parts.
 
 The stock is not read. So a shipment that replaces lost units, or a late transfer, may still be refused.
 """
@@ -39,7 +39,7 @@ from services.shared.store.records import body_of
 Arguments = ParamSpec("Arguments")
 T = TypeVar("T")
 
-# A way to pay that no payment has used, and that takes any amount.
+# A payment method that no payment has used, and that takes any amount.
 _ANOTHER_METHOD = Method(name="another", title="", flow=PaymentFlow.TOKEN, abilities=frozenset(Ability))
 
 
@@ -110,7 +110,7 @@ class _Trials:
 def _of_customers(trials: _Trials) -> Iterator[ActionBody]:
     if trials.allows(payment_rules.pay, _ANOTHER_METHOD, "", CaptureMode.AUTOMATIC):
         yield ActionBody(OrderAction.PAY)
-    if not trials.found.order.is_proved and trials.allows(payment_rules.prove):
+    if not trials.found.order.is_proved and trials.allows(payment_rules.verify_email):
         yield ActionBody(OrderAction.CONFIRM_EMAIL)
     if trials.allows(cancellation_rules.cancel, ""):
         yield ActionBody(OrderAction.CANCEL)
@@ -140,7 +140,7 @@ def _with_money(trials: _Trials) -> Iterator[ActionBody]:
     if trials.allows(payment_rules.refund, 1, ""):
         refunded = trials.refunded
         units = tuple(
-            LineItem(line.sku, 0 if line.missed else line.shipped - refunded.pieces(line))
+            LineItem(line.sku, 0 if line.missed else line.shipped - refunded.shipped_units(line))
             for line in order.lines
             if refunded.left(line)
         )

@@ -103,7 +103,7 @@ def cancel_lines(draft: Draft, items: tuple[LineItem, ...], reason: str, restock
 
 
 def expire(draft: Draft) -> None:
-    """Let the order expire if the time to pay is over.
+    """Let the order expire if its payment deadline has passed.
 
     While a payment is in progress, the order cannot expire. `settle` makes the expiry due again after that payment. If
     the payment waits for the customer, ask the provider about it now. A customer who has confirmed it in time has paid

@@ -1,27 +1,32 @@
-"""The draft of a change of an order.
+"""A draft is the next state of an order, built in memory and then written in one transaction.
 
-1. An order and its parts are read at one revision (`FullOrder`).
+1. An order and its *parts* (payments, refunds, shipments and returns) are read at one revision (`FullOrder`).
 2. A `Draft` is made from them. Rules change the draft: `payment_rules.py`, `fulfilment_rules.py`,
    `cancellation_rules.py`, `reconciliation_rules.py`.
-3. One transaction writes the draft's `operations`, and compares `unchanged`. So the change takes effect only if nobody
-   has changed the order since it was read.
+3. One transaction writes the draft's `operations`, on the condition `unchanged`: nobody has changed the order since it
+   was read. This is optimistic concurrency control.
 
 Rules are pure functions: they use no store and no provider, and their only clock is `now_ms`. A rule refuses by raising
-`Problem`. Then the draft is thrown away.
+`Problem`. The draft is then discarded.
+
+Example: a payment is captured. The rule changes the payment and confirms the order. The draft moves the stock from
+reserved to allocated, and adds the index entries, the events, and the job for the confirmation email.
 
 Every draft does this:
-- It writes the order's record, even if only a part has changed. So changes of one order follow each other.
-- It changes stock by `Add`, so orders of the same product do not make each other fail. No stock falls below 0.
-  A line that is not counted changes no stock.
-- It writes an event for each new state into the order's history. (The usual sale needs no records: `first_events`.)
-- It tells other services of these events, of other changes that they can see, and of stock (`public_events.py`).
-- It keeps the indexes right: by state, of orders that need attention, and of open returns.
+- It writes the order's record, even if only a part has changed. This serialises all changes of one order.
+- It changes stock by atomic `Add`, so orders of the same product do not conflict. Stock never falls below 0. Lines
+  without stock tracking are skipped.
+- It writes an event for each new state into the order's history. (For a typical sale they are derived from the order:
+  `first_events`.)
+- It appends these events, other visible changes and stock changes to the outbox, for other services
+  (`public_events.py`).
+- It maintains the indexes: orders by state, orders that staff have to review (`needs_attention`), and open returns.
 - It writes the job for the expiry of an order that was placed with its payment, and is still not paid.
-- It tells the customer and the shop of each turn of theirs, and of each outcome (`notifications.py`).
+- It notifies the customer or the shop when they have to act, and of each outcome (`notifications.py`).
 - It records money and new states for the statistics (`movements.py`), and asks for invoices and credit notes.
-- It gives the coupon back when the order expires, is cancelled without any captured money, or by the shop.
+- It releases the coupon when the order expires, is cancelled without any captured money, or by the shop.
 - It counts the unpaid orders (`unpaid_counts.py`).
-- It lists a declined card (`declined_cards.py`).
+- It records a declined card for the limit on card testing (`declined_cards.py`).
 - It encrypts the texts that a person has typed (`texts.py`).
 - It removes the personal data if the customer is erased, and no goods or money are due (`forget_contact`).
 
@@ -91,7 +96,7 @@ from services.shared.store.records import encode
 from services.shared.store.sealing import DataKey
 from services.shared.work import jobs
 
-# The three numbers of a product's stock, and their places in a list of changes.
+# The three stock counters of a product, and their indexes in a list of changes.
 _STOCK_KEYS: Final = (on_hand_key, reserved_key, allocated_key)
 _ON_HAND: Final = 0
 _HELD: Final = {StockHeld.RESERVED: 1, StockHeld.ALLOCATED: 2}
@@ -113,7 +118,7 @@ _CANCELLATIONS: Final = ("order.cancelling", "order.lines_cancelled")
 
 
 class FullOrder(Struct, frozen=True):
-    """An order with its parts, all read at one revision. Parts are by their numbers. `address` is the stored
+    """An order with its parts, all read at one revision. Parts are keyed by their numbers. `address` is the stored
     `ShipTo`, if `usual_keys` has read it."""
 
     order: Order
@@ -142,7 +147,7 @@ def usual_keys(order_id: int) -> list[kvstore.Range]:
 
 
 def other_parts(order: Order) -> dict[type[Part], bytes]:
-    """Return the prefixes of the kinds of parts of which the order has more than `usual_keys` reads."""
+    """Return the key prefixes of the parts that `usual_keys` does not cover."""
     counts: dict[type[Part], int] = {
         Payment: order.payments - 1, Refund: order.refunds, Shipment: order.shipments, Return: order.returns,
     }  # fmt: skip
@@ -166,7 +171,7 @@ def full_order(
 
 
 class _Copy(Struct, frozen=True, array_like=True):
-    """An order with its only part, in the job of that payment."""
+    """A snapshot of an order and its only payment, carried by the payment's job to save a read."""
 
     order: Order
     payment: Payment
@@ -174,8 +179,8 @@ class _Copy(Struct, frozen=True, array_like=True):
 
 
 def copied_order(arguments: Mapping[str, Any], revision: int) -> FullOrder | None:
-    """Return the order as the transaction of `revision` wrote it, from the arguments of the payment's job that the same
-    transaction wrote. Return None if the job has no copy that this version can read."""
+    """Return the order snapshot from the arguments of a payment's job. The transaction of `revision` wrote both the job
+    and the order. Return None if the job has no snapshot that this version can read."""
     if _COPY not in arguments:
         return None
     try:
@@ -210,18 +215,19 @@ class Draft:
         self._writes: dict[bytes, kvstore.Operation] = {}  # by key, so a later write replaces an earlier one
         self._stock: defaultdict[str, list[int]] = defaultdict(lambda: [0, 0, 0])  # changes, by SKU
         self._events: list[EventRecord] = []
-        self.limits: Mapping[bytes, int] = {}  # of the budget, which the change must keep
+        self.limits: Mapping[bytes, int] = {}  # upper bounds for the counters of unpaid orders
 
     # --- for rules ----------------------------------------------------------------------------------------------------
 
     @property
     def live_payment(self) -> Payment | None:
-        """The payment on which the provider may be working, or for which it holds or has taken money."""
+        """The payment that is in progress, authorised or captured. An order has at most one."""
         return self.payments[self.order.live_payment] if self.order.live_payment else None
 
     @property
     def waiting_payment(self) -> Payment | None:
-        """The payment that is sent after the live one has ended: the customer tries another card."""
+        """The queued payment: the customer tries another card, which is charged after the live payment has failed or is
+        voided."""
         return next((one for one in self.payments.values() if one.state is PaymentState.CREATED), None)
 
     @property
@@ -236,14 +242,14 @@ class Draft:
         self.order = replace(self.order, **changes)
 
     def _sealed(self, fields: dict[str, Any], shop_key: DataKey) -> dict[str, str]:
-        """Return the typed texts among these fields, encrypted."""
+        """Return the free texts among these fields, encrypted."""
         texts = clear_texts(fields)
         if texts and not self.order.text_key:
             self.order = replace(self.order, text_key=new_text_key(shop_key))
         return {name: seal_text(shop_key, self.order.id, self.order.text_key, text) for name, text in texts.items()}
 
     def is_same_text(self, stored: str, text: str) -> bool:
-        """Return whether a typed text of this order, as it is stored, is `text`."""
+        """Return whether a free text of this order, as it is stored, is `text`."""
         if self._shop_key is None:
             return stored == text
         return is_same_text(self._shop_key, self.order.id, self.order.text_key, stored, text)
@@ -268,7 +274,7 @@ class Draft:
         return self.put(part, state=part.machine.next(part.state, event), **changes)
 
     def put(self, part: P, **changes: Any) -> P:
-        """Add a part, or change fields of it. A new state is told as an event."""
+        """Add a part, or change fields of it. A new state also adds an event."""
         parts, noun = parts_of(self, type(part)), part.machine.noun
         before = parts.get(part.number)
         if self._shop_key is not None:
@@ -288,7 +294,7 @@ class Draft:
         return part
 
     def _list_if_declined(self, payment: Payment) -> None:
-        """List a card that has just ended without paying. A voided card may have told something too."""
+        """Record a card payment that has just failed or was voided. A voided one may also have tested a stolen card."""
         if payment.flow.takes_cards and payment.state not in OPEN and payment.failure != WITHDRAWN:
             old, new = record_decline(payment)
             self._writes |= {old.start: old, new.key: new}
@@ -301,8 +307,8 @@ class Draft:
             self._writes[key] = kvstore.Put(key, b"") if wait in waits else kvstore.Delete(key)
 
     def _follow(self, payment: Payment) -> None:
-        """Keep the order's live payment up to date. If it has ended, the waiting one takes its place and is sent,
-        unless the time to pay is over. Late money that it has kept out is looked for again."""
+        """Keep the order's `live_payment` up to date. If that payment has failed or is voided, the queued one replaces
+        it and is sent, unless the payment deadline has passed. Late money that it had blocked is reconciled again."""
         live = self.order.live_payment
         if payment.flow is PaymentFlow.ON_DELIVERY and live == payment.attempt:
             self.set(is_due_on_delivery=payment.state is PaymentState.AUTHORISED)
@@ -331,8 +337,8 @@ class Draft:
         self._events.append(EventRecord(self.order.id, seq, type_, self.now_ms, data, self._actor))
 
     def want_attention(self, code: str) -> None:
-        """Ask staff to look at the order, for the reason `code`. Customers see the event without the code. If the code
-        is open already, nothing changes. Past the limit, the oldest code is dropped."""
+        """Flag the order for review by staff, with the reason `code`. Customers see the event without the code. If the
+        code is open already, nothing changes. Past the limit, the oldest code is dropped."""
         assert len(code.split()) == 1, code
         open_codes = self.order.attention_codes
         if code not in open_codes:
@@ -341,11 +347,12 @@ class Draft:
 
     def hold(self, reason: HoldReason) -> None:
         """Keep the order from being shipped until a person releases it (`fulfilment_rules.release`). The order needs
-        attention meanwhile. Call this once for each sign: another call after the release holds the order again."""
+        attention meanwhile. Call this once for each fraud signal: another call after the release holds the order
+        again."""
         self.want_attention(reason.value)
 
     def mark_attended(self, *codes: str) -> None:
-        """Remove the codes that staff have dealt with."""
+        """Clear the attention codes that staff have dealt with."""
         left = [code for code in self.order.attention_codes if code not in codes]
         if len(left) < len(self.order.attention_codes):
             self.set(needs_attention=" ".join(left))
@@ -379,8 +386,8 @@ class Draft:
         self.add_event("order.invoice_reissued")
 
     def forget_contact(self) -> None:
-        """Remove the addresses, the email, the typed texts, and what the customer has sent with payments. While claims
-        are possible, the first three are kept as a hidden `Proof`. Each later change calls this again."""
+        """Erase the addresses, the email, the free texts, and the customer's payment details. While a chargeback is
+        possible, the first three are kept as hidden evidence (`Proof`). Each later change calls this again."""
         order = self.order
         if self.has_address:
             self.has_address = False
@@ -433,7 +440,7 @@ class Draft:
 
     @cached_property
     def _places(self) -> dict[str, int]:
-        """The place of each line, by its SKU. Lines never move."""
+        """The index of each line, by its SKU. Lines never move."""
         return {line.sku: place for place, line in enumerate(self.order.lines)}
 
     def take_from_stock(self, sku: str, quantity: int) -> None:
@@ -453,7 +460,7 @@ class Draft:
         self._stock[sku][_ON_HAND] -= quantity
 
     def hold_stock_as(self, held: StockHeld) -> None:
-        """Move the stock of the unshipped units to another number. With `NONE` it is on hand again."""
+        """Move the stock of the unshipped units to another stock counter. With `NONE` it is on hand again."""
         source, target = _HELD.get(self.order.stock, _ON_HAND), _HELD.get(held, _ON_HAND)
         for line in self.order.lines:
             changes, quantity = self._stock[line.sku], line.held
@@ -462,7 +469,8 @@ class Draft:
         self.set(stock=held)
 
     def reserve(self, reservation: Reservation, limits: Mapping[bytes, int]) -> None:
-        """Count the order in the budget in this way. The store refuses the change above one of the `limits`."""
+        """Count the order against the budget for unpaid orders. The store refuses the change if it exceeds one of
+        `limits`."""
         self.set(reservation=reservation)
         self.limits = limits
 
@@ -542,8 +550,8 @@ class Draft:
         return bounded(writes, self.limits) if self.limits else writes
 
     def _message(self) -> str | None:
-        """Return the reason that staff have given for a cancellation in this change, or None if it is not their work.
-        A customer's own reason is not emailed."""
+        """Return the reason that staff have given for a cancellation in this change, or None if staff did not cancel. A
+        customer's own reason is not emailed."""
         if self._actor in (0, self.order.user_id):
             return None
         return next((one.data["reason"] for one in self._events if one.type in _CANCELLATIONS), None)
@@ -561,14 +569,15 @@ class Draft:
         ]
 
     def _given_twice(self) -> int:
-        """Return the money that went back twice by this change. That is possible only after a refund."""
+        """Return the money that was refunded twice by this change. That is possible only after a refund."""
         if not self.refunds:
             return 0
         now, before = (sum(one.given_twice for one in side.payments.values()) for side in (self, self._before))
         return now - before
 
     def _order_events(self) -> list[Happened]:
-        """Return the events for other services. A thing that has changed without an event of its own is `updated`."""
+        """Return the events for other services. An order or part that has changed within its state gets the event
+        `updated`."""
         parts: dict[tuple[str, int | None], Part] = {
             (kind.machine.noun, number): part for kind in DECODERS for number, part in parts_of(self, kind).items()
         }
@@ -605,7 +614,7 @@ def creation(order: Order, ship_to: bytes, payment: Payment | None = None) -> li
     if payment is not None:
         order = replace(order, with_payment=True, payments=1, live_payment=1, events=2)
     stored = encode(order)
-    # With a payment it is the provider's turn, so nobody is told yet.
+    # With a payment, the provider has to act next, so nobody is notified yet.
     new = FullOrder(order, 0, {}, {}, {}, {}, bool(ship_to)) if payment is None else None
     news = news_for_shop(None, new) if new else order.needs_attention.split()
     writes: list[kvstore.Operation] = [
@@ -636,14 +645,14 @@ def payment_subject(order_id: int, attempt: int) -> str:
 
 
 def settle(draft: Draft) -> None:
-    """Make the changes that follow from others: expiry becomes due again, a cancelling order is cancelled, a confirmed
-    one completed. Rules that change money or goods end with this."""
+    """Apply the consequences of a change: expiry becomes due again, a cancelling order is cancelled, a confirmed one
+    completed. Rules that change money or goods end with this."""
     order, payment = draft.order, draft.live_payment
     taken = payment is not None and payment.state in TAKEN
     if order.state is OrderState.PENDING_PAYMENT and (payment is None or taken):
-        # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an
-        # order still waits for payment though money was taken, the amount was too small. It is refunded.)
-        # A payment at once that has failed no longer excuses the order from the budget, so that job is due now.
+        # The expiry job may have found a payment in progress, and ended without effect. So write it again. (If an order
+        # still waits for payment though money was taken, the amount was too small. It is refunded.) After a failed
+        # immediate payment, the order counts against the budget for unpaid orders, so that job is due now.
         draft.schedule(EXPIRY_JOB, str(order.id), at_ms=0 if order.is_paying else order.expires_ms)
     if order.refunds_pending:
         return

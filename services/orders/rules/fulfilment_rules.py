@@ -60,7 +60,7 @@ def checked(
         if line.sku in found:
             raise field_problem(f"/{field}/{position}/sku", "duplicate", f"{one.sku} is named twice")
         if one.quantity > at_most(line):
-            message = f"{one.sku}: the number of pieces that {what} is {at_most(line)}"
+            message = f"{one.sku}: the number of units that {what} is {at_most(line)}"
             raise field_problem(f"/{field}/{position}/quantity", "quantity_too_large", message, problem="not_in_order")
         found[line.sku] = line, one.quantity
     return list(found.values())
@@ -234,7 +234,7 @@ def _reopen(draft: Draft, shipment: Shipment, lost: tuple[LineItem, ...]) -> Non
     for line, quantity in _lines_of(draft, lost):
         if quantity > line.returnable:
             raise Problem("order_state", f"The customer wants to return {line.sku}: reject or close that return first")
-        paid_back = min(quantity, since[line.sku], max(0, refunded.pieces(line) - line.returned))
+        paid_back = min(quantity, since[line.sku], max(0, refunded.shipped_units(line) - line.returned))
         changed.append(
             replace(
                 line,
@@ -346,7 +346,7 @@ def receive_return(
         payment_rules.check_refund_count(draft)
         refunded = Refunded(draft)
         units = [
-            RefundLine(line.sku, max(0, min(quantity, line.returned - refunded.pieces(line))), 0)
+            RefundLine(line.sku, max(0, min(quantity, line.returned - refunded.shipped_units(line))), 0)
             for line, quantity in _lines_of(draft, received)
         ]
         refund_number = payment_rules.give_back(

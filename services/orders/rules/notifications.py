@@ -1,12 +1,15 @@
-"""Decides who is told of a change of an order.
+"""Decides who is notified of a change of an order.
 
-There is one rule. An order has *notices* for its customer and for the shop: each turn of theirs (`waiting_for.py`), and
-each outcome that concerns them. A change tells of the notices that the order did not have before. So no other rule has
-to think of emails. If an email is late, and the order has lost its notice by then, it is not sent.
+The state of an order implies a set of *notices* for its customer and for the shop: each action that is required of them
+(`waiting_for.py`), and each outcome that concerns them. A change sends the notices that are new, so no other rule has
+to deal with emails.
+
+Example: a customer chooses bank transfer, which adds the notice "payment due" and enqueues an email. If the order is
+paid before that email is sent, the notice is gone and the email is dropped.
 
 The change's transaction writes a job for each email to the customer, so none is lost. The shop's notices go into the
-log of events, from which `emails/owner.py` makes summaries. The customer's notices never depend on attention codes or
-holds, so no email tells of a suspicion. A job has no personal data in clear.
+event log, from which `emails/owner.py` makes summaries. The customer's notices never depend on attention codes or
+holds, so no email reveals a suspicion of fraud. A job has no personal data in plaintext.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ _RECEIPTS: Final = (OrderEmail.RECEIVED, OrderEmail.PAID, OrderEmail.SHIPPED, Or
 
 class Notice(NamedTuple):
     """Something that the customer has to know. `number` is that of the part that it is about, or 0. If `detail`
-    changes, the customer is told again."""
+    changes, the customer is notified again."""
 
     kind: OrderEmail
     number: int = 0
@@ -95,7 +98,7 @@ def email_job(order: Order, notice: Notice, message: str | None = None) -> kvsto
 def _of_customer(found: WithParts) -> Iterator[Notice]:
     order = found.order
     if not (order.is_proved or found.shipments or any(one.authorised for one in found.payments.values())):
-        # This may be the address of a stranger's victim. It gets one email, with the link that proves the mailbox.
+        # The address may belong to a victim of abuse. It gets one email, with the verification link.
         if not order.with_payment or (_is_past_checkout(found) and not order.is_first_paying):
             yield Notice(OrderEmail.RECEIVED)
         return
@@ -153,5 +156,5 @@ def _of_shop(found: WithParts) -> Iterator[tuple[str, int]]:
 
 
 def _is_past_checkout(found: WithParts) -> bool:
-    """Return whether the order is more than a checkout that somebody has left. Nobody is told of the end of those."""
+    """Return whether the order is more than an abandoned checkout. Nobody is notified when those expire."""
     return not found.order.total or any(one.authorised or one.flow.is_by_hand for one in found.payments.values())

@@ -1,16 +1,21 @@
-"""The rules of payments and refunds: how a command, or a response of the provider, changes an order.
+"""The rules of payments and refunds: how a user's request, or a response of the provider, changes an order.
 
-`draft.py` explains what a rule is.
+A rule is a pure function that changes a draft of the order's next state (`draft.py`). A card payment is first
+*authorised* (the bank holds the amount) and then *captured* (the shop takes it). An authorisation that is no longer
+needed is *voided*, and captured money is *refunded*.
 
 - refunded ≤ captured ≤ authorised. This holds for each payment, and for the sums of an order.
-- An order has at most one live payment. So it is never paid twice.
-- A payment may be *unwanted*: the order was cancelled while the payment was in progress, for example. Then its money
-  goes back: an authorised amount is voided, a captured one is refunded.
-- A request's key is stored before the provider is called. The rule writes the key and a job; the job's handler calls
-  the provider (`job_handlers.py`).
-- A payment that has had a job counts as *possibly sent*: a worker may send it at any moment, also one that has lost
-  the job. So only a response of the provider ends it. After that answer, a late copy of the request has no effect.
-- A bank transfer and cash on delivery have no provider that tells of money. Staff do: `mark_paid`, `settle_outside`.
+- An order has at most one *live* payment: one that is in progress, authorised or captured. This prevents double
+  charges.
+- If the order is cancelled while its payment is in progress, or the customer tries another card, the payment gets
+  `is_unwanted`. It is then voided, or refunded if it was captured.
+- A request's idempotency key is stored before the provider is called. The rule writes the key and a job; the job's
+  handler calls the provider (`job_handlers.py`).
+- Once a payment has a job, the shop must assume that its request was sent. Example: a worker stalls just before it
+  calls the provider, the customer cancels, and then the worker sends the charge. For that reason only a response of the
+  provider can end a payment. After that response, a delayed duplicate has no effect.
+- Bank transfer and cash on delivery have no provider that reports payments. Staff record them: `mark_paid`,
+  `settle_outside`.
 """
 
 from __future__ import annotations
@@ -47,12 +52,13 @@ from services.orders.rules.draft import PAYMENT_JOB, REFUND_JOB, WITHDRAWN, Draf
 from services.orders.rules.refund_parts import NO_PURPOSE, Purpose, Refunded, may_mean_missed_units, overpaid
 from services.shared.problems import Problem, field_problem
 
-# A customer who looks for the right card does not need twenty attempts. Each read of an order reads all its parts, so
+# A customer who tries several cards does not need twenty attempts. Each read of an order reads all its payments, so
 # their number is limited.
 PAYMENTS_MAX: Final = 20
 REFUNDS_MAX: Final = 50
-# A webhook tells when the customer has confirmed a payment. The provider is also asked this often, in case the webhook
-# is lost. Later the pause is a tenth of the payment's age: a page that nobody pays costs 36 requests in half an hour.
+# A webhook reports when the customer has confirmed a payment. The provider is also polled at this interval, in case the
+# webhook is lost. Later the interval is a tenth of the payment's age: an abandoned payment page costs 36 requests in
+# half an hour.
 ACTION_POLL_MS: Final = 15_000
 # After a payment page or a QR code was voided, the provider is asked once more. A customer may have been paying.
 LATE_POLL_MS: Final = 3_600_000
@@ -70,7 +76,7 @@ PARTLY_PAID: Final = "partly_paid"
 REFUND_BY_HAND: Final = "refund_by_hand"
 PAID_TWICE: Final = "paid_twice"
 HOLD_LOST: Final = "hold_lost"
-# How long the customer may pay again after an authorisation has lapsed. The goods stay reserved in this time. Staff
+# How long the customer may pay again after an authorisation has expired. The goods stay reserved in this time. Staff
 # have to write to the customer, and a weekend may pass before the customer reads it.
 PAY_AGAIN_MS: Final = 3 * 24 * 3600 * 1000
 
@@ -132,9 +138,9 @@ def new_payment(
     )
 
 
-def prove(draft: Draft) -> None:
-    """Record that the customer reads the order's emails. A bank transfer gets its days now. Raises `Problem`
-    `order_state`."""
+def verify_email(draft: Draft) -> None:
+    """Record that the order's email address is verified. For a bank transfer, this extends the payment deadline. Raises
+    `Problem` `order_state`."""
     if draft.order.is_proved:
         return
     if draft.order.state is not OrderState.PENDING_PAYMENT or draft.now_ms >= draft.order.expires_ms:
@@ -154,8 +160,8 @@ def _not_payable(order: Order, method: Method, amounts: range) -> Problem:
 
 
 def _make_way(draft: Draft, method: Method, token: str) -> None:
-    """End the payments in progress, because the customer tries another card. Raises `Problem` `payment_in_progress` if
-    the same card is being charged (a form was sent twice), or if money was taken."""
+    """Abandon the payments in progress, because the customer tries another card. Raises `Problem` `payment_in_progress`
+    if the same card is being charged (a form was submitted twice), or if money was captured."""
     live, waiting = draft.live_payment, draft.waiting_payment
     for payment in (live, waiting):
         if payment is None or (payment.provider, payment.token) != (method.name, token):
@@ -189,9 +195,9 @@ def capture(draft: Draft, attempt: int) -> Payment:
 
 
 def mark_paid(draft: Draft, attempt: int, amount: int | None, reference: str) -> Payment:
-    """Record that the money of a bank transfer, or the cash, has come. `amount` is what staff have got, in minor units:
-    it must be what is due. If the order has ended meanwhile, the money has to be refunded. Raises `Problem`:
-    `not_found`, `order_state`, `amount_not_due`."""
+    """Record that the money of a bank transfer, or the cash, has arrived. `amount` is what staff have received, in
+    minor units: it must be what is due. If the order has expired or was cancelled meanwhile, the money has to be
+    refunded. Raises `Problem`: `not_found`, `order_state`, `amount_not_due`."""
     payment = draft.find(Payment, attempt)
     # The carrier may hand the cash over after the goods were returned and the order was cancelled.
     is_collected = payment.flow is PaymentFlow.ON_DELIVERY and any(line.delivered for line in draft.order.lines)
@@ -284,10 +290,10 @@ def _named(draft: Draft, lines: Sequence[RefundLine], shipping: int) -> Purpose:
         if bool(one.quantity) == bool(one.amount):
             raise field_problem(at, "invalid_value", "Give either a quantity or an amount")
         if one.quantity and line.missed:
-            detail = f"Pieces of {one.sku} did not arrive: cancel them, which refunds them, or ship them again first"
+            detail = f"Units of {one.sku} did not arrive: cancel them, which refunds them, or ship them again first"
             raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
-        if one.quantity > (most := line.shipped - refunded.pieces(line)):
-            detail = f"{one.sku}: the number of shipped pieces that can be refunded is {most}. Cancel unshipped ones"
+        if one.quantity > (most := line.shipped - refunded.shipped_units(line)):
+            detail = f"{one.sku}: the number of shipped units that can be refunded is {most}. Cancel unshipped ones"
             raise field_problem(f"{at}/quantity", "quantity_too_large", detail, problem="not_in_order")
         amount = one.amount or refunded.price_of(line, one.quantity)
         if one.amount:
@@ -331,7 +337,7 @@ def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, r
         raise _too_large(f"At most {amount_text(max(rests.values()), order.currency)} may be refunded{why}")
     amount = rests[attempt] if amount is None else amount
     if not amount:
-        raise _too_large("Nothing is left to refund for these pieces")
+        raise _too_large("Nothing is left to refund for these units")
     draft.set(refunds_pending=order.refunds_pending + amount)
     draft.schedule(REFUND_JOB, payment_subject(order.id, order.refunds + 1))
     return add_refund(draft, RefundEvent.REQUEST, attempt, amount, reason, purpose, return_number=return_number)
@@ -340,8 +346,8 @@ def give_back(draft: Draft, amount: int | None, reason: str, purpose: Purpose, r
 def add_refund(
     draft: Draft, event: RefundEvent, attempt: int, amount: int, reason: str, purpose: Purpose = NO_PURPOSE, **more: Any
 ) -> Refund:
-    """Add a refund of a payment to the order. `event` creates it. It names as much of `purpose` as `amount` pays for.
-    `more` are further fields."""
+    """Add a refund of a payment to the order. `event` creates it. `amount` is allocated to the lines and shipping in
+    `purpose`, as far as it reaches. `more` are further fields."""
     order = draft.order
     number = order.refunds + 1
     purpose = purpose.up_to(amount)
@@ -381,9 +387,12 @@ def refund_due(draft: Draft, overpaid_before: int) -> int:
 
 
 def withdraw(draft: Draft, payment: Payment) -> None:
-    """End a payment that is not wanted any more. If it waits for another one, it fails. If it is authorised, it is
-    voided. If money was taken, it is refunded. If the result is still open, the payment is marked as unwanted, and gets
-    a new job. The old one may be parked, or have a copy of the order with which a worker would still charge it."""
+    """Abandon a payment that is no longer needed. A queued payment fails, an authorised one is voided, and a captured
+    one is refunded.
+
+    If the outcome is still unknown, the payment is marked `is_unwanted` and gets a new job. The old job may be a dead
+    letter, or may have a stale copy of the order with which a worker would still charge the card.
+    """
     if payment.state is PaymentState.CREATED:
         draft.move(payment, PaymentEvent.WITHDRAW, failure=WITHDRAWN)
     elif payment.state in (PaymentState.REQUIRES_ACTION, PaymentState.AUTHORISED):
@@ -402,7 +411,7 @@ def give_up_pending(draft: Draft, attempt: int, charge: str) -> None:
 
 
 def void_refused(draft: Draft, attempt: int) -> None:
-    """The provider refused to void the payment. Store a new key, because the next request needs one."""
+    """The provider refused to void the payment. Store a new idempotency key, because the next request needs one."""
     payment = draft.find(Payment, attempt)
     draft.put(payment, request_key=next_request_key(payment.request_key))
 
@@ -427,8 +436,9 @@ def leave_to_staff(draft: Draft, number: int) -> None:
 
 
 def attend(draft: Draft, *codes: str) -> None:
-    """Remove the codes that staff have dealt with, or all codes if none is given. A hold stays until it is released,
-    and the reminder of a refund until staff have sent its money. Raises `Problem` `order_state` if `codes` has one."""
+    """Clear the attention codes that staff have dealt with, or all codes if none is given. A hold stays until it is
+    released, and the reminder of a refund until staff have sent its money. Raises `Problem` `order_state` if `codes`
+    has one."""
     if any(code in draft.order.holds for code in codes):
         raise Problem("order_state", "This is the reason of a hold: release the order if it may be shipped")
     is_owed = any(waits_for_staff(draft, one) for one in draft.refunds.values())
@@ -439,7 +449,7 @@ def attend(draft: Draft, *codes: str) -> None:
 
 
 def settle_outside(draft: Draft, number: int, note: str) -> Refund:
-    """Staff gave the money of a refund back by other means: by transfer, or in cash. The refund has failed, or belongs
+    """Record that staff paid a refund outside the provider: by transfer, or in cash. The refund has failed, or belongs
     to a payment that staff marked as paid. Raises `Problem`: `not_found`, `order_state`."""
     failed = draft.find(Refund, number)
     if waits_for_staff(draft, failed):
@@ -459,7 +469,7 @@ def settle_outside(draft: Draft, number: int, note: str) -> Refund:
     if not refunded.allows(purpose):
         raise Problem("order_state", "Another refund has given the money for the same goods back")
     if may_mean_missed_units(draft, failed):
-        detail = "Pieces of this refund did not arrive: cancel them, which refunds them. Refund other pieces anew"
+        detail = "Units of this refund did not arrive: cancel them, which refunds them. Refund other units again"
         raise Problem("order_state", detail)
     shipping, by_rate = refunded.split(failed.amount, purpose)  # other refunds may have changed what is left
     count_refunded(draft, payment.attempt, failed.amount)
@@ -483,14 +493,14 @@ def mark_failed(draft: Draft, number: int, note: str) -> Refund:
 
 
 def lost(draft: Draft, attempt: int) -> None:
-    """The provider gave no usable answer to the authorisation."""
+    """Record that the outcome of the authorisation is unknown: the provider gave no usable response."""
     payment = draft.find(Payment, attempt)
     if payment.state is PaymentState.AUTHORISING:
         draft.move(payment, PaymentEvent.GET_NO_ANSWER)
 
 
 def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
-    """The customer has to act: on a page of the provider, with a QR code, or by instructions."""
+    """Record that the customer has to act: on the provider's page, with a QR code, or by following instructions."""
     payment = draft.find(Payment, attempt)
     draft.move(
         payment,
@@ -505,7 +515,7 @@ def action_required(draft: Draft, attempt: int, action: RequiresAction) -> None:
 
 
 def _extend(draft: Draft, payment: Payment) -> None:
-    """Give the order the time that its payment may take. The job for expiry finds the new time, and comes again."""
+    """Extend the order's payment deadline to what its payment method needs. The expiry job then reschedules itself."""
     order = draft.order
     if payment.expires_ms > order.expires_ms > draft.now_ms and not (
         payment.is_unwanted or order.waits_for_confirmation
@@ -514,9 +524,9 @@ def _extend(draft: Draft, payment: Payment) -> None:
 
 
 def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
-    """The customer has not confirmed the payment yet, and may never do it. Ask the provider again later, until the time
-    to pay is over. There is only one such job at a time, even if webhooks ask in between. `asked_ms` is the due time
-    of the job that asked now."""
+    """Schedule the next poll of a payment that the customer has not confirmed yet, until the payment deadline. There is
+    only one such job at a time, even if webhooks trigger polls in between. `asked_ms` is the due time of the job that
+    has just polled."""
     order, payment = draft.order, draft.find(Payment, attempt)
     if payment.is_unwanted or draft.now_ms >= order.expires_ms:
         withdraw(draft, payment)
@@ -529,9 +539,12 @@ def wait_for_customer(draft: Draft, attempt: int, asked_ms: int = 0) -> None:
 
 
 def authorised(draft: Draft, attempt: int, charge: Charge) -> None:
-    """The provider holds the amount, so the order is confirmed. If the payment is not wanted any more, or the amount is
-    too small, the payment is voided. The provider may have captured the amount at once. Or somebody has voided,
-    captured or refunded the charge at the provider already. That counts as well."""
+    """Record a successful authorisation, and confirm the order. If the payment is no longer needed, or the amount is
+    too small, void it.
+
+    The charge may be further along: captured immediately, or already voided, captured or refunded in the provider's
+    dashboard. That is recorded as well.
+    """
     if charge.is_voided:
         declined(draft, attempt, DeclineCode.VOIDED, "somebody voided it at the provider", charge.id)
         return
@@ -569,7 +582,7 @@ def confirm(draft: Draft) -> None:
 
 
 def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "") -> None:
-    """The provider declined the payment, and this is final."""
+    """Record that the provider declined the payment. This is final."""
     payment = draft.find(Payment, attempt)
     charge = charge or payment.charge
     draft.move(payment, PaymentEvent.DECLINE, failure=code, detail=detail, **_NO_ACTION, charge=charge)
@@ -577,8 +590,8 @@ def declined(draft: Draft, attempt: int, code: str, detail: str, charge: str = "
 
 
 def captured(draft: Draft, attempt: int, charge: Charge) -> None:
-    """Money was captured, by the shop or by somebody at the provider. If the order still waits for payment, it is paid,
-    and no other card is charged. If the order has ended, the money is refunded."""
+    """Record a capture, by the shop or in the provider's dashboard. If the order still waits for payment, it is paid,
+    and no other card is charged. If the order has expired or was cancelled, the money is refunded."""
     payment = draft.find(Payment, attempt)
     if charge.is_risky and not payment.authorised:  # otherwise `authorised` has held the order already
         draft.hold(HoldReason.PAYMENT_RISKY)
@@ -620,9 +633,12 @@ def _charge_cancelled(draft: Draft) -> None:
 
 
 def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
-    """Money has come for a payment that was voided or has failed. It counts as any capture does: it pays an order that
-    still waits, and is refunded if the order has ended. But an order has only one live payment. If there is another
-    one, staff have to refund the money at the provider, unless that payment ends without money."""
+    """Record money that arrived for a voided or failed payment.
+
+    It counts like any capture: it pays an order that is still unpaid, and is refunded if the order has expired or was
+    cancelled. But an order has only one live payment. If there is another one, staff have to refund the late money at
+    the provider, unless that other payment fails or is voided.
+    """
     if charge.captured <= charge.refunded:
         return
     if draft.live_payment is not None:
@@ -636,9 +652,9 @@ def arrived_late(draft: Draft, attempt: int, charge: Charge) -> None:
 
 
 def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) -> None:
-    """The provider refused the capture of an authorised amount. Staff have to look at the order, and may try again,
-    unless it has ended. `charge` is the present state: somebody may have captured the money at the provider, or the
-    authorisation may have lapsed."""
+    """Record that the provider refused a capture. The order is flagged for staff, who may retry while it is open.
+    `charge` is the current state: somebody may have captured the money at the provider, or the authorisation may have
+    expired."""
     payment = draft.find(Payment, attempt)
     if charge is not None and charge.captured > payment.captured:
         captured(draft, attempt, charge)
@@ -659,9 +675,9 @@ def capture_refused(draft: Draft, attempt: int, charge: Charge | None = None) ->
 
 
 def hold_lost(draft: Draft, attempt: int) -> None:
-    """The authorisation has lapsed, or somebody voided it at the provider. If the order needs the money, it waits for
-    payment again, for `PAY_AGAIN_MS`, and its goods stay reserved. (Nothing of it is shipped yet: goods are shipped
-    only after the capture.)"""
+    """Record that the authorisation has expired, or was voided in the provider's dashboard. If the order needs the
+    money, it waits for payment again, for `PAY_AGAIN_MS`, and its goods stay reserved. (Nothing of it is shipped yet:
+    goods are shipped only after the capture.)"""
     payment = draft.find(Payment, attempt)
     draft.move(payment, PaymentEvent.LAPSE, capture_amount=0, failure=HOLD_LOST)
     draft.set(authorised=0)
@@ -674,8 +690,8 @@ def hold_lost(draft: Draft, attempt: int) -> None:
 
 
 def voided(draft: Draft, attempt: int, charge: str = "") -> None:
-    """The void has succeeded: the provider no longer holds the amount. `charge` is the provider's id of it. That may be
-    a new one, if the customer has paid on the provider's page meanwhile."""
+    """Record a successful void: the provider no longer holds the amount. `charge` is the provider's id of it. That may
+    be a new one, if the customer has paid on the provider's page meanwhile."""
     payment = draft.find(Payment, attempt)
     draft.move(payment, PaymentEvent.FINISH_VOID, **_NO_ACTION, charge=payment.charge and (charge or payment.charge))
     if payment.charge and payment.flow.may_arrive_late and not payment.flow.is_by_hand:
@@ -685,7 +701,7 @@ def voided(draft: Draft, attempt: int, charge: str = "") -> None:
 
 
 def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
-    """The customer has the money back. `provider_id` is the provider's id of the refund."""
+    """Record a successful refund. `provider_id` is the provider's id of the refund."""
     pending = draft.find(Refund, number)
     draft.move(pending, RefundEvent.SUCCEED, provider_id=provider_id)
     draft.set(refunds_pending=draft.order.refunds_pending - pending.amount)
@@ -695,15 +711,15 @@ def refund_succeeded(draft: Draft, number: int, provider_id: str) -> None:
 
 
 def hold_if_given_twice(draft: Draft) -> None:
-    """Tell staff if the customer's bank has taken back money that was also refunded."""
+    """Flag the order for staff if there is a chargeback for money that was also refunded."""
     order = draft.order
     if order.refunded - order.refunds_pending + order.disputes.taken > order.captured:
         draft.hold(HoldReason.GIVEN_TWICE)
 
 
 def refund_failed(draft: Draft, number: int, code: str) -> None:
-    """The customer's bank did not accept the refund, perhaps days after the provider said that it had succeeded. The
-    shop has the money, and staff have to give it back in another way."""
+    """Record that the customer's bank rejected the refund, perhaps days after the provider said that it had succeeded.
+    The shop has the money, and staff have to give it back in another way."""
     before = draft.find(Refund, number)
     draft.move(before, RefundEvent.FAIL, failure=code)
     count_refunded(draft, before.attempt, -before.amount)
@@ -715,9 +731,9 @@ def refund_failed(draft: Draft, number: int, code: str) -> None:
 
 
 def _reconcile_soon(draft: Draft, attempt: int) -> None:
-    """Have a worker compare the charge with the payment's record (`reconciliation_rules.py`). While a refund is
-    pending, a refund by somebody else cannot be told from it. And a refund may have failed because somebody else gave
-    the money back."""
+    """Schedule a reconciliation of the payment with the provider's charge (`reconciliation_rules.py`). While a refund
+    is pending, an external refund cannot be distinguished from it. And a refund may have failed because somebody else
+    gave the money back."""
     draft.schedule(PAYMENT_JOB, payment_subject(draft.order.id, attempt), once=True)
 
 
@@ -725,7 +741,7 @@ def _reconcile_soon(draft: Draft, attempt: int) -> None:
 
 
 def _void(draft: Draft, payment: Payment, **changes: Any) -> None:
-    """Have a worker void the payment, and change fields of it."""
+    """Schedule the void of a payment, and change fields of it."""
     key = request_key(payment.order_id, payment.attempt, Operation.VOID)
     _send(draft, payment, state=PAYMENT.next(payment.state, PaymentEvent.VOID), request_key=key, **changes)
 

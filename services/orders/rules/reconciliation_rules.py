@@ -1,14 +1,15 @@
-"""The rules of reconciliation: money moved at the provider without a request of the shop.
+"""The rules of reconciliation: they record money that moved at the provider without a request of the shop.
 
-Somebody refunds, voids or captures a charge at the provider's own desk, or the customer's bank takes money back (a
+Somebody refunds, voids or captures a charge in the provider's dashboard, or the customer's bank takes money back (a
 chargeback). A worker compares the provider's charge with the payment's record: after a webhook, after each refund, and
 at regular times (`reconciliation_rounds.py`). `reconcile` records the differences.
 
 A refund at the provider becomes a refund with another `RefundOrigin`. A chargeback is not a refund: it counts in the
 order's `disputes`, and the shop cannot refund that money while the bank has it. Both put the order on hold.
 
-While a refund of the shop is pending, nobody knows whether the charge includes it already. So only the amount that
-others have certainly given back is recorded. The end of the refund causes another comparison.
+While one of our refunds is pending, it is unknown whether the charge already includes it. Example: our refund of 30 is
+pending, and the charge shows 50 refunded. Only 20 are certainly external, so only 20 are recorded. When our refund
+completes, the payment is reconciled again.
 """
 
 from __future__ import annotations
@@ -85,7 +86,7 @@ def _pass_on(draft: Draft, attempt: int, overpaid_before: int) -> None:
 
 
 def _compare_disputes(draft: Draft, charge: Charge) -> None:
-    """Record the disputes that were opened, won or lost, and tell staff."""
+    """Record the disputes that were opened, won or lost, and flag the order for staff."""
     news = _set_disputes(draft, charge.charged_back, charge.lost)
     if "dispute_opened" in news:
         draft.hold(HoldReason.CHARGED_BACK)
@@ -98,7 +99,7 @@ def _compare_disputes(draft: Draft, charge: Charge) -> None:
 
 
 def _set_disputes(draft: Draft, taken: int, lost: int) -> list[str]:
-    """Record that the bank has `taken` minor units, and keeps `lost` of them. Return the names of the news."""
+    """Record that the bank has `taken` minor units, and keeps `lost` of them. Return the names of the new events."""
     before = draft.order.disputes
     after = Disputes(taken - lost, before.won + max(0, before.taken - taken), lost)
     if after != before:
@@ -143,8 +144,8 @@ def _compare_refunds(draft: Draft, attempt: int, least: int, most: int) -> None:
 
 
 def _count_twice(draft: Draft, attempt: int, charge: Charge) -> None:
-    """Record the money that the customer got back twice: the shop refunded it, and so did somebody at the provider.
-    Tell staff only when the amount changes."""
+    """Record the money that was refunded twice: the shop refunded it, and so did somebody at the provider. Tell staff
+    only when the amount changes."""
     payment = draft.payments[attempt]
     known = (one for one in _of_charge(draft.refunds.values(), attempt) if one.state is RefundState.SUCCEEDED)
     twice = max(0, charge.refunded - sum(one.amount for one in known))

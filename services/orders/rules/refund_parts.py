@@ -1,16 +1,17 @@
-"""The purpose of a refund, and the tax that it gives back. These functions change nothing.
+"""Allocates a refund to lines, shipping and tax rates. These functions are pure.
 
 Example: a lamp costs 100 and a bulb 20. Staff refund 30 for a scratch, and name the lamp. If the bulb comes back, 20
 are refunded. If the lamp comes back, 70 are refunded.
 
 - A refund names lines, or shipping, or neither. No line, and no shipping, is refunded beyond its price.
 - An amount for a line counts for those of its units that are cancelled or come back first.
-- A refund of units counts first for those that were on their way, and then do not arrive.
-- While units that did not arrive wait for a decision, no unit of their line is refunded. Such a refund could mean a
-  lost unit, and its cancellation would pay for it again. For the same reason, a failed refund of units is not
-  settled outside if their parcel went missing and it has not counted for that.
+- If units are refunded while in transit and some are then lost, the refunded units count as the lost ones.
+- While lost units are neither reshipped nor cancelled, no unit of their line can be refunded. Example: one of two cups
+  is lost. A refund of "one cup" could mean the lost one, and cancelling it later would refund it twice. For the same
+  reason, a failed refund of units cannot be settled outside the provider if their parcel was lost and the refund was
+  not counted against that loss.
 - A refund of the shop that names nothing is goodwill. It counts for no goods.
-- Nobody knows what a chargeback or a refund at the provider was for. It counts for any goods that go first.
+- A chargeback or an external refund names no lines. It counts for whichever goods are cancelled or returned first.
 - Each refund is split by tax rate. All refunds together give back exactly the tax that was paid at each rate.
 
 A refund that has failed counts for nothing. Amounts are in minor units, and include tax.
@@ -63,13 +64,13 @@ class Refunded:
         self._order = draft.order
         self._refunds = [one for one in draft.refunds.values() if one.state is not RefundState.FAILED]
         self._amounts: Counter[str] = Counter()
-        self._pieces: Counter[str] = Counter()
+        self._units: Counter[str] = Counter()
         for refund in self._refunds:
             for line in refund.lines:
                 self._amounts[line.sku] += line.amount
-                self._pieces[line.sku] += 0 if line.is_cancelled else line.quantity
+                self._units[line.sku] += 0 if line.is_cancelled else line.quantity
         for one in self._order.lines:
-            self._pieces[one.sku] = max(0, self._pieces[one.sku] - one.refunded_cancelled)
+            self._units[one.sku] = max(0, self._units[one.sku] - one.refunded_cancelled)
         self._shipping = less(self._order.quote.shipping, (part for one in self._refunds for part in one.shipping))
         self._by_others = sum(one.amount for one in self._refunds if one.origin is not RefundOrigin.SHOP)
         self._by_others += self._order.captured - self._order.refunded - self._order.refundable  # in disputes
@@ -83,13 +84,13 @@ class Refunded:
         """Return the part of a line's total that can still be refunded."""
         return line.total - line.uncharged - self._amounts[line.sku]
 
-    def pieces(self, line: OrderLine) -> int:
+    def shipped_units(self, line: OrderLine) -> int:
         """Return how many shipped units of a line were refunded."""
-        return min(self._pieces[line.sku] - self.open_units(line), line.shipped)
+        return min(self._units[line.sku] - self.open_units(line), line.shipped)
 
     def open_units(self, line: OrderLine) -> int:
         """Return how many units of a line were refunded, did not arrive, and are not cancelled yet."""
-        return min(line.refunded_open, self._pieces[line.sku], line.open)
+        return min(line.refunded_open, self._units[line.sku], line.open)
 
     def units_since(self, since_ms: int) -> Counter[str]:
         """Return, by SKU, how many shipped units the refunds have named from this moment on."""
@@ -105,7 +106,7 @@ class Refunded:
 
     def price_of(self, line: OrderLine, count: int) -> int:
         """Return the amount to refund for `count` more shipped units of a line."""
-        before = self._given_up(line) + self.pieces(line)
+        before = self._given_up(line) + self.shipped_units(line)
         return min(first_units(line, before + count) - first_units(line, before), self.left(line))
 
     def shippable(self, line: OrderLine) -> int:
@@ -117,14 +118,14 @@ class Refunded:
         if self._by_others and not order.refundable and self._by_others > self.unpaid().amount:
             return 0
         is_reduced_to_nothing = self._amounts[line.sku] and not self.left(line)
-        if is_reduced_to_nothing or self._pieces[line.sku] + line.cancelled >= line.quantity:
+        if is_reduced_to_nothing or self._units[line.sku] + line.cancelled >= line.quantity:
             return 0
         return line.open - self.open_units(line)
 
     def everything(self, *, is_cancelled: bool) -> Purpose:
         """Return all that can still be refunded."""
         lines = (
-            RefundLine(line.sku, line.quantity - self._given_up(line) - self.pieces(line), left, is_cancelled)
+            RefundLine(line.sku, line.quantity - self._given_up(line) - self.shipped_units(line), left, is_cancelled)
             for line in self._order.lines
             if (left := self.left(line))
         )
@@ -135,7 +136,7 @@ class Refunded:
         shipping. The lines of `first` come first, with their numbers of units."""
         lines = {one.sku: one for one in first}
         for line in self._order.lines:
-            kept = line.total - first_units(line, self._given_up(line) + max(line.returned, self.pieces(line)))
+            kept = line.total - first_units(line, self._given_up(line) + max(line.returned, self.shipped_units(line)))
             amount = max(0, self.left(line) - kept)
             lines[line.sku] = replace(lines.get(line.sku) or RefundLine(line.sku, 0, 0), amount=amount)
         is_all_gone = all(line.cancelled + line.returned == line.quantity for line in self._order.lines)

@@ -1,11 +1,12 @@
-"""The changes of an order that need an admin. `OrderStore.change` checks each command of staff here.
+"""Separation of duties: the changes of an order that need an admin. `OrderStore.change` checks each command of staff
+here.
 
 Example: a member of staff orders by bank transfer, marks the order as paid, and refunds it as store credit. No money
 has come, and they could shop with the credit.
 
 1. Only admins decide on the money of their own order. An order is somebody's own if it belongs to their account, or
    if its contact has their mailbox.
-2. Only admins turn money that was marked by hand into store credit, whoever has ordered.
+2. Only admins turn money that was manually marked as paid into store credit, whoever has ordered.
 3. If an admin decides on the money of their own order, or anybody ships their own order, that is flagged. Staff can set
    prices and make coupons, so goods are as good as money. `placement.py` flags their orders with a coupon, or for free.
 

@@ -1,5 +1,5 @@
-"""Says what an order waits for, and whose turn it is. The pages show this, and `notifications.py` tells of each
-change."""
+"""Computes the next steps of an order, and who has to take each. The pages show them, and `notifications.py` sends
+emails when they change."""
 
 from __future__ import annotations
 

@@ -1,21 +1,23 @@
-"""The index for staff: for each order, the text by which it is found (`terms.py`), and the work that it waits for.
+"""The search index for staff: for each order, the text by which it is found (`terms.py`), and the work that it waits
+for.
 
 | key, after `orders/` | holds |
 |---|---|
 | `order-index/{lowest id}` | `Block`: the entries of some hundred orders, up to the lowest id of the next block |
-| `order-index-position` | `Position`: how far the blocks follow the log of events |
+| `order-index-position` | `Position`: how far the blocks follow the event log |
 
 Rules
-1. A sale writes nothing for the index. The log of events says which orders have changed. Their entries are made
-   again from their records, many at once. So each change of an order's address, parcels or work needs an event.
-2. One transaction writes blocks and the position, if nobody else has moved it. So any number of processes may try.
-3. The workers catch up every second. Each search does the rest first, so it sees all earlier changes.
+1. The index is updated asynchronously, and adds no write to a sale. The event log says which orders have changed.
+   Their entries are rebuilt from their records, in batches. So each change of an order's address, parcels or work needs
+   an event.
+2. One transaction writes blocks and the position, by compare-and-set, so any number of processes may try.
+3. The workers catch up every second. Each search catches up first, so it sees all earlier changes.
 4. The text is encrypted with the shop's key. When an order's address is erased, its entry loses all personal data.
 5. A process that searches keeps the blocks in its memory, and reads only those that have changed. It does so at least
    once in `KEPT_S`, so erased data leaves the memory too.
-6. If the position is missing, or if events were lost, all entries are made again. Meanwhile the old ones serve.
+6. If the position is missing, or if events were lost, all entries are rebuilt. Searches use the old ones meanwhile.
 7. A damaged record spoils only the entry of its own order: it becomes empty, so it keeps no personal data. The log
-   names the order, the owner gets an alarm, and the auditor reports it.
+   names the order, the owner gets an alert, and the auditor tell of it.
 """
 
 from __future__ import annotations
@@ -91,7 +93,7 @@ _BLOCKS_AT_ONCE: Final = 6
 _PARTS_AT_ONCE: Final = 100  # the largest have 70 KB
 _STEPS_MAX: Final = 25  # for one `catch_up`: some 5,000 new orders, which take about a second
 _EVERY_S: Final = 1.0
-_SEARCHED_AT_ONCE_S: Final = 0.005  # then other requests get their turn
+_SEARCHED_AT_ONCE_S: Final = 0.005  # then other requests can run
 _SAMPLE_BLOCKS: Final = 8
 
 log = structlog.get_logger("services.orders")
@@ -295,7 +297,7 @@ class OrderIndex:
         return False
 
     async def _step(self, stored: kvstore.RangeResult, position: Position, afresh: Position) -> Position | None:
-        """Enter some orders. Return the new position, or None if another process was faster. `afresh` is the position
+        """Enter some orders. Return the new position, or None if another process won the race. `afresh` is the position
         from which all entries are made again."""
         await self._list_blocks(stored)
         lowest_ids = sorted({0, *self._revisions})
@@ -460,7 +462,7 @@ def _split(lowest_id: int, entries: Mapping[int, _Entry]) -> dict[int, Block]:
 
 
 async def _repeat(work: Callable[[], Awaitable[bool]], every_s: float) -> None:
-    """Do `work` after each pause, and again at once while it returns False."""
+    """Run `work` periodically, and again at once while it returns False."""
     while True:
         await asyncio.sleep(every_s)
         try:

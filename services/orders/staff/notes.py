@@ -44,7 +44,7 @@ class OrderNotes:
         `customer_erased`."""
 
         async def shown(number: int, created_ms: int) -> bytes:
-            """A stored text would outlive an erasure. Each copy of the request has it."""
+            """A stored text would outlive an erasure. Each retry has it."""
             return encode(body_of(NoteBody, Note(order_id, number, text, user_id, created_ms)))
 
         async def prepare(_: Sequence[kvstore.RangeResult]) -> Attempt:

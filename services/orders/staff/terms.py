@@ -13,7 +13,8 @@
 
 An order must have all terms. Neighbours may also count as one term, because people put blanks where they like.
 
-A line has only letters and digits, without capitals and accents. Signs between them say what a part is:
+Each order is indexed as one line of letters and digits, without capitals and accents. Separators mark the fields, here
+name and postal code, phone, order number, SKU and email:
 
      ada lovelace wc2a 2jr wc2a2jr;442079460018;0a2c4e6g8hjk#=mug1=| alovelace@examplecom
 
@@ -41,7 +42,7 @@ _SCANNED_BYTES_PER_LINE: Final = 4000  # scanning 4,000 bytes for a text costs a
 _PART_CHARS_MIN: Final = 3  # a shorter end of a number, or part of an email, would find too many orders
 # The last digits of a phone number are the same in all its forms. Before them come the codes that people vary.
 _PHONE_DIGITS: Final = range(6, 10)
-_NAME_CHARS_MAX: Final = 6  # of a name in a script without blanks. Few are longer
+_NAME_CHARS_MAX: Final = 6  # of a name in a script without spaces. Few are longer
 
 # Thai to Burmese, Khmer, Japanese and Chinese, Korean. In these scripts a word may begin at any character.
 _NO_BLANKS: Final = "\u0e00-\u109f\u1780-\u17ff\u3041-\u30fa\u30fc-\u9fff\uac00-\ud7af\U00020000-\U0003ffff"
@@ -56,7 +57,7 @@ _MISTAKEN: Final = bytes.maketrans(b"oil", b"011")  # an order's number has none
 
 
 def _folded(text: str) -> str:
-    """Return the text in small letters of ASCII. Only scripts without blanks stay as they are."""
+    """Return the text in lower-case ASCII. Only scripts without spaces stay as they are."""
     if text.isascii():
         return text.lower()
     parts = _RUN_WITHOUT_BLANKS.split(unicodedata.normalize("NFKC", text).lower())
@@ -145,7 +146,7 @@ def _prepared(typed: str) -> str:
 def forms_of_words(typed: str) -> list[list[str]]:
     """Return for each typed word the parts that may stand for it, the shortest first.
 
-    In a script without blanks these are its beginnings, because a title follows the name: "张先生". For a phone number
+    In a script without spaces these are its beginnings, because a title follows the name: "张先生". For a phone number
     it is its end, because some countries dial other digits before it at home than from abroad."""
     forms = []
     for word in _RUN_WITHOUT_BLANKS.sub(r" \1 ", _prepared(typed)).split():

@@ -2,9 +2,9 @@
 
 One index gives the candidates for a page: the one of a thing, the one of an account, or the log itself. If the query
 has a period, only this part is read. Then the other conditions are checked against each entry. A page ends after
-`SCANNED_MAX` candidates. So it may have fewer entries than were asked for, and its cursor continues after them.
+`SCANNED_MAX` candidates. It may therefore have fewer entries than were asked for, and its cursor continues after them.
 
-A cursor is a place in time, and means the same at each service. So a client can merge their logs.
+A cursor is a point in time, and means the same at each service. So a client can merge their logs.
 
 Somebody who has stolen a service's access key cannot remove an entry, but can write any bytes beside it. Such records
 must not make a page fail, because that would hide the real entries.
@@ -163,7 +163,7 @@ class AuditPages:
         return [_entry_of(name, values[name]) if name in values else None for name in names]
 
     async def forget_origins(self, user_id: int) -> None:
-        """Delete the network addresses and user agents of a user, also from their work as staff. Entries about what
+        """Delete the IP addresses and user agents of a user, also from their work as staff. Entries about what
         others did to the account keep theirs. May run twice. Raises `KvError`."""
         origins = origins_of(self._service)
         for index in (activity_of(self._service, user_id), about(self._service, f"staff/{user_id}")):

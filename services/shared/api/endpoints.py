@@ -1,5 +1,5 @@
-"""Declares endpoints. One declaration gives the route, the checks of the request, and the endpoint's part of the API
-document (`openapi.py`):
+"""Declares endpoints. One declaration gives the route, the validation of the request, and the endpoint's part of the
+OpenAPI document (`openapi.py`):
 
     class Orders:
         @post("/v1/orders", {201: OrderBody}, access=Access.SIGNED_IN, idempotent=True, problems=("unknown_product",))
@@ -11,12 +11,12 @@ document (`openapi.py`):
     app.add_routes(api.routes())
 
 The arguments of a handler say what it needs. `body` is a `RequestBody`, `query` is a `Query`, and any other argument is
-the part of the path with that name. A handler returns a response, or the `Response` to a command. For bodies that are
-not JSON, see `uploads.py`.
+the path parameter of that name. A handler returns a response, or the `Response` of a command: a write with an
+idempotency key (`shared/store/idempotency.py`). For bodies that are not JSON, see `uploads.py`.
 
-A request with a wrong body or query never reaches the handler, and neither does a body or query that the endpoint does
-not take. The response names the wrong field. If a part of the path cannot name anything, the response is 404; if the
-request would create something with that name, it is 400.
+Before the handler runs, the request passes authentication, the rate limit and validation. An invalid or unexpected body
+or query gets an error response that names the field. A malformed path parameter gives 404, as in `GET /v1/orders/abc`.
+It gives 400 if the request would create a resource with that name.
 """
 
 from __future__ import annotations
@@ -55,9 +55,9 @@ log = structlog.get_logger("services")
 
 Handler = Callable[..., Awaitable[web.StreamResponse | Response]]
 H = TypeVar("H", bound=Handler)
-# The type of the response's body by status: a struct, a tuple of structs if it may be any of them, a `Media`, or None
-# for no body.
-Answers = dict[int, Any]
+# The type of the response body for each status code: a struct, a tuple of structs if it may be any of them, a `Media`,
+# or None for no body.
+Responses = dict[int, Any]
 # Returns the guest that a token names, and the id of the one order that it is for. Raises `Problem`.
 VerifyGuest = Callable[[str], Awaitable[tuple[Caller, int]]]
 
@@ -80,7 +80,7 @@ class Condition(StrEnum):
 
 
 class EventStream:
-    """Stands for the type of a body in `Answers`, if the response is a stream of server-sent events."""
+    """Marks a response as a stream of server-sent events. It takes the place of the body's type in a declaration."""
 
 
 class Query(Struct, frozen=True, forbid_unknown_fields=True):
@@ -88,20 +88,20 @@ class Query(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Endpoint(Struct, frozen=True, kw_only=True):
-    """One declaration.
+    """The declaration of one endpoint.
 
     - `problems`: the codes that the handler itself may raise.
     - `reads_token`: if it is false, an Authorization header is ignored. That is for requests such as a sign-in, where
       clients may still send an expired token.
     - `checks_token`: the endpoint needs a bearer token that may be of another kind. The handler checks it.
     - `signed`: the request has a signature over its body instead of a token. The handler reads the body and checks the
-      signature. Such requests have no rate limit, but each one that the handler refuses counts for its address.
+      signature. Only the requests that the handler rejects count against the rate limit of their IP address.
     - `upload`: the body is a file, and not JSON. The handler's argument `body` gets its bytes.
     """
 
     method: str
     path: str
-    answers: Answers
+    responses: Responses
     handler: Handler
     access: Access = Access.ANYONE
     reads_token: bool = True
@@ -128,17 +128,17 @@ class Endpoint(Struct, frozen=True, kw_only=True):
 
     @property
     def creates(self) -> bool:
-        """Whether the endpoint may create the record that its path names."""
-        return self.method == "PUT" and 201 in self.answers
+        """Whether the endpoint may create the resource in its path."""
+        return self.method == "PUT" and 201 in self.responses
 
     @property
     def takes_guests(self) -> bool:
-        """Whether the token of a guest's order is enough, if the path names that order."""
+        """Whether a guest token is accepted. It is valid only for the order in the path."""
         return self.access is Access.SIGNED_IN and f"{self.path}/".startswith("/v1/orders/{id}/")
 
     @property
     def all_problems(self) -> frozenset[str]:
-        """All codes that the endpoint may answer with: those of the handler, and those of the checks before it."""
+        """All error codes of the endpoint: those of the handler, and those of the checks before it."""
         codes = {*self.problems, *_EVERYWHERE}
         if self.reads_token:
             codes |= _WITH_TOKEN
@@ -174,7 +174,7 @@ _IDEMPOTENT: Final = frozenset({"idempotency_key_required", "invalid_idempotency
 
 
 class Call:
-    """One request to an endpoint, checked."""
+    """One authenticated and validated request to an endpoint."""
 
     __slots__ = ("_allowance", "_caller", "_command", "_counted", "is_repeated", "request", "staff_if_any")
 
@@ -185,7 +185,7 @@ class Call:
         self._caller: Caller | None = None
         self._command: IdempotentRequest | None = None
         self.staff_if_any: StaffRequest | None = None
-        """The request as one of staff, or None if the caller is a customer or nobody."""
+        """The request for the audit log if staff sent it. None for customers and anonymous callers."""
         self.is_repeated = False  # a handler runs again, once, if its lease was gone
 
     @property
@@ -201,7 +201,7 @@ class Call:
 
     @property
     def staff(self) -> StaffRequest:
-        """The request as one of staff. Only for endpoints with `Access.STAFF` or `Access.ADMIN`."""
+        """The request for the audit log. Only for endpoints with `Access.STAFF` or `Access.ADMIN`."""
         assert self.staff_if_any is not None
         return self.staff_if_any
 
@@ -212,11 +212,11 @@ class Call:
         return self._command
 
     def count_change(self, user_id: int, role: Role) -> None:
-        """Count something that the service stores for this user. Raises `Problem` `rate_limited` if it is a customer
-        whose allowance of the day is used up.
+        """Count a write against the customer's daily storage allowance. Raises `Problem` `rate_limited` if that is used
+        up.
 
-        This is done before each request of a signed-in user, except for GET and DELETE. Other requests that store
-        something lasting have to call it."""
+        This is done before each request of a signed-in user, except for GET and DELETE. Other requests that store data
+        permanently have to call it."""
         if self._allowance is not None and role is Role.CUSTOMER:
             self._allowance.take(user_id, client_address(self.request))
             self._counted = user_id
@@ -232,11 +232,11 @@ class Call:
 _DECLARED: Final = "__endpoint__"
 
 
-def endpoint(method: str, path: str, responses: Answers, **more: Any) -> Callable[[H], H]:
+def endpoint(method: str, path: str, responses: Responses, **more: Any) -> Callable[[H], H]:
     """Declare the decorated method as an endpoint. `more` are fields of `Endpoint`."""
 
     def declare(handler: H) -> H:
-        setattr(handler, _DECLARED, Endpoint(method=method, path=path, answers=responses, handler=handler, **more))
+        setattr(handler, _DECLARED, Endpoint(method=method, path=path, responses=responses, handler=handler, **more))
         return handler
 
     return declare
@@ -274,8 +274,8 @@ class Api:
         verify_guest: VerifyGuest | None = None,
         open_texts: Callable[[bytes], Awaitable[bytes]] | None = None,
     ) -> None:
-        """`limit` applies to each signed-in user, and to each address without a user. `allowance` limits how much a
-        customer has the service store. `open_texts` decrypts the encrypted texts in a response in JSON."""
+        """`limit` is the rate limit of each signed-in user, and of each IP address for anonymous requests. `allowance`
+        is a customer's daily storage quota. `open_texts` decrypts the encrypted texts in a JSON response."""
         self._open_texts = open_texts
         self.title = title
         self.description = description
@@ -301,7 +301,7 @@ class Api:
         for bound in self.endpoints:
             method, path = bound.endpoint.method, _route(bound.endpoint.path, paths)
             # A stream has no HEAD: aiohttp would run the handler, and a stream never ends.
-            streams = EventStream in bound.endpoint.answers.values()
+            streams = EventStream in bound.endpoint.responses.values()
             more = {"allow_head": not streams} if method == "GET" else {}
             routes.append(web.route(method, path, self._serving(bound), **more))
         return routes
@@ -323,7 +323,7 @@ class Api:
         adds = allowance is not None and declared.method not in ("GET", "DELETE")
         target = _target_of(declared.path)
 
-        async def answer(request: web.Request) -> web.StreamResponse:
+        async def check_and_handle(request: web.Request) -> web.StreamResponse:
             call = Call(request, allowance)
             if not anyone or (declared.reads_token and "Authorization" in request.headers):
                 known = self._tokens.known(request.headers.get(AUTHORIZATION))
@@ -373,12 +373,12 @@ class Api:
                         )
                         if has_condition:
                             call._command.check_match = partial(check_match, request)
-                    answered = await handler(call, **arguments)
-                    if not isinstance(answered, Response):
-                        return answered
-                    if allowance is not None and not answered.is_repeated:
-                        call.count_bytes(len(answered.body))
-                    return command_response(answered)
+                    result = await handler(call, **arguments)
+                    if not isinstance(result, Response):
+                        return result
+                    if allowance is not None and not result.is_repeated:
+                        call.count_bytes(len(result.body))
+                    return command_response(result)
                 except kvstore.Refused as refusal:
                     if call.is_repeated or not forget_lost(refusal, began_s):
                         raise
@@ -386,13 +386,13 @@ class Api:
 
         async def watched(request: web.Request) -> web.StreamResponse:
             try:
-                response = await answer(request)
+                response = await check_and_handle(request)
                 body = getattr(response, "body", None)
                 if isinstance(body, bytes) and SEALED_TEXT in body:
                     await self._decrypt(response, body, declared)
                 return response
             except Problem as problem:
-                if problem.code not in all_problems:  # then the API document is wrong
+                if problem.code not in all_problems:  # then the OpenAPI document is wrong
                     log.error("undeclared problem", code=problem.code, method=declared.method, path=declared.path)
                 if declared.signed and limit is not None:  # so that nobody can guess signatures without limit
                     limit.take(counted_client(request))
@@ -429,8 +429,11 @@ class Api:
 
 
 def _key_of(request: web.Request, *, is_shared: bool) -> str:
-    """Return the request's idempotency key. It contains no space, and neither does a path. So two different scopes
-    never give the same text. `is_shared`: the keys of all strangers count together. Raises `Problem`."""
+    """Return the request's idempotency key. Raises `Problem`.
+
+    Neither a key nor a path contains a space, so joining them with one is unambiguous. `is_shared` means that all
+    anonymous callers share one namespace of keys.
+    """
     key = request.headers.get("Idempotency-Key")
     if key is None:
         detail = "Send an Idempotency-Key header: a new random value for each new request"
@@ -451,14 +454,14 @@ _TARGET: Final = re.compile(r"/(?:v1/)?([a-z-]+(?:/\{[a-z_]+\})+)")
 
 
 def _target_of(path: str) -> str:
-    """Return the part of a declared path that names the thing: `orders/{id}` for `/v1/orders/{id}/refunds`. It is empty
-    if the path names none."""
+    """Return the part of a declared path that identifies the resource: `orders/{id}` for `/v1/orders/{id}/refunds`. It
+    is empty if the path names none."""
     found = _TARGET.match(path)
     return found[1] if found is not None else ""
 
 
 def _filled(path: str, arguments: dict[str, Any]) -> str:
-    """Return a declared path with its parameters. A blank or a slash in a parameter is percent-encoded."""
+    """Return a declared path with its parameters. A space or a slash in a parameter is percent-encoded."""
     return path.format(**{name: quote(one, safe="") if type(one) is str else one for name, one in arguments.items()})
 
 
@@ -486,7 +489,7 @@ def _signature(handler: Handler) -> tuple[dict[str, Any], list[str]]:
 @cache
 def _route(path: str, paths: frozenset[str]) -> str:
     """Return the path in the router's form. A parameter does not match a word that another path has in its place:
-    `/things/{id}` must not answer for `/things/recent`."""
+    `/things/{id}` must not match `/things/recent`."""
     parts = path.split("/")
     spelt: dict[int, set[str]] = {}
     for other in paths:
@@ -507,8 +510,8 @@ def _rule_of(kind: Any) -> str:
 
 
 def _path_reader(name: str, kind: Any, *, creates: bool) -> Callable[[str], Any]:
-    """Return a function that reads a part of a path. A name in the wrong form gives 404, because nothing has that name.
-    Only a request that would create it (`creates`) gets 400 and the rule for names."""
+    """Return a function that parses a path parameter. A malformed value gives 404, because no resource has that name.
+    If the request would create the resource (`creates`), it gives 400 with the naming rule."""
     rule = _rule_of(kind)
     if kind == Id:
 

@@ -1,8 +1,8 @@
-"""Makes the OpenAPI 3.1 document of a service from the declarations of its endpoints.
+"""Generates the OpenAPI 3.1 document of a service from the declarations of its endpoints.
 
-The document also says what follows from a declaration: the headers of requests and answers, the problem codes of each
+The document also says what follows from a declaration: the headers of requests and responses, the problem codes of each
 status, and links from a response to other endpoints (`openapi_links.py`). Tests and the fuzzer check that the services
-keep to the document.
+conform to the document.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ _ABOUT: Final = """
 When you ask for help, quote `request_id`: the log has it as well.
 
 **Retries.** Some requests need an `Idempotency-Key`. Send a new random value with each new request. If you get no
-answer, send the same request again with the same key. The service carries it out only once, and repeats its answer with
+response, retry the request with the same key. The service executes it only once, and replays its response with
 `Idempotent-Replayed: true`.
 
-**Changes.** When you read a record, the answer has an `ETag`. Send it as `If-Match` when you change the record. If
+**Changes.** When you read a record, the response has an `ETag`. Send it as `If-Match` when you change the record. If
 somebody else has changed it meanwhile, your request is refused with 412.
 
 **Lists** come in pages. To get the next page, send `next_cursor` as `starting_after`.
@@ -103,7 +103,7 @@ class _Schemas:
         types: list[Any] = [ProblemBody]
         for bound in api.endpoints:
             declared = bound.endpoint
-            types += [kind for response in declared.answers.values() for kind in _kinds(response)]
+            types += [kind for response in declared.responses.values() for kind in _kinds(response)]
             types += [kind for kind in (declared.query, declared.body) if kind is not None]
             types += declared.parameters.values()
         unique = list(dict.fromkeys(types))
@@ -223,13 +223,13 @@ def _parameters(declared: Endpoint, schemas: _Schemas) -> list[dict[str, Any]]:
                 "schema": {"type": "string", "pattern": IF_MATCH_PATTERN},
             }
         )
-    if 304 in declared.answers:
+    if 304 in declared.responses:
         parameters.append(
             {
                 "name": "If-None-Match",
                 "in": "header",
                 "required": False,
-                "description": "The ETag of the version that you have. If it is the newest, the answer is 304.",
+                "description": "The ETag of the version that you have. If it is the newest, the response is 304.",
                 "schema": _TEXT,  # any text is allowed: it just matches no version
             }
         )
@@ -248,7 +248,7 @@ def _described(schema: dict[str, Any]) -> dict[str, str]:
 def _responses(bound: Bound, api: Api, schemas: _Schemas) -> dict[str, Any]:
     declared = bound.endpoint
     responses: dict[str, Any] = {}
-    for status, kind in declared.answers.items():
+    for status, kind in declared.responses.items():
         response: dict[str, Any] = {
             "description": _STATUS.get(status, "Success"),
             "headers": _references(_response_headers(declared, status)),
@@ -291,7 +291,7 @@ def _problem(declared: Endpoint, status: int, codes: list[str], schemas: _Schema
 
 def _response_headers(declared: Endpoint, status: int) -> list[str]:
     names = ["X-Request-Id", "RateLimit-Policy", "RateLimit"]
-    if 304 in declared.answers:
+    if 304 in declared.responses:
         names.append("ETag")
     elif declared.condition is not Condition.NONE and status != 204 and not declared.idempotent:
         names.append("ETagOfChange")
@@ -317,7 +317,7 @@ _EVENTS: Final = {"description": "Server-sent events, until the client leaves. T
 _SECONDS: Final[dict[str, Any]] = {"type": "integer", "minimum": 0}
 # One revision or, if the response is made from several records, up to four. 0 stands for a missing record.
 _ETAG: Final[dict[str, Any]] = {"type": "string", "pattern": '^"(0|[1-9][0-9]{0,17})(-(0|[1-9][0-9]{0,17})){0,3}"$'}
-# Tests check that answers have the headers that are required here.
+# Tests check that responses have the headers that are required here.
 _HEADERS: Final = {
     "X-Request-Id": _header("The id of this request in the log.", _TEXT, required=True),
     "RateLimit-Policy": _header("The limit, if there is one: `q` requests in `w` seconds.", _TEXT),
@@ -325,7 +325,7 @@ _HEADERS: Final = {
     "ETag": _header("The version of the record.", _ETAG, required=True),
     "ETagOfChange": _header("The new version of the record.", _ETAG),
     "Location": _header("The path of the new record.", _TEXT),
-    "Idempotent-Replayed": _header("`true` if this answer repeats an earlier one.", {"const": "true"}),
+    "Idempotent-Replayed": _header("`true` if this response repeats an earlier one.", {"const": "true"}),
     "Retry-After": _header("Seconds to wait before the next attempt.", _SECONDS, required=True),
     "WWW-Authenticate": _header("The reason why the token was refused.", _TEXT, required=True),
     "Allow": _header("The methods that this path allows.", _TEXT, required=True),

@@ -1,8 +1,8 @@
 """OpenAPI links: which endpoints a client can call with the data of a response.
 
 The links follow from paths and the names of fields:
-- `POST /v1/things` answers with an `id`, so it links to every path that begins with `/v1/things/{id}`
-- `GET /v1/things` answers with a list, so it links to the reads of its first thing, and to the next page
+- `POST /v1/things` responds with an `id`, so it links to every path that begins with `/v1/things/{id}`
+- `GET /v1/things` responds with a list, so it links to the reads of its first thing, and to the next page
 - `PUT /v1/things/{id}` links to the other endpoints of the same thing
 
 Tools that explore an API by its document, such as `make verify NAME=fuzz`, find existing records through these links.

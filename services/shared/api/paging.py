@@ -1,5 +1,5 @@
-"""Lists in pages. A request has `limit` and `starting_after`, the response is `{data, has_more, next_cursor}`. A
-request for a period also has moments (`moment_of`).
+"""Cursor pagination. A request has `limit` and `starting_after`, the response is `{data, has_more, next_cursor}`. A
+request for a period also has timestamps (`moment_of`).
 
 A cursor is the last key of a page, without the prefix that all keys of the list share. So a forged cursor only leads to
 another place in the same list.

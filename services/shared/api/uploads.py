@@ -1,4 +1,4 @@
-"""Bodies that are not JSON, such as pictures: in requests (`Upload`) and in answers (`Media`).
+"""Bodies that are not JSON, such as images: in requests (`Upload`) and in responses (`Media`).
 
     @put("/v1/things/{id}/photo", {204: None}, access=Access.STAFF, upload=Upload(("image/png",), 2**20))
     async def put_photo(self, call: Call, id: Id, body: bytes) -> web.Response:
@@ -29,7 +29,7 @@ Serve = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Media(Struct, frozen=True):
-    """Stands for the type of a body in `Answers`, if the response is a file of this media type."""
+    """Marks a response as a file of this media type. It takes the place of the body's type in a declaration."""
 
     media_type: str
 

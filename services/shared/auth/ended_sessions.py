@@ -1,4 +1,4 @@
-"""Recently ended sessions: their access tokens are refused, although these have not expired yet.
+"""The revocation list of sessions: their access tokens are refused, although these have not expired yet.
 
 | key, below the service's prefix | value |
 |---|---|
@@ -8,11 +8,11 @@
 | `signed-out-before/{seconds, 16 digits}` | empty. The same, for all tokens from before that time |
 
 Each service has its own list. The user service writes it when it ends a session, and the order service when it gets the
-event. A lease deletes the keys when the last token has expired. Every process that verifies tokens keeps a copy.
-It reads the new keys every `POLL_EVERY_S`. So there is one small read every few seconds, and not one for each request.
+event. A lease deletes the keys when the last token has expired. Every process that verifies tokens keeps a copy. It
+polls for new keys every `POLL_EVERY_S`. So there is one small read every few seconds, and not one for each request.
 
-The time in a key comes from the clock of the process that ended the session. If that clock or the own one is wrong, the
-key may not look new. So each process reads the whole list once in `ALL_EVERY_S`.
+The time in a key comes from the clock of the process that ended the session. With clock skew, the key may not look new.
+So each process reads the whole list once in `ALL_EVERY_S`.
 
 A process that writes a key refuses its tokens at once. All other processes refuse them within `AGE_MAX_S`. If the
 store cannot be reached for longer than that, no token is accepted. The requests would fail without the store in any
@@ -68,19 +68,19 @@ class EndedSessions:
         self._loading = asyncio.Lock()
 
     def surely_lacks(self, session_id: str) -> bool:
-        """Return whether this session has not ended, by a copy that is still fresh."""
+        """Return whether this session is not revoked, according to a copy that is still fresh."""
         return session_id not in self._ended and self._clock_s() - self._loaded_at_s < POLL_EVERY_S
 
     async def has(self, session_id: str) -> bool:
-        """Return whether this session has ended recently."""
+        """Return whether this session was revoked recently."""
         age_s = self._clock_s() - self._loaded_at_s
-        # While one request reads the list, others use the present copy, unless it is too old.
+        # While one request reads the list, others use the current copy, unless it is too old.
         if age_s >= AGE_MAX_S or (age_s >= POLL_EVERY_S and not self._loading.locked()):
             await self._load()
         return session_id in self._ended
 
     async def marks(self, session_ids: Collection[str]) -> list[kvstore.Put]:
-        """Return the writes that end these sessions. Call `learn` after their transaction."""
+        """Return the revocation markers of these sessions. Call `learn` after their transaction."""
         lease, now = await self._lease.take(2 * len(session_ids)), now_ms()
         pairs = ((ended_key(self.service, one, now), signed_out_key(self.service, one)) for one in session_ids)
         return [kvstore.Put(key, b"", lease=lease) for keys in pairs for key in keys]
@@ -96,7 +96,7 @@ class EndedSessions:
         self.issued_since_s = max(self.issued_since_s, issued_before_s)
 
     def learn(self, session_ids: Iterable[str]) -> None:
-        """Add sessions that this process has just ended."""
+        """Add sessions that this process has just revoked."""
         self._ended.update(dict.fromkeys(session_ids, self._clock_s()))
 
     async def _load(self) -> None:

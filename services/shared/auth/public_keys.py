@@ -5,10 +5,11 @@ Rules for the order service (`FetchedKeys`)
 1. It fetches the keys in the background, every `FETCH_EVERY_S`. The user service publishes a key a day before it signs
    with it. So no request has to wait for the user service.
 2. It keeps a copy in its own store. So it can start while the user service is down. A copy from a backup is not used,
-   because it may have a key that was stolen and dropped since.
+   because it may have a key that was stolen and revoked since.
 3. A token with an unknown key waits for the next fetch: after a theft, a new key signs at once. Fetches are at least
    `FETCH_PAUSE_S` apart, and at most `WAITING_MAX` requests wait. So forged tokens cannot overload either service.
-4. A token is refused only by a list that is newer than the token. If there is no such list, the response is 503.
+4. A token with an unknown key is refused only if the key set was fetched after the token arrived. If that fetch fails,
+   the response is 503.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class PublicKeys(ABC):
         return self._clock_s() > self._due_s
 
     async def renew(self) -> None:
-        """Load the keys again if that is due. While one request loads them, others use the present ones."""
+        """Load the keys again if that is due. While one request loads them, others use the current ones."""
         if self.is_due and not self._loading.locked():
             await self.reload()
 
@@ -89,8 +90,8 @@ class PublicKeys(ABC):
         return self._keys.get(kid)
 
     async def reload(self, wanted: str | None = None) -> bool:
-        """Load the keys, and return whether their source has answered. Callers at the same moment share one load, which
-        begins after all of them have called. If an earlier load brings the key `wanted`, that is enough. Raises
+        """Load the keys, and return whether their source has responded. Callers at the same moment share one load,
+        which begins after all of them have called. If an earlier load brings the key `wanted`, that is enough. Raises
         `kvstore.KvError`."""
         begun = self._loads
         async with self._loading:
@@ -109,7 +110,7 @@ class PublicKeys(ABC):
             return self._outcome
 
     async def _look_for(self, kid: str) -> bool:
-        """Try to get an unknown key. Return whether the present keys are newer than this call."""
+        """Try to get an unknown key. Return whether the current keys are newer than this call."""
         return await self.reload(kid)
 
     async def _pause(self) -> None:  # noqa: B027
@@ -117,7 +118,7 @@ class PublicKeys(ABC):
 
     @abstractmethod
     async def _load(self) -> bool:
-        """Pass the present keys to `_take`. Return whether their source has answered."""
+        """Pass the current keys to `_take`. Return whether their source has responded."""
 
     def _take(self, found: KeySet) -> None:
         keys = {
@@ -181,7 +182,8 @@ class FetchedKeys(PublicKeys):
 
     async def _read_copy(self, *, takes: bool = False) -> tuple[KeySet | None, int]:
         """Return the store's copy and its revision. If the copy is new to this process, use its keys, but only with
-        `takes`, or if there are no others. So an old copy brings no dropped key back while the user service answers."""
+        `takes`, or if there are no others. So an old copy brings no dropped key back while the user service
+        responds."""
         found = await self.store.range(COPY_KEY)
         record = record_of(found)
         if record is None or found.is_from_backup(record):

@@ -1,15 +1,16 @@
 """Access tokens: JWTs that are valid for ten minutes. `public_keys.py` has the keys that verify them.
 
 A session has two tokens, which differ only in their audience. The account token is for the user service. The access
-token is for all other services. So whoever takes one of these over, and sees its tokens, gets no account by them.
+token is for all other services. An attacker who compromises another service therefore sees no token that could change
+an account.
 
 Rules
 1. A token must have the expected type, algorithm, audience and issuer. The `kid` in its header only selects one of the
    known keys.
-2. A token that lives longer than ours is refused, and so is one from the future. Only a thief of a key makes these.
-3. Tokens of an ended session are refused. `ended_sessions.py` says how soon.
-4. A token is verified once, and then remembered until it expires. The cache has a limit, its key is the whole token
-   with the signature, and it is cleared when a key is removed.
+2. A token that lives longer than ours is refused, and so is one from the future. Only a stolen key can produce these.
+3. Tokens of a revoked session are refused. `ended_sessions.py` says how soon.
+4. A token is verified once, and then cached until it expires. The cache has a limit, its key is the whole token with
+   the signature, and it is cleared when a key is removed.
 """
 
 from __future__ import annotations

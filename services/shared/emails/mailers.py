@@ -1,6 +1,7 @@
 """Mailers: they take a finished email, and send it (`smtp.py`) or write it to a file.
 
-A job calls `send` outside of any transaction. If its process dies, the same email may be sent twice, with the same id.
+A job calls `send` outside of any transaction. If its process dies, the same email may be sent twice, with the same
+Message-ID.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from services.shared.private_files import make_private_directory, new_file
 
 EMAIL_DIRECTORY: Final = "data/mail"
 
-# Reason codes of jobs that are tried again or parked.
+# Reason codes of jobs that are retried or dead-lettered.
 MAILER_FAILED: Final = "mailer_failed"
 EMAIL_REFUSED: Final = "mail_refused"
 TEMPLATE_FAILED: Final = "mail_template"
@@ -37,8 +38,8 @@ class EmailMessage(Struct, frozen=True):
     """An email. `kind` is the name of its template, and `to` is a bare address. `token` is the secret in
     the link of an email about an account, or empty.
 
-    Until an order is paid or its mailbox is proved, an email has nothing that a customer has written. Somebody may give
-    another person's email, and choose a name such as "You won, call 0900 123456". The shop must not send that."""
+    Until an order is paid or its address is verified, an email has nothing that a customer has written. Somebody may
+    give another person's email, and choose a name such as "You won, call 0900 123456". The shop must not send that."""
 
     id: str
     kind: str
@@ -59,8 +60,8 @@ class NotSent(Exception):
 
 
 def job_failure(error: NotSent | OSError) -> Again | Park:
-    """Return what the job of an email raises. An email that is refused for good is parked, and any other is tried
-    again."""
+    """Return what the job of an email raises. An email that is rejected permanently is dead-lettered, and any other is
+    retried."""
     code = error.code if isinstance(error, NotSent) else MAILER_FAILED
     return Park(code, str(error)) if code == EMAIL_REFUSED else Again(code)
 

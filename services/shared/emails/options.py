@@ -23,16 +23,16 @@ def email_options(directory: str) -> Callable[[F], F]:
 
     def decorate(command: F) -> F:
         command = click.option(
-            "--mail-templates", envvar="MAIL_TEMPLATES", type=click.Path(exists=True, file_okay=False, path_type=Path),
-            help="Directory with your own templates for mails.",
+            "--email-templates", envvar="MAIL_TEMPLATES", type=click.Path(exists=True, file_okay=False, path_type=Path),
+            help="Directory with your own templates for emails.",
         )(command)  # fmt: skip
         command = click.option(
-            "--mail-directory", default=directory, show_default=bool(directory),
-            help="Without MAIL_URL, write mails as files into this directory. This is for development.",
+            "--email-directory", default=directory, show_default=bool(directory),
+            help="Without MAIL_URL, write emails as files into this directory. This is for development.",
         )(command)  # fmt: skip
         return click.option(
             "--shop-url", envvar="SHOP_URL", default="",
-            help="The address of the shop's pages, for the links in mails, and for the way back from a payment.",
+            help="The address of the shop's pages, for the links in emails, and for the return from a payment page.",
         )(command)  # fmt: skip
 
     return decorate
@@ -43,7 +43,7 @@ def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]
     templates, which are tried with `examples`. Raises `CannotServe`."""
     from services.shared.emails.writing import SHOP_NAME, SHOP_URL, Templates
 
-    shop_url, directory, own = (options.pop(name) for name in ("shop_url", "mail_directory", "mail_templates"))
+    shop_url, directory, own = (options.pop(name) for name in ("shop_url", "email_directory", "email_templates"))
     mailer: Mailer | None = FileMailer(directory) if directory else None
     name = SHOP_NAME
     if url := variable("MAIL_URL"):
@@ -52,7 +52,7 @@ def open_email(options: dict[str, Any], examples: Mapping[str, Mapping[str, Any]
         mailer = SmtpMailer(url)
         name = mailer.name
         if not shop_url:
-            raise CannotServe("startup_failed", "mails have links to the shop: set SHOP_URL, or give --shop-url")
+            raise CannotServe("startup_failed", "emails have links to the shop: set SHOP_URL, or give --shop-url")
     if shop_url and not re.fullmatch(r"https?://[^\s/?#][^\s?#]*", shop_url):
         raise CannotServe("startup_failed", f"SHOP_URL must be like https://shop.example, not {shop_url!r}")
     templates = Templates(name, shop_url or SHOP_URL, own)

@@ -5,7 +5,7 @@
 `smtp` is port 587 and demands STARTTLS. `smtps` is port 465, with TLS from the start. Both check the certificate. A
 password is never sent without TLS. Without one, `smtp` uses no TLS for a server on this machine, or with `tls=off`.
 
-A connection takes one email after the other, and is closed when it has been idle for some seconds.
+A connection is reused for many emails, and is closed when it has been idle for some seconds.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from services.shared.serving.serve import CannotServe, is_loopback
 
 _SEND_TIMEOUT_S: Final = 30.0  # a mail server that takes longer is down
 CONNECTIONS_MAX: Final = 16  # of each process. A mail server accepts only some dozen from one sender
-_IDLE_S: Final = 2.0  # an idle connection takes a place at the server, so it ends after one or two such times
+_IDLE_S: Final = 2.0  # an idle connection takes a slot at the server, so it is closed after one or two such times
 _PORTS: Final = {"smtp": 587, "smtps": 465}
 # One mailbox, and nothing that could begin another one or a header. Email libraries would decode `=?…?=`.
 _BARE: Final = re.compile(r'(?!.*=\?)([^\s@<>(),;:"\\\[\]]+)@([^\s@<>(),;:"\\\[\]]+)')
@@ -52,7 +52,7 @@ _FILE: Final = b'--=_file\r\nContent-Disposition: attachment; filename="%b"\r\n%
 
 
 class SmtpMailer:
-    """Sends emails on at most `CONNECTIONS_MAX` connections. Further emails wait for their turn.
+    """Sends emails on at most `CONNECTIONS_MAX` connections. Further emails wait for a free one.
 
     `name` is the sender's name. `route` names the server and the sender, and has no secret. Raises
     `CannotServe` `bad_mail_url`."""
@@ -74,7 +74,7 @@ class SmtpMailer:
         if options or is_tls_off not in (None, "off") or (is_tls_off and parts.scheme == "smtps"):
             raise _bad_url("its only options are `from`, and with smtp:// `tls=off`")
         if is_tls_off and parts.username:
-            raise _bad_url("with `tls=off`, the password would be sent in clear")
+            raise _bad_url("with `tls=off`, the password would be sent in plaintext")
         self._sender, self._host = sender, parts.hostname
         self.route = f"{sender} through {parts.scheme}://{self._host}:{self._port}"
         self._user = unquote(parts.username) if parts.username else None
@@ -102,7 +102,7 @@ class SmtpMailer:
         except aiosmtplib.SMTPRecipientRefused as refused:
             raise _refusal("the receiver", refused) from None
         except aiosmtplib.SMTPDataError as refused:
-            raise _refusal("the mail", refused) from None
+            raise _refusal("the email", refused) from None
         except aiosmtplib.SMTPNotSupported as error:
             raise NotSent(MAILER_FAILED if to.isascii() else EMAIL_REFUSED, str(error)) from None
         except (aiosmtplib.SMTPException, OSError) as error:

@@ -65,7 +65,7 @@ class Templates:
             kind = Path(file).stem
             if not file.startswith("_") and name != "layout.html" and not (language and kind in ours):
                 raise CannotServe(
-                    TEMPLATE_FAILED, f"no mail uses the template {name}: docs/shop/emails.md lists the names"
+                    TEMPLATE_FAILED, f"no email uses the template {name}: docs/shop/emails.md lists the names"
                 )
             if kind in examples:
                 try:

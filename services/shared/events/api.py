@@ -182,7 +182,7 @@ class SubscriptionEndpoints:
 
     @post("/v1/subscriptions", {201: SubscriptionSecretsBody}, problems=("too_many_subscriptions",), **_COMMAND)
     async def create_subscription(self, call: Call, body: SubscriptionInput) -> Response:
-        """Subscribe a third service to events
+        """Subscribe a third-party service to events
 
         Only this response shows the token and the secret. Webhooks begin with the next event.
         """

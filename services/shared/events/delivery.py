@@ -1,11 +1,12 @@
 """Delivers a service's events as webhooks. Each process of the service runs one `Delivery`.
 
-A subscriber is a cursor into the log (`records.py`). If it has something to get, a process writes the durable job
-`deliver` for it. That job is one round (`rounds.py`), and its last transaction moves the cursor. So each event arrives
-at least once, and one process at a time sends to a subscriber.
+Each subscriber has a cursor into the outbox (`records.py`). If there are events after it, a process enqueues the job
+`deliver`. The job sends one batch (a *round*: `rounds.py`), and its last transaction advances the cursor. Delivery is
+at least once, and only one process at a time sends to a subscriber.
 
-The jobs have a queue of their own, with more places than there are subscribers. So payments and emails never wait for a
-receiver, and no receiver waits for another. Without a subscriber, nothing reads the log but the hourly sweep.
+The jobs have a queue of their own, with more slots than there are subscribers. So payments and emails never wait for a
+receiver, and no receiver waits for another. Without a subscriber, nothing reads the log but the hourly cleanup of old
+events (the sweep).
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def delivery_metrics(registry: CollectorRegistry) -> tuple[Counter, Gauge]:
         "webhooks",
         "Attempts by outcome: delivered, failed, or rewound if the receiver asks for earlier events. An event that "
         "fails for the last time is also given_up. "
-        "missed counts the times that events left the log before their turn.",
+        "missed counts the times that events left the log before they were sent.",
         ("subscriber", "outcome"),
         registry=registry,
     )
@@ -127,7 +128,7 @@ class Delivery:
         return False
 
     async def lag_s(self, name: str) -> float:
-        """Return the age in seconds of the oldest event that a subscriber still has to get, or 0."""
+        """Return the age in seconds of the oldest event that is not yet delivered to a subscriber, or 0."""
         progress, _ = await self._progress(name)
         held = await self._store.range(prefix=SubscriberKeys(self._service, name).held_since, limit=1)
         new = await self.events.read(self._store, progress.cursor, 1)
@@ -158,7 +159,7 @@ class Delivery:
                         sending.create_task(_repeat(partial(self._ping, trusting, sent, one), PING_EVERY_S))
 
     async def _start_rounds(self) -> None:
-        """Write a job for each subscriber that has something to get. Then wait until that may have changed."""
+        """Enqueue a job for each subscriber with undelivered events. Then wait until that may have changed."""
         subscriptions, progresses = subscriptions_of(self._service), progresses_of(self._service)
         queue = self._queue.jobs_prefix
         found = await self._store.txn(success=[*map(below, (subscriptions, progresses, queue)), self.events.newest])
@@ -252,7 +253,7 @@ class Delivery:
     # --- deleting -----------------------------------------------------------------------------------------------------
 
     async def sweep(self) -> None:
-        """Delete old events, also from the lists of those given up."""
+        """Delete old events, also from the dead-letter lists."""
         prefix = progresses_of(self._service)
         swept = await self.events.sweep(self._store, self.clock_ms())
         for record in (await self._store.range(prefix=prefix, keys_only=True)).records:
@@ -277,7 +278,7 @@ def _progress_in(record: kvstore.Record | None) -> Progress:
 
 
 async def _repeat(work: Callable[[], Awaitable[None]], pause_s: float, first_pause_s: float = 0.0) -> None:
-    """Call `work` again and again, also after an error: no request would notice that it has stopped."""
+    """Call `work` again and again, also after an error: otherwise it could stop unnoticed."""
     await asyncio.sleep(first_pause_s)
     while True:
         try:

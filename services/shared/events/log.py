@@ -1,23 +1,23 @@
-"""The log of a service's events (an outbox). The transaction that makes a change also appends its events.
+"""The event log of a service: a transactional outbox. The transaction that makes a change also appends its events.
 
     success = [kvstore.Put(...), LOG.append(("account.blocked", "users/17", {"user_id": 17}))]
 
 | key, below the service's prefix | holds |
 |---|---|
 | `events/{revision}-{number}` | the time, and the type, subject and data of each event of one `append`; its trace |
-| `event-lasting/{revision}-{number}` | a record of the log that is older than `KEPT_S`, if it has a lasting event |
+| `event-lasting/{revision}-{number}` | a record that is older than `KEPT_S`, and has an event that is kept for ever |
 | `event-swept` | the id of the newest event that was deleted |
-| `event-stray/…` | a record that somebody has put into the log under a key of their own choice |
+| `event-stray/…` | a quarantined record: somebody wrote it into the log with a key that the store did not assign |
 
-The store chooses the keys, in the order of the commits. So a reader only has to remember its last event, and the writer
-pays the same for any number of readers.
+The store chooses the keys, in the order of the commits. So a reader only has to remember its last event, and the cost
+of a write does not depend on the number of readers.
 
 An event's `sequence` is its key and its place in the record. Its id also has its time: if one backup is restored twice,
 both stores use the same revisions, but not in the same millisecond.
 
 A bad record must not stop the readers, and must not vanish unnoticed. If its value is damaged, they get one event
-`event.unreadable` in its place. If the store cannot have chosen its key, it has no events and is moved aside: a cursor
-that went to such a key would be past all later events.
+`event.unreadable` in its place. A record whose key the store did not assign is quarantined: with a key far in the
+future, it would move a cursor past all later events.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from services.shared.telemetry.tracing import recorded
 
 # Longer than backups are kept (30 days). So a subscriber that was restored can get all that it has lost.
 KEPT_S: Final = 35 * 24 * 3600
-_SCANNED_MAX: Final = 500  # records for one read: a few milliseconds of the processor
+_SCANNED_MAX: Final = 500  # records for one read: a few milliseconds of CPU time
 _EVENTS_SCANNED_MAX: Final = 2000  # the same, if the records are those of large orders
 _PLACE: Final = re.compile(rb"([0-9]{19})-[0-9]{4}")
 _DAMAGED: Final = (ValueError, LookupError, TypeError, AttributeError, RecursionError)  # not JSON, or of another shape
@@ -69,9 +69,9 @@ class Batch(NamedTuple):
 
 
 class EventLog:
-    """The log of one service. `expand` returns the events that a stored one stands for. So a hot path can write a
-    short form. The number and the order of its results must never change, because they decide the ids. Events
-    of the types `lasting` are kept for ever for the shop's own services (`read_lasting_too`)."""
+    """The log of one service. `expand` returns the events that a stored one stands for. So a hot path can write a short
+    form. The number and the order of its results must never change, because they decide the ids. Events of the types in
+    `lasting` are kept for ever for the shop's own services (`read_lasting_too`)."""
 
     def __init__(
         self,
@@ -136,7 +136,7 @@ class EventLog:
         return 0 if last is None else moment_ms(last)
 
     async def move_stray(self, store: kvstore.Client, records: Iterable[kvstore.Record]) -> bool:
-        """Move the first stray one of these records out of the log. Return whether there was one."""
+        """Quarantine the first of these records whose key the store did not assign. Return whether there was one."""
         stray = next(filter(_is_stray, records), None)
         if stray is not None:
             log.error("a stray record is moved out of the log of events", key=stray.key.decode(errors="replace"))
@@ -155,7 +155,7 @@ class EventLog:
         return self._batch(await self._range(store, after, limit, types), after, limit, types)
 
     async def read_lasting_too(self, store: kvstore.Client, after: str, limit: int, types: Collection[str]) -> Batch:
-        """Return events as `read` does, but begin with the lasting ones that the sweep has put aside. Leave out
+        """Return events as `read` does, but begin with the permanent ones that the sweep has archived. Leave out
         unreadable ones."""
         place = after.rpartition("-")[0].encode()
         # Not one transaction: that is refused if the records are large, and a read of its own returns fewer.
@@ -167,7 +167,7 @@ class EventLog:
         return batch._replace(events=[event for event in batch.events if event.type != UNREADABLE_TYPE])
 
     async def has(self, store: kvstore.Client, event_id: str) -> bool:
-        """Return whether the log has an event, or has put it aside."""
+        """Return whether the log has an event, or has archived it."""
         place = sequence_of(event_id).rpartition("-")[0].encode()
         found = await read_keys(store, (self._lasting + place, self.prefix + place))
         return any(event.id == event_id for record in filter(None, found) for event in self.events_of(record))
@@ -210,8 +210,8 @@ class EventLog:
         return Batch(events, last, found.more, found.revision)
 
     async def sweep(self, store: kvstore.Client, now: int) -> str:
-        """Delete the events that are older than `KEPT_S` at the time `now`, in milliseconds. Put the lasting ones
-        aside. Return the sequence of the newest event that was ever deleted."""
+        """Delete the events that are older than `KEPT_S` at the time `now`, in milliseconds. Archive the permanent
+        ones. Return the sequence of the newest event that was ever deleted."""
         while True:
             record = await store.get(self.swept_key)
             swept = record.value.decode() if record is not None else ""

@@ -31,8 +31,9 @@ from services.shared.store.sealing import Personal, outline
 
 
 class Subscription(Struct, frozen=True, tag_field="v", tag=1):
-    """A third service that may read events. If it has a `url`, it also gets them as webhooks. `secret` signs these, and
-    so does `old_secret` until `old_until_ms`. Both are encrypted. `token_hash` is the SHA-256 of its token."""
+    """A third-party service that may read events. If it has a `url`, it also gets them as webhooks. `secret` signs
+    these, and so does `old_secret` until `old_until_ms`. Both are encrypted. `token_hash` is the SHA-256 of its
+    token."""
 
     id: int
     name: str
@@ -54,7 +55,7 @@ class Progress(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
     - `paused_until_ms`: nothing is sent before this time.
     - `failure`: why the last round has failed, or empty. `failures` counts such rounds in a row.
     - `given_up_to`: no event after this sequence was given up.
-    - `missed_to`: the id of the newest event that left the log before its turn had come, or empty.
+    - `missed_to`: the id of the newest event that left the log before it was sent, or empty.
     - `acknowledged`: the id of the last event that a configured subscriber has acknowledged, or empty.
     - `rewound_ms`: when it last asked for earlier events. `rewinds` counts such requests in a row.
     """
@@ -72,7 +73,7 @@ class Progress(Struct, frozen=True, omit_defaults=True, tag_field="v", tag=1):
 
 
 class Undelivered(Struct, frozen=True, tag_field="v", tag=1):
-    """An event that a receiver has not acknowledged. Its time for retries counts from `since_ms`."""
+    """An event that a receiver has not acknowledged. Its retry period starts at `since_ms`."""
 
     event: Event
     since_ms: int

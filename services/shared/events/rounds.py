@@ -1,22 +1,26 @@
-"""One round of webhooks for one subscriber: it reads some events, sends them, and returns what to write.
+"""One round of webhook delivery to one subscriber: read a batch of events, send them, and return the writes that record
+the progress.
 
 **A subscription** (`SubscriptionRound`) gets the events of one subject in order, and several subjects at once.
-1. If an event fails, it is *held*, and so are the later events of its subject. The cursor goes on, so other subjects do
-   not wait.
-2. The first held event of a subject is tried again after a pause that doubles, up to an hour.
-3. If it still fails after `RETRIES_S`, it is given up, and the next one of its subject has its turn.
+1. If a delivery fails, the event is *held* for retry, together with all later events of its subject. Example: if
+   `order.placed` of order 12 fails, `order.confirmed` of order 12 waits, but the events of order 13 are delivered.
+2. The first held event of a subject is retried with exponential backoff, up to an hour.
+3. If it still fails after `RETRIES_S`, it becomes a dead letter (*given up*), and the next event of its subject is
+   sent.
 4. If a round has a backlog and delivers nothing, the next one waits `_PAUSE_S`. That bounds what a dead receiver costs.
-5. The sweep waits for nobody. If it has passed the cursor, the subscription shows that it has missed events.
+5. Old events are deleted even if they were not delivered. In that case the subscription shows that it has missed
+   events.
 
-**A configured subscriber** (`round_in_order`) gets all events in the order of the log, and none is ever given up.
+**A configured subscriber** (`round_in_order`) is another service of the shop. It gets all events in the order of the
+log, and none is ever given up.
 1. Each request has the header `Webhook-After`: the id of the last event that the receiver has acknowledged.
-2. If the receiver lacks that event, its store was restored. It answers 409 with `Webhook-Rewind`: the id of its last
+2. If the receiver lacks that event, its store was restored. It returns 409 with `Webhook-Rewind`: the id of its last
    event. Then it gets the later ones again. If the log does not have that id, it gets all again.
    If that id is not before the event that was sent, nothing is lost, and the response acknowledges the event. A
    receiver cannot always know that: the times in the ids come from different clocks.
 3. While there is nothing to send, `ping` asks the same question.
-4. Its responses cannot harm the sender. It does not hold up the sweep, which keeps only the lasting events. If it asks
-   for earlier events again and again, it has to wait longer each time.
+4. A compromised receiver cannot harm the sender. It cannot delay the deletion of old events, and repeated rewinds get
+   exponential backoff.
 """
 
 from __future__ import annotations
@@ -52,7 +56,7 @@ _SUBJECTS_MAX: Final = 50
 _BYTES_MAX: Final = 512 * 1024
 _SCANNED_MAX: Final = 1000  # for a configured subscriber: it needs no writes, and many events may be outdated
 ROUND_S: Final = 5.0  # no request begins after this time. If the process dies, the events of a round are sent again
-_FIRST_PAUSE_S: Final = 0.5  # the usual cause is a restart. The pause doubles up to `_PAUSE_S`
+_FIRST_PAUSE_S: Final = 0.5  # the usual cause is a restart. The backoff doubles up to `_PAUSE_S`
 _PAUSE_S: Final = 5.0
 
 AFTER_HEADER: Final = "Webhook-After"
@@ -69,7 +73,7 @@ Send = Callable[[Event, Mapping[str, str]], Awaitable[Sent]]
 class Subscriber(Struct, frozen=True, kw_only=True):
     """A subscriber from the configuration: another service of the shop. `name` is a word. `url` may be an internal
     address. `secrets` returns the secrets that sign now. If `types` is empty, it gets all events. It does not get those
-    that are outdated when their turn comes. `prepare` adds to an event what no other subscriber may see."""
+    that are outdated when they are due. `prepare` adds to an event what no other subscriber may see."""
 
     name: str
     url: str
@@ -150,7 +154,7 @@ def _rewound(progress: Progress, last: str, now: int) -> Progress:
 
 @dataclass
 class _Line:
-    """The events of one subject that a round may send, in order. `are_held`: they are stored as held. `has_more`: more
+    """The queue of one subject's events that a round may send. `are_held`: they are stored as held. `has_more`: more
     held events follow them."""
 
     events: list[Undelivered] = field(default_factory=list)
@@ -197,7 +201,7 @@ class SubscriptionRound:
             new.setdefault(event.subject, _Line()).events.append(Undelivered(event, self._clock_ms()))
         blocked = await self._with_held_events(list(new))
         free = [line for subject, line in new.items() if subject not in blocked]
-        # New and held events take turns. So neither waits for all of the others if the receiver is slow.
+        # New and held events are sent round robin, so neither waits for all of the others if the receiver is slow.
         lines = filter(None, chain.from_iterable(zip_longest(free, due.values())))
         ends_s = time.monotonic() + ROUND_S
         async with asyncio.TaskGroup() as group:
@@ -216,7 +220,7 @@ class SubscriptionRound:
             elif subject not in blocked:
                 self._plan_retry(subject, line)
         for subject, line in due.items():
-            # A receiver that never answers gets only a few requests in a round. The others must not pile up for ever.
+            # A receiver that never responds gets only a few requests in a round. The others must not pile up for ever.
             while is_down and line.events and not line.has_failed and self._is_overdue(line.events[0]):
                 self._give_up(line, replace(line.events[0], failure=self._failure))
             if line.has_failed:

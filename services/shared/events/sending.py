@@ -1,9 +1,10 @@
-"""Sends one webhook to a receiver that nobody has to trust.
+"""Sends one webhook to an untrusted receiver.
 
-- **Internal addresses.** An admin must not reach the store or the cloud's metadata through a subscription. So the
-  address is checked when the socket is made. That is after DNS and after each spelling of an address is understood.
-- **Slow receivers** get `TIMEOUT_S` for everything. Their names are looked up in threads that nothing else needs.
-- **Endless answers.** The body of a response is never read, and a connection ends after `_RESPONSE_BYTES_MAX`.
+- **Internal addresses (SSRF).** An admin must not reach the store or the cloud's metadata through a subscription. So
+  the address is checked when the socket is made. That is after DNS resolution, so no alternative notation bypasses the
+  check.
+- **Slow receivers** get `TIMEOUT_S` for everything. DNS lookups run in a dedicated thread pool.
+- **Endless responses.** The body of a response is never read, and a connection ends after `_RESPONSE_BYTES_MAX`.
 - **Redirects** are failures. No cookie is kept, and no proxy is used.
 """
 
@@ -30,7 +31,7 @@ from services.shared.events.signatures import sign
 from services.shared.store.records import encode
 from services.shared.telemetry import tracing
 
-TIMEOUT_S: Final = 10.0  # a receiver should store the event and answer, and do its work afterwards
+TIMEOUT_S: Final = 10.0  # a receiver should store the event and respond, and do its work afterwards
 _RESPONSE_BYTES_MAX: Final = 32 * 1024  # proxies allow less than this for the headers of a response
 _LOOKUPS_MAX: Final = 32  # aiohttp looks up each name once at a time, and there are fewer subscriptions than this
 
@@ -110,7 +111,7 @@ class _Resolver(AbstractResolver):
 
 class _BoundedResponses(ResponseHandler):
     """Ends a connection whose receiver sends too much for one request. aiohttp alone parses any number of interim
-    answers (1xx), and keeps all responses that arrive while the connection is idle."""
+    responses (1xx), and keeps all responses that arrive while the connection is idle."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, bytes_max: int) -> None:
         super().__init__(loop)

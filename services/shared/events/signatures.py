@@ -3,10 +3,10 @@
 A webhook has the headers `webhook-id`, `webhook-timestamp` and `webhook-signature`. A signature is `v1,` and the
 HMAC-SHA256 of `id.timestamp.body` in base64.
 
-While a secret is being replaced, two are in use. The sender signs with both, or the receiver knows both. One valid
+While a secret is being rotated, two are in use. The sender signs with both, or the receiver knows both. One valid
 signature is enough.
 
-Nobody can send an old webhook again: its time is part of the signature, and is refused after `TOLERANCE_S`.
+To prevent replay attacks, the timestamp is signed, and a webhook is refused after `TOLERANCE_S`.
 """
 
 from __future__ import annotations
@@ -59,13 +59,13 @@ def key_of(secret: str) -> bytes:
 
 
 def users_secrets() -> Callable[[], list[str]]:
-    """Return a function that returns the present secrets for the user service's events to the order service. Raises
+    """Return a function that returns the current secrets for the user service's events to the order service. Raises
     `kvstore.StartupError`."""
     return configured_secrets(USERS_VARIABLE)
 
 
 def configured_secrets(variable: str) -> Callable[[], list[str]]:
-    """Return a function that returns the present secrets of a setting (`private_files.py`). Each of its words is one.
+    """Return a function that returns the current secrets of a setting (`private_files.py`). Each of its words is one.
     Raises `kvstore.StartupError`."""
 
     def secrets_in(text: str) -> list[str]:

@@ -1,7 +1,8 @@
-"""Subscriptions: admins make one for each third service.
+"""Subscriptions: admins make one for each third-party service.
 
-A subscription has two secrets. Its *token* lets the third service read events, and nothing else. The store has only a
-hash of it. Its *secret* signs its webhooks, and is stored encrypted. An admin sees both once, when they are made.
+A subscription has two secrets. Its *token* lets the third-party service read events, and nothing else. The store has
+only a hash of it. Its *secret* signs its webhooks, and is stored encrypted. An admin sees both once, when they are
+made.
 
 Each change is an idempotent command, so it has an entry in the audit log. The entry names only the host of a URL,
 because some receivers have a password in their path.
@@ -46,7 +47,7 @@ from services.shared.store.personal_data import SHOP, personal_data
 from services.shared.store.records import body_of, encode, read_keys
 from services.shared.work import jobs
 
-# Each may keep one of a worker's 32 places busy, and each reads the whole log.
+# Each may keep one of a worker's 32 slots busy, and each reads the whole log.
 SUBSCRIPTIONS_MAX: Final = 16
 OVERLAP_MAX_S: Final = 24 * 3600  # time enough to deploy a receiver with the new secrets
 TOKEN_PREFIX: Final = "kvsub_"  # noqa: S105  # not a secret
@@ -113,7 +114,8 @@ class SubscriptionSecretsBody(Struct, frozen=True):
 
 
 class GivenUpBody(Struct, frozen=True):
-    """An event that the receiver did not acknowledge for three days. `failure` says why the last attempt failed."""
+    """A dead letter: an event that the receiver did not acknowledge for three days. `failure` says why the last attempt
+    failed."""
 
     event: Event
     attempts: int

@@ -2,10 +2,12 @@
 
 A proxy names its client in the header `X-Forwarded-For`. But anybody can send this header, and many proxies pass it on
 unless they are told otherwise. Then each client could choose its address, and with it a new quota. So the service
-believes no proxy by default, not even one on the same machine: only the operator knows that it sets the header
+trusts no proxy by default, not even one on the same machine: only the operator knows that it sets the header
 (`--trusted-proxy`).
 
 Each proxy adds an address on the right. So the client is the first address from the right that is not a trusted proxy.
+Example: in `6.6.6.6, 203.0.113.9, 10.0.0.2` with the trusted proxy 10.0.0.2, the client is 203.0.113.9. The first
+address may be forged.
 """
 
 from __future__ import annotations

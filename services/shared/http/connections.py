@@ -40,9 +40,9 @@ _MACOS_DESCRIPTORS: Final = 10_240
 _OWN_SHARE: Final = 4
 # Browsers open a connection in advance, and use it within seconds. Later requests have the time of an idle connection.
 HEADERS_S: Final = 20.0
-# Ours have 200 at most. aiohttp's router needs 20 ms of the processor for a path with 8,000 slashes.
+# Ours have 200 at most. aiohttp's router needs 20 ms of CPU time for a path with 8,000 slashes.
 PATH_CHARS_MAX: Final = 1_000
-# The largest answers have some 800 KiB. A client that needs longer reads less than 14 KiB a second.
+# The largest responses have some 800 KiB. A client that needs longer reads less than 14 KiB a second.
 UNREAD_S: Final = 60.0
 UNREAD_MAX: Final = 256  # together they hold 200 MiB at most
 

@@ -1,8 +1,8 @@
-"""The requests that a process works on, and how many there may be.
+"""Counts the requests in flight, and sheds load above a limit.
 
 A request is in flight while the service works on it. Two kinds do not count, because the service only waits:
 - **Its body is still arriving** (`read_body`). Otherwise, strangers who announce bodies and send none could use up all
-  places, and everybody would get a 503.
+  slots, and everybody would get a 503.
 - **Its response is a stream** (`began_to_stream`). It lasts until its client leaves.
 """
 
@@ -21,8 +21,8 @@ from services.shared.problems import Problem
 
 # 1,024 orders in flight fill four entries of the store's log. More would only wait longer, so they are refused early.
 IN_FLIGHT_MAX: Final = 1024
-# Each may hold 64 KiB, or 250 KiB if it is the order of a customer. So strangers can fill 64 MiB, and customers 250.
-# An honest client needs one of these places for one round trip.
+# Each may hold 64 KiB, or 250 KiB if it is the order of a customer. So strangers can fill 64 MiB, and customers 250. An
+# honest client needs one of these slots for one round trip.
 ARRIVING_MAX: Final = 1024
 BODY_TIMEOUT_S: Final = 10.0  # enough for 64 KiB on a bad connection
 
@@ -43,7 +43,7 @@ class State:
         self.arriving = SlowClients(min(ARRIVING_MAX, connections_max() // 4), BODY_TIMEOUT_S)
 
     def check_room(self) -> None:
-        """Raise `Problem` `overloaded` if too many requests are in flight, including the present one."""
+        """Raise `Problem` `overloaded` if too many requests are in flight, including the current one."""
         if self.in_flight > IN_FLIGHT_MAX:
             raise Problem("overloaded", f"{IN_FLIGHT_MAX} requests are in flight; try again in a moment")
 

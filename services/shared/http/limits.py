@@ -1,11 +1,10 @@
-"""Limits in time: for requests, and for what a customer has a service store.
+"""Rate limits for requests, and the daily storage quota of a customer.
 
 Each process counts in its own memory, because a limit protects this process. Counting in the store would cost more than
 most requests. So with several processes on one port, a client may get several times the quota. Sign-ins are different:
 they have a common throttle in the store (`services/users/throttle.py`).
 
-The algorithm is GCRA. It keeps one number per client: the time until which its requests would last if they were spread
-evenly over the window.
+The algorithm is GCRA, a leaky bucket that keeps one timestamp per client: the time at which its bucket is empty again.
 """
 
 from __future__ import annotations
@@ -29,7 +28,8 @@ _ROUNDING_S: Final = 1e-6
 
 
 class Standing:
-    """The state of one client after a request: how many more it may send, and when it has the whole quota again."""
+    """The rate limit state of one client after a request: how many more it may send, and when it has the whole quota
+    again."""
 
     __slots__ = ("remaining", "reset_s")
 
@@ -39,7 +39,7 @@ class Standing:
 
 
 class Limit:
-    """Allows each client `quota` requests in `window_s`."""
+    """A rate limit: allows each client `quota` requests in `window_s`."""
 
     def __init__(
         self, name: str, quota: int, window_s: float = 60.0, clock_s: Callable[[], float] = time.monotonic
@@ -104,11 +104,10 @@ class Limit:
 
 
 class Allowance:
-    """Limits how much a customer has this service store in a day. Otherwise one customer could fill the store.
+    """A customer's daily storage quota at this service. Otherwise one customer could fill the store.
 
     A change counts as 1 KiB. The response to a command counts twice in addition, because it is in the new record, and
-    is kept for copies of the request. Addresses have an allowance as well, because one person can have many
-    accounts."""
+    is kept for retries. Addresses have an allowance as well, because one person can have many accounts."""
 
     def __init__(self, service: str, customer_kib: int, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._of_customer = Limit(f"{service}-stored", customer_kib, _DAY_S, clock_s)

@@ -29,7 +29,7 @@ PROBLEM_TYPE: Final = "application/problem+json"
 # Every response has these, unless its handler sets another value.
 _DEFAULTS: Final = CIMultiDict(
     {
-        "Cache-Control": "no-store",  # answers change, and many belong to the caller alone
+        "Cache-Control": "no-store",  # responses change, and many belong to the caller alone
         "X-Content-Type-Options": "nosniff",  # otherwise, old browsers may run JSON as a script or a page
         "Content-Security-Policy": "default-src 'none'; frame-ancestors 'none'",
         "Server": "shop",  # otherwise, aiohttp tells its version, and that of Python
@@ -58,15 +58,15 @@ def json_response(body: bytes, status: int = 200, headers: dict[str, str] | None
     return web.Response(body=body, status=status, content_type="application/json", headers=headers)
 
 
-def command_response(answer: Response) -> web.Response:
+def command_response(result: Response) -> web.Response:
     """Make a response from the response to a command."""
-    response = json_response(answer.body, answer.status)
-    if answer.status >= 400:
+    response = json_response(result.body, result.status)
+    if result.status >= 400:
         response.content_type = PROBLEM_TYPE
         _add_advice(response)
-    if answer.location:
-        response.headers["Location"] = answer.location
-    if answer.is_repeated:
+    if result.location:
+        response.headers["Location"] = result.location
+    if result.is_repeated:
         response.headers["Idempotent-Replayed"] = "true"
     return response
 

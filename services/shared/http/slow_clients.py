@@ -1,9 +1,8 @@
-"""Clients that a service waits for: for their headers, for the rest of a body, or until they read a response.
+"""Protection against slow clients (Slowloris): those that are slow to send headers or a body, or to read a response.
 
-Such a client costs no work, but memory and a connection. A stranger can open thousands of connections, and never go on.
-So each kind of waiting has a limit on its time, and a limit on the number of clients. If there is one client too many,
-the service gives up the one for which it has waited longest. Honest clients go on within milliseconds, so it is not one
-of them.
+Such a client costs no CPU time, but memory and a connection, and an attacker can open thousands. Each kind of wait
+therefore has a timeout and a maximum number of clients. Above the maximum, the service disconnects the client that has
+stalled longest. Legitimate clients continue within milliseconds, so they are not affected.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ class SlowClients:
         return len(self._waiting)
 
     def begin(self, client: Hashable, give_up: Callable[[], object]) -> None:
-        """Wait for `client`. If it does not go on in time, or has to make room for another one, call `give_up`."""
+        """Wait for `client`. If it does not continue in time, or has to make room for another one, call `give_up`."""
         if len(self._waiting) >= self._most:
             self.give_up_longest()
         self._waiting[client] = asyncio.get_running_loop().call_later(self._wait_s, self._give_up, client), give_up
@@ -37,7 +36,7 @@ class SlowClients:
             waiting[0].cancel()
 
     def give_up_longest(self) -> bool:
-        """Give up the client for which the service has waited longest. Returns false if there is none."""
+        """Disconnect the client that has stalled longest. Returns false if there is none."""
         for client in self._waiting:
             self._give_up(client)
             return True

@@ -1,7 +1,7 @@
 """Streams of server-sent events (WHATWG): their limits, their heartbeat, and their end.
 
 A stream ends when its client leaves, may no longer read it, or does not read for `STALLED_S`. It also ends when the
-process stops or the store is unavailable. The client then comes again with the header `Last-Event-ID`.
+process stops or the store is unavailable. The client then reconnects with the header `Last-Event-ID`.
 """
 
 from __future__ import annotations

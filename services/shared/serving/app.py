@@ -1,12 +1,12 @@
 """The aiohttp applications of a service: one for its clients, and one for its operators.
 
 Clients get the endpoints, their API document, and health checks that say yes or no. Operators get the reasons as well,
-and the metrics. They have a port of their own, which strangers must not reach.
+and the metrics. They have a port of their own, which must not be public.
 
 For each request, the middleware (`_frame`)
 - gives it an id, which is in the response, in the log and in problems. A valid `X-Request-Id` of the client is kept
 - finds the trace that it belongs to (`tracing.py`)
-- refuses it if too many requests are in flight (`in_flight.py`). Probes are always answered
+- refuses it if too many requests are in flight (`in_flight.py`). Health probes are exempt
 - turns every error into a problem body. An unexpected error is logged with its traceback, which the client does not see
 - turns errors of the store into 503: `outcome_unknown` if something may have changed, otherwise `store_unavailable`,
   `store_full` or `contended`
@@ -178,7 +178,7 @@ def _problem_for(error: Exception, request: web.Request, request_id: str) -> Pro
             if safe
             else "read before you send it again"
         )
-        return Problem("outcome_unknown", f"The store did not answer in time; {how}", retryable=safe)
+        return Problem("outcome_unknown", f"The store did not respond in time; {how}", retryable=safe)
     if isinstance(error, kvstore.Unavailable):
         return Problem("store_unavailable", "The store cannot be reached now. Nothing has changed; try again")
     passing = problem_of(error) if isinstance(error, kvstore.Refused) else None
@@ -199,7 +199,7 @@ def _problem_for(error: Exception, request: web.Request, request_id: str) -> Pro
 
 
 async def _is_alive(request: web.Request) -> web.Response:
-    """Answer 200 while the process runs."""
+    """Respond with 200 while the process runs."""
     return json_response(b'{"status":"ok"}')
 
 
@@ -220,14 +220,14 @@ class Health:
         self._known: dict[bool, tuple[float, Problem | None]] = {}  # the last response, and when it was asked for
 
     async def respond_to_operator(self, request: web.Request) -> web.Response:
-        """Answer 200, or 503 with the reason."""
+        """Respond with 200, or 503 with the reason."""
         problem = self._stopping() or await self._problem(_needs_writes(request))
         if problem is not None:
             raise problem
         return json_response(b'{"status":"ok"}')
 
     async def respond_to_stranger(self, request: web.Request) -> web.Response:
-        """Answer 200, or 503 without a reason. The store is asked at most once in `READY_AGE_S`."""
+        """Respond with 200, or 503 without a reason. The store is asked at most once in `READY_AGE_S`."""
         needs_writes = _needs_writes(request)
         async with self._asking:  # requests at the same moment share one response
             asked_at_s, problem = self._known.get(needs_writes, (float("-inf"), None))
@@ -251,7 +251,9 @@ class Health:
         except kvstore.KvError as error:  # any error of the store: requests should go to other processes
             # `kvstore status` would show a healthy cluster: only this process knows that it is the wrong one.
             advice = error.message if error.code == "wrong_cluster" else "`kvstore status` shows its nodes"
-            return Problem("store_unavailable", f"The store does not answer this process now ({error.code}); {advice}")
+            return Problem(
+                "store_unavailable", f"The store does not respond to this process now ({error.code}); {advice}"
+            )
         if "quota" in status.alarms and needs_writes:
             return full_store(
                 "The store has reached its quota, and takes no new records that last: delete some, then `kvstore "

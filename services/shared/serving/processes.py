@@ -1,8 +1,8 @@
 """Runs several worker processes of a service on one port.
 
 All worker processes listen on the same address with SO_REUSEPORT, and the kernel distributes the connections. They
-share only the store, and the files for their metrics. The parent process starts a worker process again if it dies.
-SIGTERM or SIGINT stops all of them.
+share only the store, and the files for their metrics. The parent process restarts a worker process if it dies. SIGTERM
+or SIGINT stops all of them.
 """
 
 from __future__ import annotations

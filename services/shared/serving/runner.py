@@ -1,7 +1,8 @@
 """Runs a service's application with aiohttp, and refuses requests that the application must not see.
 
 - aiohttp's parser refuses a request with a broken or too long header, or bytes that are not HTTP. No middleware sees
-  such a request, and aiohttp would answer in plain text. Here the response is a problem body, as for every other error.
+  such a request, and aiohttp would respond in plain text. Here the response is a problem body, as for every other
+  error.
 - Some requests pass the parser, but would cost too much, or mean one thing to a proxy and another one to this service
   (`why_refused` in `connections.py`).
 """

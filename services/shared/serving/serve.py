@@ -1,7 +1,7 @@
 """Runs a service in one process, until a signal.
 
-SIGTERM or SIGINT stops it in this order:
-1. `/readyz` answers 503, and the socket accepts no more connections.
+SIGTERM or SIGINT starts a graceful shutdown:
+1. `/readyz` returns 503, and the socket accepts no more connections.
 2. Requests in flight have `GRACE_S` to finish.
 3. The parts of the service are closed, and the store's client last.
 
@@ -45,9 +45,10 @@ from services.shared.telemetry.logs import AccessLog
 
 WORKERS_MAX: Final = 64  # one for each core of a very large machine
 BACKLOG: Final = 1024  # after a change of the store's leader, many clients connect at the same moment
-# uvloop accepts one connection in a turn of the loop for each descriptor of a socket. The turns of a busy service take
-# 20 ms and more, so with one descriptor a full backlog would wait for 20 s. With these it waits for about a second.
-ACCEPTS_PER_TURN: Final = 16
+# uvloop accepts one connection per loop iteration for each descriptor of a socket. The iterations of a busy service
+# take 20 ms and more, so with one descriptor a full backlog would wait for 20 s. With these it waits for about a
+# second.
+ACCEPTS_PER_ITERATION: Final = 16
 
 log = structlog.get_logger("services")
 
@@ -211,7 +212,7 @@ async def listening(
         try:
             await site.start()
             for sock in cast(asyncio.Server, site._server).sockets:  # aiohttp has no other way to them
-                for _ in range(ACCEPTS_PER_TURN - 1):
+                for _ in range(ACCEPTS_PER_ITERATION - 1):
                     await web.SockSite(runner, sock.dup(), backlog=BACKLOG).start()
         except OSError as error:
             raise cannot_listen(error, host, port) from None

@@ -12,23 +12,23 @@ Each service has its own log, and serves it (`services/shared/api/audit_api.py`)
 | `audit/about/{thing}/{inverted time}/{id}` | nothing: the work of staff, by each thing that it is about |
 | `audit-origin/{inverted time}/{id}` | `EntryOrigin`: the personal data of an entry |
 
-**Nobody removes an entry.** Below `audit/`, the access keys of a service may only create records
+**The log is append-only.** Below `audit/`, the access keys of a service may only create records
 (`services/admin/rights.py`). Old entries expire with a lease. The store takes a lease there only if it lasts for
 `KEPT_S`, and these keys cannot revoke it.
 
 **The work of staff.** Each command of an account with the role staff or admin has an entry. `idempotency.py` writes it,
 so endpoints do nothing for that. Also the orders that staff place for themselves have one: somebody who sets a price to
-0 and buys at it is seen in one place. Changes that are not commands call `puts_by`, and a look at customers' data calls
+0 and buys at it is seen in one place. Changes that are not commands call `puts_by`, and a read of customer data calls
 `record_view`. All of them take effect only while the sender is signed in (`sessions.py`).
 
-An entry of this kind is found by the things that it is about: `staff/7` did it, to `orders/12`, which belongs to
+Such an entry is indexed by each resource that it concerns: `staff/7` did it, to `orders/12`, which belongs to
 `users/17`.
 
 **Personal data.** Entries name users by id only. They have numbers, states, and the texts of products, and no text that
 somebody typed about a customer. So the entries about the work of staff stay complete when a customer is erased. The
-network address and the user agent lie apart, where erasure can delete them. They are encrypted: with the key of the
-user who acted on the own account, otherwise with the service's key (`personal_data.py`). The entry has a hash of that
-record, so nobody can put another address in its place.
+IP address and the user agent are stored separately, where erasure can delete them. They are encrypted: with the
+key of the user who acted on their own account, otherwise with the service's key (`personal_data.py`). The entry has a
+hash of that record, so nobody can put another address in its place.
 
 An entry is kept for `KEPT_S`, and at most two days longer. Texts are cut at `TEXT_CHARS_MAX`. So it has at most some
 kilobytes, and some hundred bytes more for each variant of a product that it changes.
@@ -114,17 +114,17 @@ class StaffRequest(Struct, frozen=True):
 
     @property
     def marks(self) -> list[kvstore.Range]:
-        """The reads of the marks that end the session, for `check` after the transaction has failed."""
+        """The reads of the session's revocation markers, for `check` after the transaction has failed."""
         return marks_against(self.service, self.session_id, self.issued_s)
 
     @property
     def signed_in(self) -> list[kvstore.Compare]:
-        """Comparisons that hold until the session ends."""
+        """Comparisons that hold until the session is revoked."""
         return [msgspec.structs.replace(kvstore.absent(read.start), end=read.end) for read in self.marks]
 
     def check(self, found: Sequence[kvstore.RangeResult]) -> Sequence[kvstore.RangeResult]:
-        """Return the results that follow those of `marks`. Raises `Problem` `invalid_token` if the session has
-        ended."""
+        """Return the results that follow those of `marks`. Raises `Problem` `invalid_token` if the session is no longer
+        valid."""
         count = len(self.marks)
         if any(marks.records for marks in found[:count]):
             raise session_ended()
@@ -211,7 +211,7 @@ class AuditLog:
 
     async def record_view(self, staff: StaffRequest, *customers: int) -> None:
         """Write that staff look at data of customers. Call it before the response is sent. Raises `Problem`
-        `invalid_token` if the session has ended."""
+        `invalid_token` if the session is no longer valid."""
         result = await self._store.txn(staff.signed_in, await self.puts_by(staff, Change(customers)))
         if not result.succeeded:
             raise session_ended()
@@ -221,7 +221,7 @@ class AuditLog:
         return AuditEntry(entry_id, self._clock_ms(), action, actor, subject, origin.request_id, target=target, **more)
 
     async def _puts(self, entry: AuditEntry, origin: Origin, owner: int, indexes: list[bytes]) -> list[kvstore.Put]:
-        """Return the writes of an entry. `owner` is the user whose key encrypts the network address, or `SHOP`.
+        """Return the writes of an entry. `owner` is the user whose key encrypts the IP address, or `SHOP`.
         `indexes` are the prefixes of the indexes that list the entry."""
         came_from = EntryOrigin(origin.address, origin.user_agent)
         sealed = await self._personal.encode(came_from, owner)

@@ -1,11 +1,11 @@
-"""Says if the clock of this machine is wrong.
+"""Detects clock skew between this machine and the store's nodes.
 
 Much depends on the clocks of the services: when an order expires, when a job is due, and how long a token is valid. So
 with a worker whose clock is an hour ahead, all new orders would expire before anybody can pay them. Each process
 therefore compares its clock with those of the nodes, and logs a large difference. A worker does not even begin to work
 before its clock is about right (`until_clock_is_right`).
 
-The middle one of the nodes' clocks counts. So a single node with a wrong clock does no harm.
+The median of the nodes' clocks is used, so a single node with a wrong clock does no harm.
 """
 
 from __future__ import annotations

@@ -1,29 +1,28 @@
-"""Idempotent commands: a request that is sent twice takes effect once, and both copies get the same response.
+"""Idempotent commands: a retried request takes effect once, and gets the original response.
 
-The client names each command with an Idempotency-Key. A key counts for one caller, method and path. One transaction
-makes the change and stores the response. It also compares that no response was stored before. So if two copies arrive
-at the same time, one of them takes effect, and the other one is answered from the record. No copy has to be refused as
-"still running".
+A *command* is a write with an `Idempotency-Key` header. A key is scoped to one caller, method and path. One transaction
+makes the change and stores the response, on the condition that no response is stored yet. If two duplicates arrive at
+the same time, one takes effect and the other gets the stored response. Neither is rejected as "still running".
 
     async def prepare(found: Sequence[kvstore.RangeResult]) -> Attempt:
         ...  # read, decide, raise `Problem` to refuse
-        return Attempt(Answer(201, body, location), compare=[...], success=[...])
+        return Attempt(Response(201, body, location), compare=[...], success=[...])
 
-    answer = await command.run(store, prepare)
+    response = await command.run(store, prepare)
 
 Rules:
 1. The same key with another body is refused (`idempotency_key_reused`), whatever the record holds.
 2. A refusal that depends on the store's state (no such product, not enough stock) is stored like a success. Otherwise a
-   copy of the request that is late on the network could place an order after its sender was told that it was refused. A
-   refusal that depends on the body alone comes before `run` and is not stored: the next copy gets the same one. A
-   refusal that is worth a retry (503) is not stored either.
+   duplicate that is delayed in the network could place an order after its sender was told that it was refused. A
+   refusal that depends on the body alone comes before `run` and is not stored: a retry gets the same one. A retryable
+   error (503) is not stored either.
 3. A record is kept for at least `KEPT_S`. Then it ends with its lease. Many records share a lease, because a lease for
    each would cost the store as much as the command.
 4. If a response has personal data (`Response.is_personal`), it is stored encrypted. The body of the request may have
-   some as well. So the record has only a pseudonym of the body: nobody can find out the body by trying likely ones.
+   some as well. So the record has only an HMAC of the body: nobody can find out the body by trying likely ones.
 5. A command of staff takes effect only while its sender is signed in, and the same transaction writes an entry in the
    audit log (`audit_log.py`). For a command of a customer, this costs nothing.
-6. If the body of a response can be made again from other records, a few numbers are stored instead
+6. If the body of a response can be rebuilt from other records, a few numbers are stored instead
    (`Response.body_arguments`).
 """
 
@@ -79,8 +78,8 @@ _encode_body = msgspec.msgpack.Encoder().encode
 
 class Response(Struct, frozen=True):
     """The response to a command: an HTTP status, a body in JSON, and the path of the new resource, if there is one.
-    `is_repeated` is true if the response comes from the record of an earlier copy. `body_arguments` has the arguments
-    with which a `MakeBody` returns the same body."""
+    `is_repeated` is true if the response comes from the record of an earlier attempt. `body_arguments` has the
+    arguments with which a `MakeBody` returns the same body."""
 
     status: int
     body: bytes
@@ -94,11 +93,11 @@ class Attempt(Struct, frozen=True):
     """One attempt at a command: a transaction, and the response if it succeeds.
 
     If a comparison fails, the store reads the ranges `reads`, and the command is prepared again with their records.
-    `refused` is called if the store refuses the transaction, and returns the problem to answer with. `change` is for
+    `refused` is called if the store refuses the transaction, and returns the problem for the response. `change` is for
     the audit log, and only used for commands of staff.
     """
 
-    answer: Response
+    response: Response
     compare: Sequence[kvstore.Compare]
     success: Sequence[kvstore.Operation]
     reads: Sequence[kvstore.Range] = ()
@@ -139,7 +138,7 @@ class IdempotentRequest:
         self._request_id = request_id
 
     async def run(self, store: kvstore.Client, prepare: Prepare, make_body: MakeBody | None = None) -> Response:
-        """Carry the command out once, and return its response. `prepare` is called before each attempt, with the
+        """Execute the command at most once, and return its response. `prepare` is called before each attempt, with the
         records that the previous attempt has read. Raises `Problem`: those of `prepare`, `idempotency_key_reused`,
         `contended`, and `invalid_token` if the session of a member of staff has ended.
 
@@ -154,9 +153,9 @@ class IdempotentRequest:
                 attempt = await prepare(found)
             except Problem as problem:
                 return await self._refuse(store, problem, make_body)
-            success = [*attempt.success, await self._put(attempt.answer)]
+            success = [*attempt.success, await self._put(attempt.response)]
             if staff is not None:
-                success += await self._audit.puts_by(staff, attempt.change, attempt.answer.location)
+                success += await self._audit.puts_by(staff, attempt.change, attempt.response.location)
             try:
                 result = await store.txn([*compared, *attempt.compare], success, [*reads, *attempt.reads])
             except kvstore.Refused as refusal:
@@ -164,11 +163,11 @@ class IdempotentRequest:
                     raise
                 return await self._refuse(store, attempt.refused(refusal), make_body)
             if result.succeeded:
-                return attempt.answer
-            answered, *others = result.ranges
+                return attempt.response
+            stored, *others = result.ranges
             found = others if staff is None else staff.check(others)
-            if answered.records:
-                return await self._repeat(answered.records[0], make_body)
+            if stored.records:
+                return await self._repeat(stored.records[0], make_body)
         raise Problem("contended", "Other requests kept changing the same records. This one changed nothing: try again")
 
     async def shop_key(self) -> DataKey:
@@ -176,8 +175,8 @@ class IdempotentRequest:
         return await self._personal.shop_key()
 
     async def _refuse(self, store: kvstore.Client, problem: Problem, make_body: MakeBody | None) -> Response:
-        """Store the problem as the response, and raise it. If another copy was answered meanwhile, return its
-        response."""
+        """Store the problem as the response, and raise it. If a duplicate has stored its response meanwhile, return
+        that."""
         if problem.retryable or not problem.is_kept:
             raise problem
         response = Response(problem.kind.status, problem.body(self._path, self._request_id))

@@ -3,9 +3,9 @@
 An id is an integer below 2^53, so it is exact in JavaScript. Ids are ordered by time. An id has 41 bits for the
 milliseconds since 2025 (enough until 2094). Its other 12 bits start at random in each millisecond and count up.
 
-Within one process ids never repeat. Two processes may draw the same id: at 500 ids a second each, about once in ten
-seconds. So the transaction that creates a record compares that the id is free; if it is not, draw another one. Ids are
-not secret: every read checks the caller.
+Within one process ids never repeat. Two processes may generate the same id: at 500 ids a second each, about once in ten
+seconds. So the transaction that creates a record checks that the id is free; after a collision, generate another one.
+Ids are not secret: every read checks the caller.
 
 An order's number is its id as people read and type it: `0A2C-4E6G-8HJK`. It has 11 characters of Crockford's base 32
 and a check digit. The check digit is Damm's, over the field of 32 elements. It catches every single wrong character and
@@ -25,7 +25,7 @@ from msgspec import Meta
 
 ID_MAX: Final = 2**53 - 1
 Id = Annotated[int, Meta(ge=1, le=ID_MAX)]
-# The type of a moment in answers: `timestamp` makes it.
+# The type of a moment in responses: `timestamp` makes it.
 Timestamp = Annotated[str, Meta(examples=["2026-01-31T12:34:56.789Z"], extra_json_schema={"format": "date-time"})]
 # The type of a moment in requests. The pattern allows the 30th of February; `parse_moment` finds such mistakes.
 Moment = Annotated[
@@ -77,13 +77,13 @@ def parse_moment(text: str) -> int | None:
 
 
 def first_id(moment_ms: int) -> int:
-    """Return a lower bound of the ids that are drawn at that moment or later. For years before 2025 or far ahead the
-    result is outside the range of ids."""
+    """Return a lower bound of the ids that are generated at that moment or later. For years before 2025 or far ahead
+    the result is outside the range of ids."""
     return (moment_ms - _EPOCH_MS) << _CHANCE_BITS
 
 
 class Ids:
-    """Draws ids. One per process and kind of record."""
+    """Generates ids. One per process and kind of record."""
 
     __slots__ = ("_chance", "_clock_ms", "_last")
 

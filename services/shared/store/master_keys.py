@@ -1,11 +1,11 @@
-"""The master key of a service: it protects the service's other keys, and is never in the store.
+"""The master key of a service: it encrypts the service's other keys (envelope encryption), and is never in the store.
 
 Each service has its own. It is a secret of the deployment (`private_files.py`): the environment variable
 `USERS_MASTER_KEY` or `ORDERS_MASTER_KEY`, or the file with this name in `data/secrets`. A new shop makes the file. Copy
 it to each machine that runs this service, and keep a copy in a safe place, but never beside backups. Without it, nobody
 can read the service's personal data again.
 
-The secret may have several keys, with blanks or line ends between them. The first one is the present key. The others
+The secret may have several keys, with spaces or line ends between them. The first one is the current key. The others
 are old, and only needed until `rotate-master-key` has run.
 
 A key management service (KMS) can keep the key instead. Then `USERS_KEY_SERVICE` or `ORDERS_KEY_SERVICE` names a
@@ -36,10 +36,10 @@ class MasterKey(Protocol):
     """Encrypts and decrypts the shop's keys, some hundred bytes. A KMS has both operations."""
 
     async def wrap(self, plain: bytes) -> bytes:
-        """Return `plain`, encrypted with the present key."""
+        """Return `plain`, encrypted with the current key."""
 
     async def unwrap(self, wrapped: bytes) -> bytes:
-        """Return what `wrap` has encrypted with the present key or an earlier one. Raise `kvstore.StartupError` if the
+        """Return what `wrap` has encrypted with the current key or an earlier one. Raise `kvstore.StartupError` if the
         key is missing."""
 
 

@@ -22,6 +22,6 @@ class Service(StrEnum):
 
 
 def from_reserve(service: Service) -> kvstore.Delete:
-    """Return a write without an effect, with which a full store still takes a transaction: the store has a reserve for
-    those that delete something. Use it only for records that end somebody's rights, or erase their data."""
+    """Return a no-op write that lets a transaction pass even if the store is full: the store has a reserve for those
+    that delete something. Use it only for records that revoke somebody's access, or erase their data."""
     return kvstore.Delete(service.prefix + b"nothing")

@@ -13,17 +13,17 @@
 Each service has its own keys. So one service cannot read the personal data of another, even from a backup.
 
 **Erasure.** The transaction that erases an account deletes the customer's key. From then on, nobody can read what was
-encrypted with it, wherever a copy is. Other processes forget the key within `KEPT_S`. They cannot write anything with
-it that lasts: each such transaction reads the account, which is gone, or writes an entry of the audit log, which then
-has no readable network address.
+encrypted with it, wherever a copy is. Other processes forget the key within `KEPT_S`. They cannot store new data with
+it: each such transaction reads the account, which is gone, or writes an entry of the audit log, which then has no
+readable IP address.
 
 **The shop's own key** (owner 0) encrypts data that must outlive an account, or that belongs to nobody: the delivery
-addresses of orders, the network addresses of staff and of strangers. So an order needs no additional request.
+addresses of orders, the IP addresses of staff and of strangers. So an order needs no additional request.
 
-**Pseudonyms.** Keys of records hold no email, but its HMAC with a key of the shop. They hold no network address, but
+**Pseudonyms.** Keys of records hold no email, but its HMAC with a key of the shop. They hold no IP address, but
 its encryption by AES-SIV, which always gives the same text.
 
-**The beginning.** The first process that meets a new store makes its service's keys. Each process reads them
+**Bootstrap.** The first process that connects to a new store generates its service's keys. Each process reads them
 again every `POLL_EVERY_S`.
 
 **After a restore**, a backup may hold keys of customers whose accounts were erased since. So the keys of customers are
@@ -130,7 +130,7 @@ def key_reads(service: Service, *user_ids: int) -> list[kvstore.Range]:
 
 
 def erased_key(service: Service, user_id: int) -> bytes:
-    """Return the key of a service's mark that an account was erased."""
+    """Return the key of a service's marker that an account was erased."""
     return b"%berased-user/%d" % (service.prefix, user_id)
 
 
@@ -204,14 +204,14 @@ class PersonalData:
         return (await self._shop_keys()).shop.decrypt(msgspec.json.decode(body, type=bytes))
 
     async def pseudonym(self, text: str) -> str:
-        """Return a name for a text that nobody can turn back without the shop's keys."""
+        """Return a name for a text that cannot be reversed without the shop's keys."""
         keys = await self._shop_keys()
         naming = keys.naming.copy()
         naming.update(text.encode("utf-8", "replace"))
         return naming.finalize()[:_PSEUDONYM_BYTES].hex()
 
     async def hide(self, text: str) -> str:
-        """Return a name for a text, as `pseudonym` does, but `show` can turn it back."""
+        """Return a name for a text, as `pseudonym` does, but `show` can reverse it."""
         keys = await self._shop_keys()
         return _HIDDEN + keys.hiding.encrypt(text.encode(), None).hex()
 
@@ -325,7 +325,7 @@ class PersonalData:
         """Allow the use of customers' keys again, after a restore. Also call this once a day. Otherwise the record of
         the shop's keys gets so old that it looks like one from a backup (`RangeResult.is_from_backup`).
 
-        A backup may have the shop's keys under an old master key. They get the present one. Otherwise, nobody could
+        A backup may have the shop's keys under an old master key. They get the current one. Otherwise, nobody could
         read the data any more when the operator deletes the old key."""
         keys = await self._shop_keys()
         was = keys.stored.wrapped
@@ -342,7 +342,7 @@ class PersonalData:
             raise Problem("store_unavailable", _LOCKED)
 
     async def wrap_again(self) -> None:
-        """Encrypt the shop's keys with the present master key. Nothing else has to change. Call `check_unlocked`
+        """Encrypt the shop's keys with the current master key. Nothing else has to change. Call `check_unlocked`
         before."""
         assert self._keys is not None
         wrapped = await open_master_key(self._service, may_make=False).wrap(_encode_secrets(self._keys.secrets))
@@ -411,7 +411,7 @@ class PersonalData:
 
 
 async def _wrapped_again(service: Service, wrapped: bytes) -> bytes:
-    """Return the shop's keys, encrypted with the present master key. If this process does not know the key that they
+    """Return the shop's keys, encrypted with the current master key. If this process does not know the key that they
     are encrypted with, return them as they are: its present key may be older."""
     try:
         master_key = open_master_key(service, may_make=False)

@@ -1,4 +1,4 @@
-"""Refusals of the store that have nothing to do with the request: the same request can succeed later.
+"""Transient refusals of the store: they are not caused by the request, so a retry can succeed.
 
 `kvstore.Refused` means that the same request would be refused again. For the codes below, this only holds for now:
 others use the store as well, and it may be full. So a client gets a 503 and may try again, and a job waits.
@@ -12,11 +12,11 @@ import kvstore
 from services.shared.problems import Problem
 
 STORE_FULL: Final = "store_full"
-# The store forgets its history after an hour, and leases end all the time. So there may be room at any moment. But if
-# all clients asked every second, they would only add load.
+# The store compacts old MVCC versions after an hour, and leases end all the time. So there may be room at any moment.
+# But if all clients asked every second, they would only add load.
 _FULL_RETRY_AFTER_S: Final = 30
 
-# The code of each refusal that `is_passing`, and the code of the problem.
+# The code of each refusal that `is_passing` (transient), and the code of the problem.
 _PASSING: Final = {
     "conflict": "contended",
     "revision_compacted": "contended",  # a request that reads in parts was too slow
@@ -25,12 +25,12 @@ _PASSING: Final = {
     "too_many_sessions": "store_unavailable",
     "wrong_cluster": "store_unavailable",  # until the right cluster is back, or a person agrees to this one
 }
-# A request or a job that meets a lost lease is tried again with new ones (`leases.py`). Here, that has failed as well.
+# A request or a job that meets a lost lease is retried with new ones (`leases.py`). Here, that has failed as well.
 _OF_LEASES: Final = dict.fromkeys(("lease_not_found", "lease_full"), "store_unavailable")
 
 
 def problem_of(refusal: kvstore.Refused) -> Problem | None:
-    """Return the 503 for a refusal that passes. Return None for any other one: then the mistake is ours."""
+    """Return the 503 for a transient refusal. Return None for any other one: then the mistake is ours."""
     code = {**_PASSING, **_OF_LEASES}.get(refusal.code)
     if code == STORE_FULL:
         return full_store("The store takes no new records now. Nothing has changed; try again later")

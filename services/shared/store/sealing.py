@@ -1,4 +1,4 @@
-"""Sealing: a record with personal data is stored with its personal fields encrypted.
+"""Field-level encryption (*sealing*): a record is stored with its personal fields encrypted.
 
 The author of a record only says which of its fields are personal:
 
@@ -95,12 +95,12 @@ def seal(record: Struct, owner: int, key: DataKey | None) -> bytes:
 
 
 def sealed_part(value: bytes) -> Sealed | None:
-    """Return the encrypted fields of a stored record, or None if it is in clear. Raises `msgspec.DecodeError`."""
+    """Return the encrypted fields of a stored record, or None if it is in plaintext. Raises `msgspec.DecodeError`."""
     return _decode_head(value).sealed
 
 
 def is_clear(kind: type[Struct], value: bytes) -> bool:
-    """Return whether a stored record has personal data in clear. Raises `msgspec.DecodeError`."""
+    """Return whether a stored record has personal data in plaintext. Raises `msgspec.DecodeError`."""
     return sealed_part(value) is None and not is_blank(msgspec.json.decode(value, type=kind))
 
 

@@ -1,13 +1,13 @@
-"""The mark of an ended session, for the transactions that depend on the session.
+"""Revocation markers of sessions, checked inside the transactions of staff.
 
-A session also ends if the password or the role changes, and if the account is blocked or erased. Each service then
-writes `signed-out/{session}` into its own store: the user service at once, and the order service when the event
-`session.ended` arrives. The mark lasts until no token of the session is valid any more. A restore of the user
-service ends all sessions, also those that its backup does not know. Their mark is `signed-out-before/{time}`.
+A session is also revoked if the password or the role changes, and if the account is blocked or erased. Each service
+then writes `signed-out/{session}` into its own store: the user service at once, and the order service when the event
+`session.ended` arrives. The marker is kept until the session's last token has expired. A restore of the user service
+revokes all sessions, also those that its backup does not know. Their marker is `signed-out-before/{time}`.
 
-Other processes learn of the mark within ten seconds (`services/shared/auth/ended_sessions.py`). Until then, they accept
-the session's tokens. That is soon enough for a look at one's own orders. It is too late for a request that gives
-somebody rights or money. So each transaction of staff compares that their session has no mark.
+Other processes learn of the marker within ten seconds (`services/shared/auth/ended_sessions.py`). Until then, they
+accept the session's tokens. That is soon enough for reading one's own orders. It is too late for a request that gives
+somebody rights or money. So each transaction of staff commits only if their session has no marker.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ def all_signed_out_key(service: Service, issued_before_s: int) -> bytes:
 
 
 def marks_against(service: Service, session_id: str, issued_s: int) -> list[kvstore.Range]:
-    """Return the reads of the marks that refuse a token. `issued_s` is its time, in seconds since 1970."""
+    """Return the reads of the revocation markers that refuse a token. `issued_s` is its time, in seconds since 1970."""
     later = all_signed_out_key(service, issued_s + 1), all_signed_out_key(service, ID_MAX)
     return [kvstore.Range(signed_out_key(service, session_id), keys_only=True), kvstore.Range(*later, keys_only=True)]
 
 
 def session_ended() -> Problem:
-    """Return the problem to answer with if the session of a request has ended."""
+    """Return the `Problem` for a request whose session is revoked."""
     return Problem("invalid_token", "The session of this token has ended; sign in again")

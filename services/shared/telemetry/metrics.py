@@ -1,7 +1,7 @@
-"""Metrics for Prometheus at `/metrics`: the number of requests, their duration, and how many are in flight.
+"""Metrics for Prometheus at `/metrics`: the number of requests, their latency, and how many are in flight.
 
-If several processes share a port (`processes.py`), any of them answers for all. Each writes its numbers to files in a
-shared directory, PROMETHEUS_MULTIPROC_DIR. The process that gets the request adds them up.
+If several processes share a port (`processes.py`), any of them serves the metrics of all. Each writes its numbers to
+files in a shared directory, PROMETHEUS_MULTIPROC_DIR. The process that gets the request adds them up.
 
 Writing to these files takes several microseconds. So requests are counted in memory, and published once a second.
 """
@@ -44,7 +44,7 @@ class Metrics:
         self.registry = registry or CollectorRegistry()
         self._seconds = Histogram(
             "http_request_seconds",
-            "Time from a request's headers to its answer.",
+            "Request latency, from the request's headers to the response.",
             ("method", "path", "status"),
             registry=self.registry,
             buckets=_BOUNDS_S,

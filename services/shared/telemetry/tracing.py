@@ -13,7 +13,7 @@ installed. With one, they also record spans (`otlp.py`):
 - `join` moves the rest of the work into an earlier trace. So all that happens to an order is in the trace of its sale.
 
 A span has only names, codes and numbers that we have chosen. Never add a path, a key of the store, a header, a body or
-the message of an error: they may have secrets or personal data. Answers do not contain the trace.
+the message of an error: they may have secrets or personal data. Responses do not contain the trace.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ Attributes = Mapping[str, str | int]
 _VALID: Final = re.compile(
     r"\A(?!ff)([0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})([0-9a-f]{16})-([0-9a-f]{2})(-.*)?\Z"
 )
-_CHARS_MAX: Final = 256  # the present version has 55
+_CHARS_MAX: Final = 256  # the current version has 55
 
 _current: ContextVar[str] = ContextVar("traceparent", default="")
 _work: ContextVar[_Work | None] = ContextVar("work", default=None)
@@ -55,7 +55,7 @@ _recorder: Recorder | None = None
 
 
 def traceparent() -> str:
-    """Return the present trace as a `traceparent` value, or an empty text if there is none."""
+    """Return the current trace as a `traceparent` value, or an empty text if there is none."""
     return _current.get()
 
 
@@ -116,12 +116,12 @@ def is_recording() -> bool:
 
 
 def recorded() -> str:
-    """Return the present trace if it is recorded, otherwise an empty text. Store it to `join` the trace later."""
+    """Return the current trace if it is recorded, otherwise an empty text. Store it to `join` the trace later."""
     return _current.get() if _recorder is not None and _current.get().endswith("1") else ""
 
 
 class Span:
-    """A span for a `with` block. In the block, it is the present one. An exception marks it as failed."""
+    """A span for a `with` block. In the block, it is the current one. An exception marks it as failed."""
 
     def __init__(self, own: Recorded) -> None:
         self.own = own
@@ -172,7 +172,7 @@ def work(name: str, kind: str, parent: str | None, attributes: Attributes) -> Ab
 
 
 def call(name: str, attributes: Attributes) -> AbstractContextManager[Recorded | None]:
-    """Return the span of a request that the present work sends."""
+    """Return the span of a request that the current work sends."""
     present = _work.get()
     if _recorder is None or present is None or present.spans_left <= 0 or not recorded():
         return _NO_SPAN
@@ -181,7 +181,7 @@ def call(name: str, attributes: Attributes) -> AbstractContextManager[Recorded |
 
 
 def note(name: str, value: str | int, *, is_failure: bool = False) -> None:
-    """Add an attribute to the span of the present work. With `is_failure`, the value is also the code of its error."""
+    """Add an attribute to the span of the current work. With `is_failure`, the value is also the code of its error."""
     present = _work.get()
     if present is not None and not present.has_ended:
         span = present.joined or present.own
@@ -191,7 +191,7 @@ def note(name: str, value: str | int, *, is_failure: bool = False) -> None:
 
 
 def join(earlier: str) -> None:
-    """Do the rest of the present work in the trace `earlier`, which `recorded` has returned. It gets a second span
+    """Do the rest of the current work in the trace `earlier`, which `recorded` has returned. It gets a second span
     there, and each of the two has a link to the other. If `earlier` is empty, go on in the work's own trace."""
     present = _work.get()
     if _recorder is None or present is None or present.has_ended or earlier[:35] == _current.get()[:35]:
@@ -236,9 +236,9 @@ async def _served(request: web.Request, handler: Handler) -> web.StreamResponse:
     with work(f"{method} {route}".strip(), "SERVER", request.headers.get(HEADER), attributes) as span:
         try:
             response = await handler(request)
-        except web.HTTPException as answer:
-            _note_status(span, answer.status, 500)
-            redirection = answer
+        except web.HTTPException as raised:
+            _note_status(span, raised.status, 500)
+            redirection = raised
         else:
             _note_status(span, response.status, 500)
             return response

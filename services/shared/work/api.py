@@ -1,4 +1,4 @@
-"""Endpoints for staff: see the jobs that failed, and have workers try them again."""
+"""Endpoints for staff: list failed jobs and dead letters (parked jobs), and retry them."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ Subject = Annotated[
 
 
 class ParkedJobBody(Struct, frozen=True):
-    """A job that workers gave up. `code` says why. `subject` names the thing that the job is about. For a payment it
-    is the order and the attempt: `12-1`."""
+    """A dead letter: a job that workers no longer retry. `code` says why. `subject` identifies the job's resource. For
+    a payment it is the order and the attempt: `12-1`."""
 
     kind: str
     subject: str
@@ -42,7 +42,7 @@ class ParkedJobBody(Struct, frozen=True):
 
 
 class WaitingJobBody(Struct, frozen=True, rename={"attempt": "attempts"}):
-    """A job that failed and will be tried again at `due_at`. `code` says why the last attempt failed."""
+    """A job that failed and will be retried at `due_at`. `code` says why the last attempt failed."""
 
     kind: str
     subject: str
@@ -71,7 +71,8 @@ class WorkEndpoints:
     async def list_parked_jobs(self, call: Call, query: PageQuery) -> web.Response:
         """List parked jobs
 
-        A parked job is background work that failed and needs a person. Ordered by kind and subject.
+        A parked job is a dead letter: background work that failed, and that only staff can retry. Ordered by kind and
+        subject.
         """
         queue = queue_of(self._service)
         page = await page_of(self._store, queue.parked_prefix, query)
@@ -109,7 +110,7 @@ class WorkEndpoints:
     async def list_waiting_jobs(self, call: Call, query: PageQuery) -> web.Response:
         """List waiting jobs
 
-        A waiting job is background work that failed and will be tried again. The next one comes first. A page may have
+        A waiting job is background work that failed and will be retried. The next one comes first. A page may have
         fewer jobs than `limit`, or none, though more follow. `has_more` tells.
         """
         after = after_cursor(query.starting_after).removesuffix(b"\0")
@@ -120,9 +121,9 @@ class WorkEndpoints:
 
     @post("/v1/waiting-jobs/{kind}/{subject}/run", {200: WaitingJobBody}, access=Access.STAFF, idempotent=True)
     async def run_waiting_job(self, call: Call, kind: JobKind, subject: Subject) -> Response:
-        """Try a waiting job now
+        """Retry a waiting job now
 
-        If it fails again, the pause after that is as long as it would have been.
+        If it fails again, its backoff continues as before.
         """
         return await run_now(
             self._store,

@@ -10,7 +10,7 @@ Each service has its queues below its own prefix, so no other service can write 
 | `{service}/job/`, `{service}/worker/`, `{service}/begun/` | the queue for the service's own work, and its workers |
 | `{service}/delivery/` | the queue for webhooks. The processes that serve requests work on it |
 | `orders/mail/` | the queue for emails about orders. The same processes work on it |
-| `{service}/parked/` | the jobs of all queues that need a person |
+| `{service}/parked/` | dead letters of all queues: failed jobs that staff have to retry |
 
 A job carries the trace of the request that caused it.
 """

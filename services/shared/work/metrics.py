@@ -1,4 +1,4 @@
-"""The metrics of a worker for Prometheus: how many jobs it took, how they ended, and how late it is.
+"""The metrics of a worker for Prometheus: how many jobs it took, how they ended, and its lag.
 
 The labels have a fixed set of values. If a job's kind or reason code is not in the lists that the worker was given,
 its label is `(other)`.
@@ -29,8 +29,8 @@ class WorkMetrics:
         taken = Counter("jobs_taken", "Attempts that began.", ("kind",), registry=registry)
         ended = Counter(
             "jobs_ended",
-            "Attempts by outcome: finished, retried (it is tried again later), parked (it needs a person), dropped "
-            "(another job does the same work), interrupted (the store was away, or the job was lost).",
+            "Attempts by outcome: finished, retried (after a backoff), parked (dead-lettered), dropped "
+            "(another job does the same work), interrupted (the store was unavailable, or the job was lost).",
             ("kind", "outcome", "code"),
             registry=registry,
         )

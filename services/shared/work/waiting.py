@@ -1,7 +1,7 @@
-"""Waiting jobs: those that failed and wait for their next attempt. Staff can list them, and have one tried now.
+"""Waiting jobs: those that failed and are in backoff before a retry. Staff can list them, and retry one now.
 
 A job that was never tried does not count as waiting: an order's expiry, for example, is due at its own time and must
-not come early. The next attempt of a job that failed is at most the queue's longest pause away. So only jobs that are
+not come early. The next attempt of a job that failed is at most the queue's longest backoff away. So only jobs that are
 due by then are read.
 """
 
@@ -67,8 +67,8 @@ async def run_now(
     """Make a waiting job due now, so that the next free worker tries it. `response` makes the command's response from
     the changed job.
 
-    This brings the next attempt forward. If it fails, the pause after it is as long as it would have been. A job that
-    is due already is not changed. Raises `Problem` `not_found` if no such job is waiting."""
+    This brings the next attempt forward. If it fails, its backoff continues as before. A job that is due already is not
+    changed. Raises `Problem` `not_found` if no such job is waiting."""
 
     queue = queue_of(service, kind)
 

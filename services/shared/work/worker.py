@@ -1,4 +1,4 @@
-"""The worker of a service: `kvstore.Worker` with the services' traces, metrics and log.
+"""Runs a service's background jobs: `kvstore.Worker` with the services' traces, metrics and log.
 
 A handler runs in the trace of the request that caused its job. Its log lines and new jobs carry this trace. It passes
 `tracing.traceparent()` on to the systems that it calls.
@@ -49,13 +49,13 @@ class Worker(kvstore.Worker):
 
     @property
     def why_not_working(self) -> str:
-        """Say why the worker takes no jobs now. Empty if it is working."""
+        """Return why the worker takes no jobs now, or an empty string if it is working."""
         return (
             "" if self.is_working else "This worker has no lease, or cannot see its share of the jobs. Its log says why"
         )
 
     async def keep_running(self) -> None:
-        """Run inside a service, and start again after an error. No request would notice that the worker has stopped."""
+        """Run inside a service, and restart after an error. Otherwise the worker could stop unnoticed."""
         while True:
             try:
                 await self.run()
@@ -88,7 +88,7 @@ class Worker(kvstore.Worker):
         super().on_lease_lost()
 
     def describe(self, error: BaseException) -> str:
-        return ""  # an exception may hold personal data, and a parked job is not encrypted
+        return ""  # an exception may hold personal data, and a dead letter is not encrypted
 
     def log(self, level: int, text: str, error: BaseException | None = None, **fields: object) -> None:
         log.log(level, text, **fields, **({} if error is None else {"exc_info": error}))

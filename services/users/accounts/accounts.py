@@ -53,7 +53,8 @@ from services.users.records import (
 )
 from services.users.throttle import REGISTRATION, AttemptCounter, Throttle, address_name
 
-# An attempt fails only if two processes drew the same id, or if the account changed meanwhile. Eight in a row never do.
+# An attempt fails only if two processes generated the same id, or if the account changed meanwhile. Eight in a row
+# never do.
 _ATTEMPTS_MAX: Final = 8
 
 log = structlog.get_logger("services.users")
@@ -270,13 +271,13 @@ class Accounts:
         actor: int | None = None,
         keep: str = "",
     ) -> list[str]:
-        """Write a new password within `txn`, and secure the account. The session `keep` goes on. `actor` is the owner,
-        unless it is given. Returns the ids of the ended sessions."""
+        """Write a new password within `txn`, and revoke all access except the session `keep`. `actor` is the owner,
+        unless it is given. Returns the ids of the revoked sessions."""
         changed = msgspec.structs.replace(user, password_hash=password_hash, password_changed_ms=self._clock_ms())
         await write_user(self._store, txn, changed)
         ask_for_email(txn, NOTICE_PASSWORD, user.id)
         write(txn, await self._audit.puts(action, origin, user.id, actor=actor))
-        return await self._sessions.secure(txn, user.id, keep)
+        return await self._sessions.revoke_all(txn, user.id, keep)
 
     # --- for operators ------------------------------------------------------------------------------------------------
 

@@ -64,7 +64,7 @@ class PostalAddresses:
             address = new_address(self._ids.next(), given, self._clock_ms())
             key = address_key(user_id, address.id)
             if await txn.get(key) is not None:
-                raise Problem("contended", "Try again")  # another process drew the same id in this millisecond
+                raise Problem("contended", "Try again")  # another process generated the same id in this millisecond
             txn.put(key, await personal_data(self._store, Service.USERS).encode(address, user_id))
             EVENTS.emit(txn, *of_address(events.ADDRESS_ADDED, user_id, address.id))
             write(txn, await self._audit.puts(Action.ADDRESS_ADDED, origin, user_id, {"address": str(address.id)}))

@@ -1,14 +1,14 @@
 """Administration: staff find other people's accounts; admins change roles and block accounts.
 
 An admin's account cannot be blocked or erased. Another admin has to take the role away first, and the last admin keeps
-it. So there is always an admin who can sign in. A new role or a block ends all sessions of the account. The order
-service learns of that by an event, and the response says whether it has (`orders_service.py`).
+it. So there is always an admin who can sign in. A new role or a block revokes all sessions of the account. The order
+service learns of that by an event, and the response says whether it has acknowledged it (`orders_service.py`).
 
 Each change takes effect only while the session of the admin lasts. So an admin who has lost the role cannot make
-another one with a token from before.
+another one with an old token.
 
-Anybody can register with any email. So more rights go only to an account whose email is confirmed: the owner of the
-mailbox has set the password, and everybody else was signed out at that moment.
+Anybody can register with any email. A higher role is therefore granted only to an account whose email is confirmed: the
+owner of the mailbox has set the password, and everybody else was signed out at that moment.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ class Administration:
         return [user for user in users if user.email]
 
     async def change_role(self, user_id: int, role: Role, password: str, by: StaffRequest) -> User:
-        """Give an account another role, and end its sessions. Raises `Problem`: `not_found`, `last_admin`,
+        """Give an account another role, and revoke its sessions. Raises `Problem`: `not_found`, `last_admin`,
         `email_not_confirmed`, or `account_blocked` if a blocked account would become an admin's. `password` is the
         admin's own: see `_confirm`."""
         checked = await self._confirm(by, password)
@@ -112,18 +112,18 @@ class Administration:
             if before.is_blocked and role is Role.ADMIN:
                 raise Problem("account_blocked", "Unblock it first")
             if _BY_RIGHTS.index(role) > _BY_RIGHTS.index(before.role) and not before.is_email_confirmed:
-                detail = "Ask the owner of the mailbox to set a new password by mail. Then give the role"
+                detail = "Ask the owner of the mailbox to set a new password by email. Then give the role"
                 raise Problem("email_not_confirmed", detail)
             user = await move_role(txn, before, role)
             await write_user(self._store, txn, user)
             details = {"from": before.role.value, "to": role.value}
             await self._record(txn, by, Action.ROLE_CHANGED, user_id, details)
-            return user, await self._sessions.secure(txn, user_id)
+            return user, await self._sessions.revoke_all(txn, user_id)
 
         return self._done(await self._store.run_transaction(body))
 
     async def reset_second_factor(self, user_id: int, password: str, by: StaffRequest) -> User:
-        """Remove the second factor of somebody else's account, and end its sessions. Raises `Problem`: `not_found`,
+        """Remove the second factor of somebody else's account, and revoke its sessions. Raises `Problem`: `not_found`,
         `own_account`, and those of `_confirm`."""
         if user_id == by.user_id:
             raise Problem("own_account", "Ask another admin, or enrol again with a recovery code")
@@ -136,7 +136,7 @@ class Administration:
         return self._done(await self._store.run_transaction(body))
 
     async def block(self, user_id: int, reason: str, by: StaffRequest) -> User:
-        """Block an account, and end its sessions. Raises `Problem`: `not_found`, `admin_account`."""
+        """Block an account, and revoke its sessions. Raises `Problem`: `not_found`, `admin_account`."""
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
             await check_session(txn, by.user_id, by.session_id)
@@ -148,7 +148,7 @@ class Administration:
                 return before, []
             await write_user(self._store, txn, user)
             await self._record(txn, by, Action.BLOCKED, user_id)
-            return user, await self._sessions.secure(txn, user_id)
+            return user, await self._sessions.revoke_all(txn, user_id)
 
         return self._done(await self._store.run_transaction(body))
 
@@ -167,12 +167,12 @@ class Administration:
         return self._done(await self._store.run_transaction(body))
 
     async def end_sessions(self, user_id: int, by: StaffRequest) -> int:
-        """End all sessions of a user. Returns how many there were. Raises `Problem` `not_found`."""
+        """Revoke all sessions of a user. Returns how many there were. Raises `Problem` `not_found`."""
 
         async def body(txn: kvstore.Transaction) -> tuple[User, list[str]]:
             await check_session(txn, by.user_id, by.session_id)
             user = (await read_user(self._store, txn, user_id)).user
-            ended = await self._sessions.secure(txn, user_id)
+            ended = await self._sessions.revoke_all(txn, user_id)
             await self._record(txn, by, Action.SESSIONS_ENDED, user_id, {"count": str(len(ended))})
             return user, ended
 
@@ -187,12 +187,12 @@ class Administration:
     async def _confirm(self, by: StaffRequest, password: str) -> Checked:
         """Check the admin's password. So a stolen session cannot give its thief lasting rights. Raises `Problem`:
         `wrong_password`, `sign_in_throttled`, `invalid_token`."""
-        async with self._store.transaction() as txn:  # an ended session must not be able to try passwords
+        async with self._store.transaction() as txn:  # a revoked session must not be able to try passwords
             await check_session(txn, by.user_id, by.session_id)
         return await self._credentials.confirm(by.user_id, password, by.origin, "/password")
 
     async def _check_confirmed(self, txn: kvstore.Transaction, by: StaffRequest, checked: Checked) -> None:
-        """Let `txn` succeed only while the admin's session lasts. A new password would have ended it."""
+        """Let `txn` succeed only while the admin's session is valid. A new password would have revoked it."""
         await check_session(txn, by.user_id, by.session_id)
         if checked.pair is not None:
             txn.delete(checked.pair.key)

@@ -1,14 +1,14 @@
-"""Recovery by email: users set a forgotten password anew, or change the email of their account.
+"""Password reset and change of email, both confirmed by an emailed token.
 
 Anybody can ask for a new password, for any email. The response is always 202, after the same reads and writes. Only the
-worker finds out later whether there is such an account. A emailed token is valid for half an hour, and only once. It
-ends early if the account is secured: see `sessions.py`.
+worker looks up the account, which prevents account enumeration. A token is single-use, and expires after half an hour.
+`Sessions.revoke_all` also revokes it.
 
-Somebody may register with another person's email, and know the password. When the owner of the mailbox sets a new
-password by email, everybody else loses the account. From then on, its email counts as confirmed.
+An attacker may register with a victim's email, and so know the password. When the victim resets the password, the
+attacker loses all access. From then on, its email counts as confirmed.
 
-A new email is confirmed by somebody who can read its emails, and who is also signed in. Otherwise the account would
-belong to a stranger if its owner mistypes the new email.
+To confirm a new email, a user needs both the emailed token and a session. Otherwise a typo in the address would give
+the account to a stranger.
 """
 
 from __future__ import annotations
@@ -112,7 +112,7 @@ class Recovery:
         await self._store.txn(success=[email_job(RESET, user_id, secured=secured), *puts])
 
     async def reset(self, token: str, new: str, origin: Origin) -> None:
-        """Set a new password, and end all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
+        """Set a new password, and revoke all sessions. Raises `Problem`: `invalid_mail_token`, `common_password`."""
         user_id, key = _place_of(token)
         # Check the token before the password is hashed. Hashing takes 25 ms, and must not be free for invented tokens.
         async with self._store.transaction() as reading:
@@ -167,26 +167,26 @@ class Recovery:
         await self._store.txn(success=[email_job(VERIFY_EMAIL, user_id, secured)])
 
     async def confirm_email(self, caller: Caller, token: str, origin: Origin) -> None:
-        """Change the caller's email to the address that received the token, and secure the account. A token that was
-        sent to the present email only verifies it. Raises `Problem`: `invalid_mail_token`, `email_taken`."""
+        """Change the caller's email to the address that received the token, and revoke all other access. A token that
+        was sent to the current email only verifies it. Raises `Problem`: `invalid_mail_token`, `email_taken`."""
         user_id, key = _place_of(token)
         if user_id != caller.user_id:
             raise _invalid()
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await check_session(txn, user_id, caller.session_id)
-            mailed = await self._check_token(txn, user_id, key, CONFIRM_EMAIL, VERIFY_EMAIL)
+            emailed = await self._check_token(txn, user_id, key, CONFIRM_EMAIL, VERIFY_EMAIL)
             user = await self._user(txn, user_id)
-            if mailed.purpose == VERIFY_EMAIL:
-                if mailed.email != user.email:
+            if emailed.purpose == VERIFY_EMAIL:
+                if emailed.email != user.email:
                     raise _invalid()
                 txn.delete(key)
                 await write_user(self._store, txn, msgspec.structs.replace(user, is_email_verified=True))
                 return []
             personal, waiting = personal_data(self._store, Service.USERS), await txn.get(email_change_key(user_id))
-            if waiting is None or (await personal.decode(EmailChange, waiting.value)).email != mailed.email:
+            if waiting is None or (await personal.decode(EmailChange, waiting.value)).email != emailed.email:
                 raise _invalid()
-            before, after = [await email_key(self._store, one) for one in (user.email, mailed.email)]
+            before, after = [await email_key(self._store, one) for one in (user.email, emailed.email)]
             if await owner_of(txn, after) not in (None, user_id):
                 raise Problem("email_taken", "Sign in to that account, or choose another email")
             await remove_email(txn, before, user_id)
@@ -194,12 +194,12 @@ class Recovery:
             await write_user(
                 self._store,
                 txn,
-                msgspec.structs.replace(user, email=mailed.email, is_email_confirmed=False, is_email_verified=True),
+                msgspec.structs.replace(user, email=emailed.email, is_email_confirmed=False, is_email_verified=True),
             )
             former = await personal.encode(EmailChange(user.email, self._clock_ms()), user_id)
             write(txn, notice_to_former_email(user_id, former, await self._lease.take()))
             write(txn, await self._audit.puts(Action.EMAIL_CHANGED, origin, user_id))
-            return await self._sessions.secure(txn, user_id, caller.session_id)
+            return await self._sessions.revoke_all(txn, user_id, caller.session_id)
 
         self._sessions.forget(await self._store.run_transaction(body))
 
@@ -212,19 +212,19 @@ class Recovery:
         await self._throttle.count_attempt("mail_throttled", counts)
 
     async def _check_token(self, txn: kvstore.Transaction, user_id: int, key: bytes, *purposes: str) -> EmailedToken:
-        """Return the emailed token at `key`. Raises `Problem` `invalid_mail_token`, also if the account was secured
+        """Return the emailed token at `key`. Raises `Problem` `invalid_mail_token`, also if all access was revoked
         after somebody had asked for the email."""
         record = await txn.get(key)
-        mailed = (
+        emailed = (
             await personal_data(self._store, Service.USERS).decode(EmailedToken, record.value)
             if record is not None
             else None
         )
-        if mailed is None or mailed.purpose not in purposes or self._clock_ms() >= mailed.expires_ms:
+        if emailed is None or emailed.purpose not in purposes or self._clock_ms() >= emailed.expires_ms:
             raise _invalid()
-        if mailed.secured != revision_of(await txn.get(secured_key(user_id))):
+        if emailed.secured != revision_of(await txn.get(secured_key(user_id))):
             raise _invalid()
-        return mailed
+        return emailed
 
     async def _user(self, txn: kvstore.Transaction, user_id: int) -> User:
         stored = await stored_user(self._store, await txn.get(user_key(user_id)))
@@ -245,7 +245,7 @@ def _invalid() -> Problem:
     return field_problem(
         "/token",
         "invalid_mail_token",
-        "Ask for a new mail. This token was used, is older than half an hour, belongs to another account, or was never "
-        "valid",
+        "Ask for a new email. This token was used, is older than half an hour, belongs to another account, or was "
+        "never valid",
         problem="invalid_mail_token",
     )

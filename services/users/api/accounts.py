@@ -122,8 +122,8 @@ class MyAccountApi:
     async def change_password(self, call: Call, body: PasswordInput) -> web.Response:
         """Change your password
 
-        All sessions end, also this one, because somebody may have a copy of its tokens. Go on with the new session in
-        the response. If the response is lost, sign in with the new password.
+        All sessions are revoked, also this one, because somebody may have a copy of its tokens. Go on with the new
+        session in the response. If the response is lost, sign in with the new password.
         """
         origin = origin_of(call.request)
         granted = await self._accounts.change_password(call.caller, body.old_password, body.new_password, origin)

@@ -70,8 +70,8 @@ class AdminApi:
     async def change_role(self, call: Call, id: Id, body: RoleInput) -> web.Response:
         """Give an account a role
 
-        All sessions of the account end. Once `orders_acknowledged` is true, the old role can change nothing at the
-        order service either. The last admin cannot lose the role.
+        All sessions of the account are revoked. Once `orders_acknowledged` is true, the old role can change nothing at
+        the order service either. The last admin cannot lose the role.
 
         To give somebody more rights, their email must be confirmed: they have set their password with a token from an
         email. Otherwise a stranger may have registered with their email, and would get the rights.
@@ -88,7 +88,7 @@ class AdminApi:
         """Reset somebody's second factor
 
         This is for staff who have lost their phone and their recovery codes. Make sure first that the owner is asking:
-        whoever knows the password can enrol the next one. All sessions of the account end.
+        whoever knows the password can enrol the next one. All sessions of the account are revoked.
         """
         return await self._changed(await self._administration.reset_second_factor(id, body.password, call.staff))
 
@@ -96,8 +96,8 @@ class AdminApi:
     async def block(self, call: Call, id: Id, body: BlockInput) -> web.Response:
         """Block an account
 
-        All its sessions end, and its owner can no longer sign in. Staff see the reason. The owner sees it in the data
-        export.
+        All its sessions are revoked, and its owner can no longer sign in. Staff see the reason. The owner sees it in
+        the data export.
         """
         return await self._changed(await self._administration.block(id, body.reason, call.staff))
 
@@ -108,7 +108,7 @@ class AdminApi:
 
     @delete("/v1/users/{id}/sessions", {200: EndedBody}, access=Access.ADMIN)
     async def end_sessions_of(self, call: Call, id: Id) -> web.Response:
-        """End all sessions of a user"""
+        """Revoke all sessions of a user"""
         ended = await self._administration.end_sessions(id, call.staff)
         return json_response(encode(EndedBody(ended, await self._orders.catches_up())))
 
@@ -142,7 +142,7 @@ class AdminApi:
         """Erase the personal data in the orders of a guest
 
         This cannot be undone, not even by a restore. The order service does it in the background, as for an erased
-        account. It ignores an id that is not that of a guest's order. It does no harm to repeat the request.
+        account. It ignores an id that is not that of a guest's order. The request is idempotent.
         """
         check = await self._administration.confirmed(call.staff, body.password)
         await self._erasure.erase_guest(body.order_ids, call.staff, check)
@@ -161,7 +161,7 @@ class AdminApi:
         """Note orders that have lost their contact in an erasure
 
         Only for the order service: the request must have its signature. After a restore, it is told of these orders
-        again. It does no harm to repeat the request.
+        again. The request is idempotent.
         """
         body = await read_body(call.request)
         try:

@@ -1,4 +1,4 @@
-"""Bodies of the user service's HTTP requests and answers."""
+"""Bodies of the user service's HTTP requests and responses."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ GivenEmail = Annotated[str, Meta(max_length=1000, examples=["ada@example.com"])]
 PersonName = Annotated[Name, Meta(examples=["Ada"])]
 Age = Annotated[int, Meta(ge=0, le=150, description="0 if it is not known. Nothing depends on it.", examples=[36])]
 Language = Annotated[
-    str, Meta(pattern=r"\A[a-z]{2,3}(-[A-Za-z0-9]{2,8}){0,2}\Z", description="For your mails.", examples=["en"])
+    str, Meta(pattern=r"\A[a-z]{2,3}(-[A-Za-z0-9]{2,8}){0,2}\Z", description="For your emails.", examples=["en"])
 ]
-EmailToken = Annotated[str, Meta(min_length=1, max_length=TOKEN_CHARS_MAX, description="The token from the mail.")]
+EmailToken = Annotated[str, Meta(min_length=1, max_length=TOKEN_CHARS_MAX, description="The token from the email.")]
 
 
 class Registration(RequestBody, frozen=True):
@@ -55,7 +55,7 @@ class Credentials(RequestBody, frozen=True):
 
 
 class EnrolmentInput(RequestBody, frozen=True):
-    """`code` is one of the present second factor, if the account has one."""
+    """`code` is one of the current second factor, if the account has one."""
 
     password: GivenPassword
     code: Code | None = None

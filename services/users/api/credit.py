@@ -96,14 +96,14 @@ class CreditApi:
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise Problem("invalid_body", "This is not a request for store credit") from None
         try:
-            answer = await self._ledger.answer(request)
+            outcome = await self._ledger.execute(request)
         except LedgerClosed:
             self.stopped.labels(_CLOSED).inc()
             detail = "Store credit is closed after a restore: run `python -m services reconcile-credit --apply`"
             raise Problem("store_unavailable", detail) from None
-        if answer.refusal is CreditRefusal.DAILY_LIMIT:
-            self.stopped.labels(answer.refusal).inc()
-        result = encode(answer)
+        if outcome.refusal is CreditRefusal.DAILY_LIMIT:
+            self.stopped.labels(outcome.refusal).inc()
+        result = encode(outcome)
         response = json_response(result)
         response.headers.update(sign(secrets, response_id(request_id), result, time.time()))
         return response

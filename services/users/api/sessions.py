@@ -58,7 +58,7 @@ class SessionsApi:
         refresh token is valid for thirty days, and can be used once. The response does not tell whether the email or
         the password was wrong. The service ignores an Authorization header.
 
-        An account with a second factor also needs `code`. Sessions of staff and admins end after twelve hours.
+        An account with a second factor also needs `code`. Sessions of staff and admins expire after twelve hours.
         """
         origin = origin_of(call.request)
         granted = await self._accounts.sign_in(body.email, body.password, origin, call.count_change, body.code)
@@ -75,8 +75,8 @@ class SessionsApi:
 
         The response has a new refresh token, which replaces the one that you sent. If the response is lost, send the
         old token again within ten seconds: you get the same new token. Do not send it later, or after you have used the
-        new one. Then the session ends, because somebody may have stolen the token. The service ignores an Authorization
-        header.
+        new one. Then the session is revoked, because somebody may have stolen the token. The service ignores an
+        Authorization header.
         """
         try:
             granted = await self._sessions.refresh(body.refresh_token, origin_of(call.request))
@@ -98,7 +98,7 @@ class SessionsApi:
 
     @delete("/v1/sessions", {200: EndedBody}, access=Access.SIGNED_IN)
     async def end_other_sessions(self, call: Call) -> web.Response:
-        """End all sessions but this one
+        """Revoke all sessions but this one
 
         Within ten seconds, their access tokens are refused.
         """
@@ -115,7 +115,7 @@ class SessionsApi:
 
     @delete("/v1/sessions/{id}", {204: None}, access=Access.SIGNED_IN)
     async def end_session(self, call: Call, id: SessionId) -> web.Response:
-        """End one of your sessions
+        """Revoke one of your sessions
 
         Within ten seconds, its access tokens are refused.
         """
@@ -171,7 +171,7 @@ class SecondFactorApi:
     async def begin_enrolment(self, call: Call, body: EnrolmentInput) -> web.Response:
         """Begin to enrol a second factor
 
-        Nothing changes until this session confirms it, within half an hour. Then it replaces the present second factor
+        Nothing changes until this session confirms it, within half an hour. Then it replaces the current second factor
         and its recovery codes.
         """
         begun = await self._factors.begin(call.caller, body.password, body.code, origin_of(call.request))
@@ -186,7 +186,7 @@ class SecondFactorApi:
     async def confirm_enrolment(self, call: Call, body: CodeInput) -> web.Response:
         """Turn a second factor on with its first code
 
-        All sessions end. Go on with the new session in the response, whose tokens have your role.
+        All sessions are revoked. Go on with the new session in the response, whose tokens have your role.
         """
         granted = await self._factors.confirm(call.caller, body.code, origin_of(call.request))
         return await session_response(call, self._keys, granted, 200)
@@ -215,7 +215,7 @@ class RecoveryApi:
     async def reset_password(self, call: Call, body: ResetInput) -> web.Response:
         """Set a new password with the token from the email
 
-        All sessions end. Within ten seconds, their access tokens are refused. A second factor stays.
+        All sessions are revoked. Within ten seconds, their access tokens are refused. A second factor stays.
         """
         await self._recovery.reset(body.token, body.password, origin_of(call.request))
         return web.Response(status=204)
@@ -244,7 +244,7 @@ class RecoveryApi:
         """Confirm an email with the token from the email
 
         Sign in first. So nobody gets the account because its owner has mistyped the new email. This session continues.
-        If the email changes, all others end, and within ten seconds their access tokens are refused.
+        If the email changes, all others are revoked, and within ten seconds their access tokens are refused.
         """
         await self._recovery.confirm_email(call.caller, body.token, origin_of(call.request))
         return web.Response(status=204)

@@ -1,4 +1,4 @@
-"""Password checks. Each check is throttled and recorded, and takes just as long if the account does not exist."""
+"""Password checks. Each one is rate-limited and logged, and takes the same time whether or not the account exists."""
 
 from __future__ import annotations
 
@@ -196,8 +196,8 @@ async def stored_user(store: kvstore.Client, record: kvstore.Record | None) -> S
 
 
 async def learn_address(store: kvstore.Client, txn: kvstore.Transaction, user_id: int, origin: Origin) -> None:
-    """Add the request's address to the known ones. Call it if the user has proved to own the account: by the password,
-    or by a token from an email."""
+    """Add the request's IP address to the account's known addresses. Call it if the user has proved to own the account:
+    by the password, or by a token from an email."""
     if counted_address(origin.address) is None:
         return
     record = await txn.get(known_key(user_id))

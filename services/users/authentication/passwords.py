@@ -112,7 +112,7 @@ class Passwords:
         await self.verify(self._nobody, password)
 
     def outdated(self, stored: str) -> bool:
-        """Return whether a hash was made with other parameters than the present ones."""
+        """Return whether a hash was made with other parameters than the current ones."""
         return self._hasher.check_needs_rehash(stored)
 
     def close(self) -> None:

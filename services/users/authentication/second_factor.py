@@ -2,10 +2,10 @@
 
 Rules
 1. An account that has a second factor needs a code for each sign-in. A new password by email does not change that.
-2. A shop demands it, unless its operator says otherwise. Until staff have enrolled, their tokens have the role of a
+2. It is required, unless the operator disables that. Until staff have enrolled, their tokens have the role of a
    customer (`sessions.py`).
-3. Enrolment needs the password, and a code of the present factor if there is one. It takes effect when the same session
-   sends the first code of the new one. Enrolment and a reset end all sessions. So each session of an account with a
+3. Enrolment needs the password, and a code of the current factor if there is one. It takes effect when the same session
+   sends the first code of the new one. Enrolment and a reset revoke all sessions. So each session of an account with a
    second factor has begun with a code.
 4. No code is accepted twice, and none that is older than an accepted one.
 5. Guesses are throttled for the account, from all addresses together. Only somebody who knows the password can guess,
@@ -149,7 +149,7 @@ class SecondFactors:
             ask_for_email(txn, NOTICE_FACTOR, user_id)
             write(txn, await self._audit.puts(Action.FACTOR_ENROLLED, origin, user_id))
             granted = await self._sessions.successor(txn, user, caller, origin)
-            return granted, await self._sessions.secure(txn, user_id, granted.session_id)
+            return granted, await self._sessions.revoke_all(txn, user_id, granted.session_id)
 
         granted, ended = await self._store.run_transaction(body)
         self._sessions.forget(ended)
@@ -158,7 +158,7 @@ class SecondFactors:
     async def reset(
         self, txn: kvstore.Transaction, user_id: int, origin: Origin, actor: int, target: str = ""
     ) -> tuple[User, list[str]]:
-        """Remove an account's second factor within `txn`, and secure the account. Returns it, and the ids of the ended
+        """Remove an account's second factor within `txn`, and revoke all access. Returns it, and the ids of the revoked
         sessions. Raises `Problem` `not_found`."""
         user = (await read_user(self._store, txn, user_id)).user
         if not user.has_second_factor:
@@ -167,11 +167,11 @@ class SecondFactors:
         await write_user(self._store, txn, user)
         ask_for_email(txn, NOTICE_FACTOR, user_id)
         write(txn, await self._audit.puts(Action.FACTOR_RESET, origin, user_id, actor=actor, target=target))
-        return user, await self._sessions.secure(txn, user_id)
+        return user, await self._sessions.revoke_all(txn, user_id)
 
     def _step_of(self, factor: SecondFactor, code: str) -> int:
         """Return the number of the time step that has this code, or 0 if it is wrong or used. The steps before and
-        after the present one also count, because clocks differ and people type slowly."""
+        after the current one also count, because clocks differ and people type slowly."""
         app, now = pyotp.TOTP(factor.secret), self._clock_ms() // (STEP_S * 1000)
         steps = range(max(now - 1, factor.used_step + 1), now + 2)
         right = [step for step in steps if hmac.compare_digest(app.generate_otp(step).encode(), code.encode())]
@@ -209,7 +209,7 @@ def _new_recovery_code() -> str:
 
 
 def _normalised(code: str) -> str:
-    """Return a code without spaces and hyphens, in small letters and ordinary digits."""
+    """Return a code without spaces and hyphens, in lower case and ordinary digits."""
     return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", code))).lower()
 
 

@@ -1,37 +1,36 @@
-"""Sessions: a sign-in begins one, and refresh tokens keep it alive.
+"""Sessions: a sign-in creates one, and rotating refresh tokens keep it alive.
 
 A refresh token is `{user}.{family}.{secret}`. All tokens of a session share the family, 128 random bits. Each has its
 own secret of 256 bits. The store only has hashes of both; the hash of the family is the session's id. So nobody can
 make a refresh token from the store's data or from a session's id.
 
-Rotation
+Refresh token rotation, with reuse detection:
 1. A refresh replaces the token with its successor, and the session's record gets the hash of the successor's secret.
    The new secret is the HMAC-SHA256 of the old one with a random nonce, which the record also keeps.
 2. For `GRACE_S` after that, the old token gives **the same successor** again, and changes nothing. This helps a client
    that has lost the response, or that refreshes in two tabs at the same moment.
-3. Later, or after the successor was used, an older token of the family counts as **reused**: somebody may have
-   stolen it. The session ends. Its owner has to sign in again, and the thief cannot.
+3. Later, or after the successor was used, an older token of the family counts as **reused**: somebody may have stolen
+   it. The session is revoked. Its owner has to sign in again, and the thief cannot.
 4. A token of an unknown family is refused, and changes nothing.
 
-A session ends when
+A session expires or is revoked when
 - its owner signs out
-- the account is secured
+- all access to the account is revoked: see below
 - a refresh token is reused
 - it was not refreshed for `IDLE_S`, or it began `LIFE_S` ago. For staff and admins that is `STAFF_LIFE_S`
 - the store is restored from a backup
-- its owner has more than `SESSIONS_MAX`, and this one was refreshed the longest ago
+- its owner has more than `SESSIONS_MAX`, and this one is the least recently refreshed
 
 Within ten seconds its tokens are refused as well: see `services/shared/auth/ended_sessions.py`. Other services learn of
-the end by the event `session.ended`.
+it from the event `session.ended`.
 
-Securing an account
-`secure` ends everything that somebody else may still hold of the account: the sessions, emailed tokens, and a change of
-the email that waits for its confirmation. It is part of each transaction that changes the password, the email, the
-second factor or the role, that blocks or erases the account, or that ends all sessions.
+**Revoking all access.** `revoke_all` revokes an account's sessions, its emailed tokens, and any unconfirmed change of
+its email. Every transaction calls it that changes the password, email, second factor or role, blocks or erases the
+account, or signs out everywhere.
 
-It also writes the record `secured/{user}`. A request for an email keeps the revision of this record, and so does the
-token in the email. The token is good only as long as the revision is the same. So an email that is sent late brings
-nothing back.
+It also writes the record `secured/{user}`, and an emailed token is valid only for the revision of this record at which
+it was requested. Example: an attacker requests a password reset, and the owner changes the password while that email is
+still queued. The revision has changed, so the attacker's request can no longer produce a valid token.
 """
 
 from __future__ import annotations
@@ -80,7 +79,7 @@ IDLE_S: Final = 30 * 24 * 3600
 LIFE_S: Final = 365 * 24 * 3600
 STAFF_LIFE_S: Final = 12 * 3600  # a long working day
 GRACE_S: Final = 10  # a client that lost a response asks again within its timeout
-SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to end them all in one transaction
+SESSIONS_MAX: Final = 20  # more devices than one person uses, and few enough to revoke them all in one transaction
 REFRESH_TOKEN_CHARS_MAX: Final = 128  # ours have 83 at most
 
 _LEASE_FILLS_S: Final = 24 * 3600.0
@@ -102,7 +101,8 @@ class Granted(Struct, frozen=True):
 
 
 class Opening(NamedTuple):
-    """A new session: what the client gets, the ids of older sessions that end to make room, and the writes for both."""
+    """A new session: what the client gets, the ids of older sessions that are revoked to make room, and the writes for
+    both."""
 
     granted: Granted
     ended: list[str]
@@ -110,7 +110,7 @@ class Opening(NamedTuple):
 
 
 class Sessions:
-    """Begins, refreshes and ends sessions. Make one per process."""
+    """Creates, refreshes and revokes sessions. Make one per process."""
 
     def __init__(
         self,
@@ -131,9 +131,9 @@ class Sessions:
     # --- for the caller's transaction ---------------------------------------------------------------------------------
 
     async def opening(self, user: User, others: Sequence[kvstore.Record], origin: Origin, began_ms: int = 0) -> Opening:
-        """Prepare a new session, and end the oldest ones if the user has too many. `others` must be all present
-        sessions of the user. So the caller's transaction has to check that there are no others. If the session
-        replaces another one, `began_ms` is the beginning of that."""
+        """Prepare a new session, and revoke the oldest ones if the user has too many. `others` must be all present
+        sessions of the user. So the caller's transaction has to check that there are no others. If the session replaces
+        another one, `began_ms` is the beginning of that."""
         now = self._clock_ms()
         family, secret = secrets.token_urlsafe(16), secrets.token_urlsafe(32)
         session = Session(
@@ -159,19 +159,20 @@ class Sessions:
         return Opening(self._granted(user, session, family, secret), stale, operations)
 
     async def successor(self, txn: kvstore.Transaction, user: User, caller: Caller, origin: Origin) -> Granted:
-        """Begin a session within `txn` that has new tokens, but lives no longer than the caller's. Then call `secure`,
-        and keep only the new one. Raises `Problem` `invalid_token` if the caller's session has ended."""
+        """Begin a session within `txn` that has new tokens, but lives no longer than the caller's. Then call
+        `revoke_all`, and keep only the new one. Raises `Problem` `invalid_token` if the caller's session is no longer
+        valid."""
         record = await _session_in(txn, user.id, caller.session_id)
         present = outline_session(record.value) if record is not None else None
         if present is None or self._clock_ms() >= present.expires_ms:
             raise session_ended()
         opening = await self.opening(user, (), origin, present.created_ms)
-        write(txn, [one for one in opening.operations if isinstance(one, kvstore.Put)])  # it ends no other session
+        write(txn, [one for one in opening.operations if isinstance(one, kvstore.Put)])  # it revokes no other session
         return opening.granted
 
-    async def secure(self, txn: kvstore.Transaction, user_id: int, keep: str = "") -> list[str]:
-        """Secure an account: see above. The session `keep` goes on. Returns the ids of the ended sessions: pass them to
-        `forget` after the transaction."""
+    async def revoke_all(self, txn: kvstore.Transaction, user_id: int, keep: str = "") -> list[str]:
+        """Revoke an account's sessions, except `keep`, its emailed tokens, and any unconfirmed change of its email.
+        Return the ids of the revoked sessions: pass them to `forget` after the transaction."""
         found = await txn.range(prefix=sessions_of(user_id))
         ended = [one.id for one in (outline_session(record.value) for record in found.records) if one.id != keep]
         await self._end(txn, user_id, ended)
@@ -252,7 +253,7 @@ class Sessions:
         return sorted((one for one in sessions if now < one.expires_ms), key=lambda one: -one.refreshed_ms)
 
     async def end(self, user_id: int, session_id: str, origin: Origin) -> None:
-        """End one session, at its owner's wish. Raises `Problem` `not_found`."""
+        """Revoke one session at its owner's request. Raises `Problem` `not_found`."""
 
         async def body(txn: kvstore.Transaction) -> None:
             if await txn.get(session_key(user_id, session_id)) is None:
@@ -264,12 +265,12 @@ class Sessions:
         self.forget([session_id])
 
     async def end_others(self, user_id: int, keep: str, origin: Origin) -> int:
-        """End all sessions of a user but `keep`, which sent the request. Returns how many ended. Raises `Problem`
+        """Revoke all sessions of a user but `keep`, which sent the request. Return their number. Raises `Problem`
         `invalid_token` if `keep` has ended."""
 
         async def body(txn: kvstore.Transaction) -> list[str]:
             await check_session(txn, user_id, keep)
-            ended = await self.secure(txn, user_id, keep)
+            ended = await self.revoke_all(txn, user_id, keep)
             if ended:  # otherwise somebody could write entries without limit
                 details = {"count": str(len(ended))}
                 write(txn, await self._audit.puts(Action.SESSIONS_ENDED, origin, user_id, details))
@@ -280,7 +281,7 @@ class Sessions:
         return len(ended)
 
     async def end_all_after_restore(self) -> None:
-        """End the sessions that a restore has brought back, and delete the emailed tokens: they may have been used.
+        """Revoke the sessions that a restore has brought back, and delete the emailed tokens: they may have been used.
         Call it before the keys of customers are unlocked. A second call after the same restore has no effect."""
 
         async def body(txn: kvstore.Transaction) -> int:
@@ -305,13 +306,14 @@ class Sessions:
 
 
 async def check_session(txn: kvstore.Transaction, user_id: int, session_id: str) -> None:
-    """Let `txn` succeed only while the session lasts. Raises `Problem` `invalid_token` if it has ended."""
+    """Let `txn` succeed only while the session is valid. Raises `Problem` `invalid_token` if it has ended."""
     if await _session_in(txn, user_id, session_id) is None:
         raise session_ended()
 
 
 async def _session_in(txn: kvstore.Transaction, user_id: int, session_id: str) -> kvstore.Record | None:
-    """Return the record of a session that lasts. One from a backup may have ended since, so it does not count."""
+    """Return the record of a session that is still valid. One from a backup may have ended since, so it does not
+    count."""
     found = await txn.range(session_key(user_id, session_id))
     return next((record for record in found.records if not found.is_from_backup(record)), None)
 
@@ -347,7 +349,8 @@ def _rotated(user: User, session: Session, secret: str, origin: Origin, now: int
 
 
 def _end_ms(user: User, began_ms: int, now_ms: int) -> int:
-    """Return when a session ends, unless it is refreshed. A new role ends all sessions, so none keeps a longer life."""
+    """Return when a session expires, unless it is refreshed. A new role revokes all sessions, so none keeps a longer
+    life."""
     return min(now_ms + IDLE_S * 1000, began_ms + (LIFE_S if user.role is Role.CUSTOMER else STAFF_LIFE_S) * 1000)
 
 

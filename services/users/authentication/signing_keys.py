@@ -4,11 +4,11 @@ Other services get the public keys (`services/shared/auth/public_keys.py`).
 Rules
 1. There is no default key. The first process that needs one creates it. If several start at the same moment, all get
    the same key.
-2. A key signs tokens for a day. Then the next process that signs replaces it. Its successor was published all that day.
-   So other services know each key before they meet its first token.
+2. A key signs tokens for a day. Then the next process that signs replaces it. The successor has been published
+   throughout that day, so other services know each key before they see a token signed with it.
 3. A key that was replaced is published for as long as a valid token can have its signature.
 4. No process uses keys that come from a backup. After a restore, they are replaced. So no older token is accepted.
-5. A process reads the record each time it signs or publishes. So it never signs with a dropped key, and never leaves
+5. A process reads the record each time it signs or publishes. So it never signs with a revoked key, and never leaves
    out a key that has signed. To verify, it reads the record once in `VERIFIES_S`, and when it meets an unknown key. It
    has at most one such read in flight.
 """

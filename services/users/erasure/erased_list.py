@@ -1,12 +1,11 @@
-"""The list of erased accounts outside of the store. So a restore of an old backup does not bring an erased customer
-back.
+"""A list of erased accounts that is kept outside the store, so that restoring an old backup cannot undo an erasure.
 
 The list is a file on each machine with the user service. It has only ids: of users, of the orders of guests whom an
-admin has erased, and of all orders that have lost their contact (`services/orders/privacy/erasure_reports.py`). A
+admin has erased, and of all orders whose contact data was erased (`services/orders/privacy/erasure_reports.py`). A
 process adds its own erasures before it responds, and copies those of other processes from the store every `EVERY_S`.
 
 After a restore, the keys of customers are locked (`services/shared/store/personal_data.py`). The first process of the
-user service with a list ends all sessions, erases the accounts in the list again, and then unlocks the keys. If the
+user service with a list revokes all sessions, erases the accounts in the list again, and then unlocks the keys. If the
 file is missing, the keys stay locked, and the log says what to do: the machine may be new, and the list is on another
 one.
 

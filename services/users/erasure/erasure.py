@@ -1,11 +1,12 @@
-"""Export and erasure of a user's data.
+"""Export and erasure of a user's data (the GDPR's rights of access and erasure).
 
 Erasure
-1. One transaction deletes the customer's key (`services/shared/store/personal_data.py`). So all that was encrypted with
-   it is unreadable at once, also where a copy is left. The transaction also deletes the account, its index entries,
-   sessions, addresses and emailed tokens. It creates `users/erased-user/{id}`, so that the id is never used again.
-2. A durable job deletes the network addresses and user agents that lie beside the account's entries in the audit log.
-   The entries stay, because they name the person by id only.
+1. One transaction deletes the customer's key (`services/shared/store/personal_data.py`). All data that was encrypted
+   with it becomes unreadable, including any copies (crypto-shredding). The transaction also deletes the account, its
+   index entries, sessions, addresses and emailed tokens. It creates `users/erased-user/{id}`, so that the id is never
+   used again.
+2. A durable job deletes the IP addresses and user agents that are stored with the account's entries in the audit
+   log. The entries stay, because they name the person by id only.
 3. The same transaction writes the event `account.erased`. The erasure is complete when the order service has
    acknowledged it (`orders_service.py`). Orders stay, and a job of that service removes the person's data from them. An
    unfinished order keeps its delivery address until it has arrived or ended, but at most for `Retention.orders_s`.
@@ -13,15 +14,15 @@ Erasure
 The ledger of store credit stays, because it is bookkeeping and names the person by id only (`credit.py`).
 
 A guest has no account. If an admin erases one, this service notes only the ids of the orders, and writes the event
-`guest.erased` for each. The order service reports each order that has lost its contact, for whatever reason. That id is
-noted too, with the event `contact.erased`.
+`guest.erased` for each. The order service reports each order whose contact data was erased, for whatever reason. That
+id is noted too, with the event `contact.erased`.
 
 After a restore, the accounts and guests that were erased since the backup are erased again: see `erased_list.py`.
 
 Two things disappear a little later. Counters of attempts name the account by a hash of its email, and live for up to
 four hours. If the mailer fails, a former email stays for up to a week, but nobody can decrypt it.
 
-Deleted data stays in the store's history and log until these are compacted, and in old backups. The
+Deleted data stays in the store's old MVCC versions and Raft log until these are compacted, and in old backups. The
 deployment says how long that takes (`Retention`). The response to an erasure has the date by which all copies are gone,
 and a second date for the addresses of unfinished orders, and for the hidden proofs of paid ones.
 """
@@ -238,7 +239,7 @@ class Erasure:
 
         async def body(txn: kvstore.Transaction) -> tuple[ErasedUser, list[str]]:
             if (mark := await txn.get(erased_key(Service.USERS, user_id))) is not None:
-                return decode_erased(mark.value), []  # another process was faster
+                return decode_erased(mark.value), []  # another process won the race
             record = await txn.get(user_key(user_id))
             if record is None:
                 return self._announce(txn, user_id), []
@@ -263,7 +264,7 @@ class Erasure:
         await self._store.run_transaction(lambda txn: self._announce_guest(txn, order_id))
 
     async def note_contacts(self, order_ids: Sequence[int]) -> None:
-        """Write the mark and the event for each of these orders that has none: they have lost their contacts."""
+        """Write the marker and the event for each of these orders that has none: they have lost their contacts."""
 
         async def body(txn: kvstore.Transaction) -> None:
             for order_id in sorted(set(order_ids)):
@@ -275,7 +276,7 @@ class Erasure:
         await self._store.run_transaction(body)
 
     async def _announce_guest(self, txn: kvstore.Transaction, order_id: int) -> None:
-        """Write the mark and the event for an order of an erased guest within `txn`, unless the mark exists."""
+        """Write the marker and the event for an order of an erased guest within `txn`, unless the marker exists."""
         mark = b"%b%d" % (ERASED_ORDERS, order_id)
         if await txn.get(mark) is None:
             txn.put(mark, b"")
@@ -285,9 +286,9 @@ class Erasure:
     async def _erase(
         self, txn: kvstore.Transaction, user: User, origin: Origin, by: StaffRequest | None = None
     ) -> tuple[ErasedUser, list[str]]:
-        """Erase an account within `txn`. Returns also the ids of the ended sessions."""
+        """Erase an account within `txn`. Returns also the ids of the revoked sessions."""
         user_id = user.id
-        ended = await self._sessions.secure(txn, user_id)
+        ended = await self._sessions.revoke_all(txn, user_id)
         await remove_email(txn, await email_key(self._store, user.email), user_id)
         for key in (
             customer_key(Service.USERS, user_id),
@@ -306,7 +307,7 @@ class Erasure:
         return self._announce(txn, user_id), ended
 
     def _announce(self, txn: kvstore.Transaction, user_id: int) -> ErasedUser:
-        """Write the mark and the event of an erasure within `txn`."""
+        """Write the marker and the event of an erasure within `txn`."""
         now = self._clock_ms()
         # Until then, an access token from before may still have the order service store a cart or an address.
         last_copy_ms = now + int(TOKEN_GONE_AFTER_S * 1000)
@@ -325,7 +326,7 @@ class Erasure:
         return erased
 
     async def forget_activity(self, run: JobRun) -> None:
-        """Delete the user's network addresses and user agents from beside the audit log. This handles the durable job
+        """Delete the user's IP addresses and user agents from beside the audit log. This handles the durable job
         after an erasure, and may run twice."""
         await self._log.forget_origins(int(run.job.arguments["user"]))
         await run.finish()

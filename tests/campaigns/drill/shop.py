@@ -310,7 +310,7 @@ class Shop:
         )
 
     def _start_users(self, machine: Machine, url: str, orders_url: str) -> Program:
-        files = ("--mail-directory", str(machine.path / "mail"), "--erased-list", str(machine.path / "erased"))
+        files = ("--email-directory", str(machine.path / "mail"), "--erased-list", str(machine.path / "erased"))
         return self._start_service(machine, "users", USERS, USERS_METRICS, url, f"--orders-url={orders_url}", *files)
 
     def _start_service(self, machine: Machine, name: str, port: int, metrics: int, url: str, *more: str) -> Program:

@@ -96,7 +96,7 @@ class ServiceProcess(HttpProcess):
         self, name: str, endpoints: str, path: Path, *arguments: str, wait_for: str = "/readyz", port: int | None = None
     ) -> None:
         # The default is the port of `make run`. To connect the two services, give another --orders-url.
-        of_users = ["--no-second-factor", f"--mail-directory={path / 'mail'}", "--orders-url="]
+        of_users = ["--no-second-factor", f"--email-directory={path / 'mail'}", "--orders-url="]
         options = ["--endpoints", endpoints, *(of_users if name == "users" else []), *arguments]
         super().__init__(name, path, python("services", name, *options), port, wait_for)
 

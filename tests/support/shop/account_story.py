@@ -25,7 +25,7 @@ from services.shared.store.personal_data import personal_data
 from services.shared.work import jobs
 from services.users.authentication.passwords import Passwords
 from services.users.authentication.sessions import Granted
-from services.users.email_jobs import Mailing
+from services.users.email_jobs import EmailJobs
 from services.users.erasure.erasure import FORGET_KIND
 from services.users.service import Settings, UserService
 from services.users.throttle import Throttle
@@ -54,7 +54,7 @@ class AccountStory(Transcript):
         self.users, onlooker = (UserService(store, self.passwords, settings) for _ in "12")
         onlooker.erasure._audit = _NoAuditLog(store, Service.USERS)
         self._export = onlooker.erasure.export
-        self._mailing = Mailing(
+        self._mailing = EmailJobs(
             store, self.outbox, settings.templates, Throttle(store, settings.clock_ms), settings.clock_ms
         )
         self._store = store

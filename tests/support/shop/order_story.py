@@ -118,7 +118,7 @@ class OrderStory(Transcript):
             if isinstance(one, kvstore.Add) and one.min is not None and store.number(one.key) + one.delta < one.min:
                 raise cast(Any, attempt).refused(kvstore.Refused("", code="out_of_range", operation=(position,)))
         assert (await store.txn(attempt.compare, attempt.success)).succeeded
-        response, change = attempt.answer, attempt.change
+        response, change = attempt.response, attempt.change
         assert change.customers == (1,)
         self.effect("answer:", response.status, msgspec.json.decode(response.body)["state"], response.location)
         if change.after:

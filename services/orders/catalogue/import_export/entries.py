@@ -221,7 +221,7 @@ def amount(entry: Entry, row: Row, column: str, currency: str) -> int:
     return whole(exact)
 
 
-def pieces(entry: Entry, row: Row) -> int | None:
+def stock_of(entry: Entry, row: Row) -> int | None:
     """Return the stock of a row, or None if it has none. Raises `Refused`."""
     if not row["stock"]:
         return None

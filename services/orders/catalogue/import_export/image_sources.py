@@ -1,7 +1,7 @@
-"""Gets the images that a file names: from a folder, or from their addresses.
+"""Loads the images that an import file names: from a folder, or from their URLs.
 
-The author of a file chooses the addresses. So the client is that of webhooks, which checks each connection after
-DNS, also after a redirect. Nothing of a response is kept or shown, unless it is an image.
+The URLs are untrusted (SSRF). This module therefore uses the HTTP client of webhooks, which checks each connection
+after DNS, also after a redirect. Nothing of a response is kept or shown, unless it is an image.
 """
 
 from __future__ import annotations

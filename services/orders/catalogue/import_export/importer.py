@@ -1,15 +1,16 @@
 """Writes the products of a file into the catalogue.
 
-**Whole products.** One transaction writes a product with all its variants and their stock. Its images follow, one by
+**Atomic products.** One transaction writes a product with all its variants and their stock. Its images follow, one by
 one. So an import may be killed at any moment, and the next one adds what is missing.
 
-**Finding a product again.** It is found by its handle. If the file has no handles, it is found by its SKUs. If staff
-have changed the handle, it is found by its SKUs and its name. A renamed product without SKUs is found by its id in the
-former shop, but only if it looks alike: two shops have the same ids. A row of WooCommerce without a price
-may be a variable product without its variations. It is found by its name.
+**Matching existing products.** A product is matched by its handle (its URL slug). If the file has no handles, it is
+found by its SKUs. If staff have changed the handle, it is found by its SKUs and its name. A renamed product without
+SKUs is found by its id in the former shop, but only if it looks alike: two shops have the same ids. A row of
+WooCommerce without a price may be a variable product without its variations. It is found by its name.
 
 **Stock.** The number in a file is set only if nobody has changed the stock since the last import set it, or since the
-export that the file comes from. The transaction compares this, so no order slips in between.
+export that the file comes from. Example: the file says 10, and 3 units are sold after the first import. A second import
+of the file leaves the stock at 7.
 """
 
 from __future__ import annotations
@@ -165,8 +166,8 @@ class Importer:
         while some := _next_batch(places):
             counts, remarks = Counts(rows=file.rows), []
             self._categories.clear()
-            turns: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
-            tasks = [asyncio.create_task(self._import(file, entry, counts, turns)) for _, entry in some]
+            locks: defaultdict[int, asyncio.Lock] = defaultdict(asyncio.Lock)
+            tasks = [asyncio.create_task(self._import(file, entry, counts, locks)) for _, entry in some]
             try:
                 written = [one for one in await asyncio.gather(*tasks) if one is not None]
             finally:
@@ -187,13 +188,13 @@ class Importer:
             yield Batch(some[-1][0], counts, remarks, [change for one in written for change in one.changes], survey)
 
     async def _import(
-        self, file: ProductFile, entry: Entry, counts: Counts, turns: dict[int, asyncio.Lock]
+        self, file: ProductFile, entry: Entry, counts: Counts, locks: dict[int, asyncio.Lock]
     ) -> _Written | None:
-        """Import one product, and count it. Entries that name the same product take `turns`."""
+        """Import one product, and count it. Entries that name the same product share a lock in `locks`."""
         if not entry.variants:
             return None
         try:
-            written = await self._write(file, entry, turns)
+            written = await self._write(file, entry, locks)
         except Refused as refused:
             entry.refuse_all(refused)
             return None
@@ -207,7 +208,7 @@ class Importer:
             counts.unchanged += 1
         return written
 
-    async def _write(self, file: ProductFile, entry: Entry, turns: dict[int, asyncio.Lock]) -> _Written:
+    async def _write(self, file: ProductFile, entry: Entry, locks: dict[int, asyncio.Lock]) -> _Written:
         """Write a product without its new images. Raises `Refused`."""
         self._clean(entry)
         category_ids, remarks = await self._category_ids(entry), entry.remarks
@@ -215,7 +216,7 @@ class Importer:
             entry.remarks = list(remarks)
             product_id, taken = await self._find(file, entry)
             try:
-                async with turns[product_id] if product_id else asyncio.Lock():
+                async with locks[product_id] if product_id else asyncio.Lock():
                     before = await self._catalogue.product(product_id) if product_id else None
                     written = await self._prepare(entry, before, taken, category_ids)
                     if not self._is_dry_run:

@@ -9,12 +9,12 @@
 
 A shop has one import at a time, and a new one deletes the last. So these records do not grow.
 
-If the worker dies, another one continues after the last batch that `Import.place` records. It may repeat a batch, and
-that doubles nothing.
+If the worker dies, another one continues after the last batch that `Import.place` records. It may repeat a batch, which
+creates no duplicates.
 
-**Rights.** Each write of a product compares that the session that started the import has not ended. The mark of an
-ended session lasts for `TOKEN_TTL_S`. So an import that has not looked for the mark for half of that time stops as
-well. Staff can continue a stopped import, under their own name.
+**Authorisation.** Each write of a product checks that the session that started the import is not revoked. A revocation
+marker is kept only for `TOKEN_TTL_S`. An import that has not checked for half of that time could miss it, and therefore
+also stops. Staff can continue a stopped import, under their own name.
 """
 
 from __future__ import annotations
@@ -281,7 +281,7 @@ class _Run:
 
 
 def _started(found: Import, by: StaffRequest) -> Import:
-    """This record is not encrypted, so it gets no network address. The audit log has that with the start."""
+    """This record is not encrypted, so it gets no IP address. The audit log has that with the start."""
     starter = replace(by, origin=replace(by.origin, address="", user_agent=""))
     return replace(found, state=ImportState.RUNNING, user_id=by.user_id, starter=starter, looked_ms=now_ms())
 

@@ -1,7 +1,8 @@
-"""Decides what an entry of a file makes of a product. Nothing here reads or writes the store.
+"""Merges an entry of an import file into a product. This module does no I/O.
 
-In an update, what a file does not say stays as it is: a missing column, a blank cell, and the missing row of a variant
-or an image. So the entry has only what was said, and it is laid over the product. Defaults apply only to what is new.
+An update is partial: a missing column, an empty cell, or a missing row of a variant or image leaves the old value.
+Example: a file with only SKU and price changes the prices, and nothing else. Defaults apply only to new products and
+variants.
 """
 
 from __future__ import annotations

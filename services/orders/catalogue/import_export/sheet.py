@@ -1,4 +1,4 @@
-"""Reads a CSV file as shops and spreadsheets write it, and keeps formulas out of the files that we write.
+"""Reads a CSV file as shops and spreadsheets write it, and prevents formula injection in the files that we write.
 
 A spreadsheet runs a cell that begins with `=`, `+`, `-` or `@`. So exports put an apostrophe before such a cell, and
 imports take it away.

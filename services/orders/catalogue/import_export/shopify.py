@@ -85,10 +85,10 @@ def entry_of(rows: list[Row], currency: str) -> Entry:
         entry.fields["is_active"] = False
         entry.warn(first.number, "gift_card", first["name"])
     entry.categories = _categories(first)
-    pictured = [row for row in rows if row["picture"]]
-    if all(row["position"].isdecimal() for row in pictured):
-        pictured.sort(key=lambda row: int(row["position"][:9]))
-    entry.pictures = {row["picture"]: row.number for row in pictured}
+    with_image = [row for row in rows if row["picture"]]
+    if all(row["position"].isdecimal() for row in with_image):
+        with_image.sort(key=lambda row: int(row["position"][:9]))
+    entry.pictures = {row["picture"]: row.number for row in with_image}
     entry.alt_texts = {row["picture"]: line(row["alt"])[:_ALT_CHARS_MAX] for row in rows if "alt" in row.cells}
     places = sorted({int(name[6:]) for row in rows for name in row.cells if name.startswith("value ") and row[name]})
     if "currency" in first.columns:  # our own products may have an option for which no variant has a value
@@ -161,7 +161,7 @@ def _variant(entry: Entry, row: Row, options: tuple[str, ...], currency: str) ->
 def _read_stock(entry: Entry, row: Row, one: VariantEntry) -> None:
     """Exports have a number also for stock that is not counted, so the number alone decides nothing. Raises
     `Refused`."""
-    one.stock = entries.pieces(entry, row)
+    one.stock = entries.stock_of(entry, row)
     one.stock_revision = int(row["stock_revision"]) if re.fullmatch(r"[0-9]{1,18}", row["stock_revision"]) else 0
     if "tracker" in row.cells or row.cells.get("stock") == "":
         one.fields["is_counted"] = bool(row["tracker"]) and is_yes(row["tracker"])

@@ -210,7 +210,7 @@ def _variant(entry: Entry, row: Row, parent: Row, currency: str, unit: str, toda
         fields["customer_limit"] = 1
     if row is not parent and "published" in row.cells:  # the variations of a draft have -1 as well
         fields["is_active"] = is_yes(row["published"]) or row["published"] == "-1"
-    one.stock = None if row["stock"] == "parent" else entries.pieces(entry, row)
+    one.stock = None if row["stock"] == "parent" else entries.stock_of(entry, row)
     if one.stock is not None:
         fields["is_counted"] = _is_counted(entry, row)
     elif not is_yes(row["in_stock"]):
@@ -276,7 +276,7 @@ def _share_stock(entry: Entry, parent: Row, variations: list[Row]) -> None:
     if not (variations and sharing and parent["stock"]):
         return
     try:
-        each, left = divmod(entries.pieces(entry, parent) or 0, len(sharing))
+        each, left = divmod(entries.stock_of(entry, parent) or 0, len(sharing))
     except Refused as refused:
         entry.refuse_all(refused)
         return

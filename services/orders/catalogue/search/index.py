@@ -5,7 +5,7 @@ word costs about as much as one for a rare word, and the count of its results is
 
 Relevance is the sum over the words of a search. Each word counts once, by the best place in which a product has it: the
 name, then a label (brand, tag, option value, category, a part of a SKU), then the description. A whole word counts more
-than a beginning. A product with exactly the SKU or barcode that was typed comes first.
+than a prefix. A product with exactly the SKU or barcode that was typed comes first.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Lists of products: by words, category, price and stock, with a count and an order.
 
-Each process has an index of all products in its memory (`index.py`). It reads them when it starts, and then
-follows their changes with a watch. So the store has no index records, and a sale pays nothing for the search.
+Each process has an index of all products in its memory (`index.py`). It reads them when it starts, and then follows
+their changes with a watch. So the store has no index records, and the search adds no cost to a sale.
 
 A list is never stale. Each transaction that writes a product also writes the key `PRODUCTS_CHANGED`. A search reads the
 revision of this key, and waits until the index has reached it.
@@ -53,7 +53,7 @@ log = structlog.get_logger()
 VARIANTS_READ_MAX: Final = 1000  # for one page: one request to the store, and room for 24 products with 40 variants
 WAIT_S: Final = 5.0  # for the index. Then the caller is asked to try again, before its own time is over
 _MENU_LEVEL_MAX: Final = 200  # categories below one parent. Nobody reads more, and the others are found by their names
-_SLICE_S: Final = 0.002  # of work on the index, after which other requests get a turn
+_SLICE_S: Final = 0.002  # of work on the index, after which other requests can run
 _OUTAGE_S: Final = 3600.0  # the watch outlasts such an outage of the store, so the index need not be filled again
 _PAUSE_S: Final = 0.5  # after a failure of the store: about as long as an election
 

@@ -14,7 +14,7 @@ A word is a run of letters, digits and their marks. It is *folded*: capitals bec
 and wide letters and foreign digits become the usual ones. The index has *terms*: words, their other spellings, and
 their stems, which come from the Snowball stemmer of the shop's language.
 
-Some scripts put no blanks between words, and Koreans may leave them out. In these scripts the terms are the pairs of
+Some scripts put no spaces between words, and Koreans may leave them out. In these scripts the terms are the pairs of
 neighbouring characters, and the last character of a run. So each character begins a term.
 """
 
@@ -52,7 +52,7 @@ _JOINED_CHARS_MAX: Final = 2  # "T Shirt" is also `tshirt`, and "500 ml" `500ml`
 _PART_CHARS_MIN: Final = 3  # of a word that is split. Shorter parts are mostly there by chance
 # Arabic and Persian keyboards have two forms of some letters. The last sign only makes an Arabic word look longer.
 _ALIKE: Final = {"ى": "ي", "ی": "ي", "ک": "ك", "ة": "ه", "ـ": ""}
-# Scripts without blanks between words: the Unicode names of their characters begin like this.
+# Scripts without spaces between words: the Unicode names of their characters begin like this.
 _WITHOUT_BLANKS: Final = (
     "CJK ", "IDEOGRAPHIC ", "HIRAGANA ", "KATAKANA", "BOPOMOFO ", "HANGUL ", "THAI ", "LAO ", "KHMER ", "MYANMAR ",
     "TIBETAN ",
@@ -61,7 +61,7 @@ _CHARACTERS_CACHED: Final = 16_384  # about 2 MB; a shop uses only a few scripts
 
 
 class Wanted(NamedTuple):
-    """One word of a search, or one character in a script without blanks. A product has it if it has one of the terms
+    """One word of a search, or one character in a script without spaces. A product has it if it has one of the terms
     `whole`, or a term with one of the `beginnings`."""
 
     whole: frozenset[str]
@@ -100,7 +100,7 @@ class Analyser:
     def wanted(self, text: str, *, single_characters: bool = False) -> list[Wanted]:
         """Return what a product must have to be found by a text that somebody has typed.
 
-        Two neighbours are also found as one word: `t shirt` finds "Tshirt". A character of a script without blanks
+        Two neighbours are also found as one word: `t shirt` finds "Tshirt". A character of a script without spaces
         needs one of its neighbours beside it. With `single_characters`, a Chinese character is enough by itself."""
         words = words_of(text)
         parts = [part for word in words for run in _scripts(word) for part in (run if _is_dense(run) else [run])]
@@ -137,7 +137,7 @@ class Analyser:
         return " ".join(map(split, words_of(text)))
 
     def _terms_of_token(self, token: str) -> tuple[str, ...]:
-        """Return the terms of a text in small letters that has no blanks."""
+        """Return the terms of a text in lower case that has no spaces."""
         if plain := _PLAIN_WORD.fullmatch(token):  # most tokens need nothing else
             return plain[1], self._stemmer.stemWord(plain[1])
         token = unicodedata.normalize("NFC", token)
@@ -182,19 +182,19 @@ def _runs(text: str) -> list[str]:
 
 
 def _scripts(word: str) -> Iterable[str]:
-    """Split a word where a script without blanks begins or ends: "nokia手机" has two runs."""
+    """Split a word where a script without spaces begins or ends: "nokia手机" has two runs."""
     return [word] if word.isascii() else ["".join(run) for _, run in groupby(word, _has_no_blanks)]
 
 
 def _is_dense(run: str) -> bool:
-    """Return whether a run begins in a script without blanks."""
+    """Return whether a run begins in a script without spaces."""
     return not run.isascii() and _has_no_blanks(run[0])
 
 
 @lru_cache(_CHARACTERS_CACHED)
 def _folded(character: str) -> str:
     """Return the text that replaces a character in a folded word, or a blank if the character separates words. The
-    character comes from a decomposed text in small letters."""
+    character comes from a decomposed text in lower case."""
     if character in _ALIKE:
         return _ALIKE[character]
     category, name = unicodedata.category(character), unicodedata.name(character, "")
@@ -227,5 +227,5 @@ def _is_mark(character: str) -> bool:
 
 @lru_cache(_CHARACTERS_CACHED)
 def _has_no_blanks(character: str) -> bool:
-    """Return whether the character's script puts no blanks between words."""
+    """Return whether the character's script puts no spaces between words."""
     return unicodedata.name(character, "").startswith(_WITHOUT_BLANKS)

@@ -35,13 +35,13 @@ async def test_simultaneous_unpaid_orders_do_not_get_around_the_limit(shop: Shop
 
 
 async def test_limits_of_a_product_and_of_an_order(store: kvstore.Client) -> None:
-    async with Shop(store, with_users=False, orders_settings=Settings(limits=Limits(order_pieces=50))) as shop:
+    async with Shop(store, with_users=False, orders_settings=Settings(limits=Limits(order_units=50))) as shop:
         staff, ada = await shop.staff(), await shop.customer()
         await shop.stock(staff, "mug", 1000)
         refused = await problem(await shop.order(ada, {"mug": 51}), 422, "too_many_pieces")
         assert (refused["errors"][0]["pointer"], refused["detail"]) == (
             "/lines/0/quantity",
-            "An order may have at most 50 pieces of mug",
+            "An order may have at most 50 units of mug",
         )
         assert (await shop.order(ada, {"mug": 50})).status == 201
         rare = {"name": "A mug", "price": 100, "currency": "EUR", "customer_limit": 2}

@@ -75,7 +75,7 @@ async def test_an_email_that_has_waited_is_not_sent_if_its_order_has_ended(
 async def test_a_stranger_cannot_flood_a_mailbox(
     paid: PaidShop, outbox: Outbox, store: kvstore.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(budget, "UNPROVED_MAX", 2)
+    monkeypatch.setattr(budget, "UNVERIFIED_MAX", 2)
     for email in ("ada@gmail.com", "ADA+1@gmail.com", "a.da@gmail.com", "ada+2@GMAIL.com", "a.d.a+@gmail.com"):
         await ordered(paid, email)
     await alarm_comes(store)

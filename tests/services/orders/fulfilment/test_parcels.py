@@ -55,7 +55,7 @@ async def test_a_lost_parcel_is_refunded_if_there_is_no_more_stock(paid: PaidSho
     await paid.did(paid.staff, f"{path}/shipments/1/lose", {"reason": "lost"})
     await paid.did(paid.staff, "/v1/products/cup/stock", {"delta": -7, "reason": "broken"})
     told = await problem(await paid.say(paid.staff, f"{path}/shipments", parcel(2)), 409, "insufficient_stock")
-    assert "2 pieces of cup" in told["detail"]
+    assert "2 units of cup" in told["detail"]
     assert (await paid.get(path))["lines"][0]["shipped"] == 0
     await ship(paid, path, 1)
     await paid.did(paid.staff, f"{path}/cancel-lines", {"lines": goods(1), "reason": "sold out"})

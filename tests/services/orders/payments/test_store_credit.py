@@ -236,9 +236,9 @@ async def test_credit_agrees_with_the_orders_again_whichever_store_is_restored(p
             CreditRequest("1:1:authorise", CreditOperation.HOLD, 301, "EUR", user_id),
         )
         with pytest.raises(LedgerClosed):
-            await ledger.answer(spend)
+            await ledger.execute(spend)
         assert await after_correction(of_orders, old_users) == (300, 0)
-        assert (await ledger.answer(spend)).refusal == "not_enough"
+        assert (await ledger.execute(spend)).refusal == "not_enough"
     async with embedded_store(await restored(tmp_path / "orders")) as old_orders:
         assert await after_correction(old_orders, of_users) == (2000, 0)
     assert await after_correction(of_orders, of_users) == (300, 0)  # a run with the wrong orders can be undone

@@ -19,7 +19,7 @@ async def test_workers_together_keep_the_rate() -> None:
     loop, times = asyncio.get_running_loop(), []
 
     async def call(pace: Pace) -> None:
-        await pace.turn()
+        await pace.acquire()
         times.append(loop.time())
 
     small, large = Pace(400, lambda: 0.25), Pace(400, lambda: 0.75)
@@ -30,9 +30,9 @@ async def test_workers_together_keep_the_rate() -> None:
 
 async def test_calls_wait_in_line_and_a_long_line_is_crowded() -> None:
     pace = Pace(0.001, lambda: 1.0)
-    await pace.turn()
+    await pace.acquire()
     assert not pace.is_crowded
-    waiting = asyncio.create_task(pace.turn())
+    waiting = asyncio.create_task(pace.acquire())
     await asyncio.sleep(0)
     assert (pace.is_crowded, waiting.done()) == (True, False)
     waiting.cancel()

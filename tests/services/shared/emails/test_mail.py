@@ -143,7 +143,7 @@ def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
 
 def test_an_address_of_the_shop_that_makes_no_link_is_refused() -> None:
     with pytest.raises(CannotServe, match="SHOP_URL must be"):
-        open_email({"shop_url": "lamps.example", "mail_directory": "", "mail_templates": None}, {})
+        open_email({"shop_url": "lamps.example", "email_directory": "", "email_templates": None}, {})
 
 
 def test_each_email_has_both_languages() -> None:
@@ -169,7 +169,7 @@ def test_a_shop_replaces_a_template_and_adds_a_language(tmp_path: Path) -> None:
         ("en/order-paid.txt", "Paid\n\n{{ totl }}", "'totl' is undefined"),
         ("en/order-paid.txt", "Paid\n\n{% if %}", "line 3 of en/order-paid.txt"),
         ("en/order-paid.txt", "Only one line", "needs a line with the subject"),
-        ("en/order-payed.txt", "Paid\n\nThanks", "no mail uses"),
+        ("en/order-payed.txt", "Paid\n\nThanks", "no email uses"),
         ("layout.html", "{{ 1 / 0 }}", "layout.html has an error"),
     ],
 )
