@@ -40,8 +40,7 @@ _CODES_BY_REGION: Final = frozenset({"US", "CA"})
 
 
 class PostalAddress(Struct, frozen=True):
-    """A postal address, as services store it and return it. `country` is a code of ISO 3166-1, with two
-    letters."""
+    """A postal address, as services store it and return it. `country` is a code of ISO 3166-1, with two letters."""
 
     name: Personal[str]
     line1: Personal[str]
