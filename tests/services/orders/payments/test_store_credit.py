@@ -202,10 +202,10 @@ async def test_the_grants_of_a_day_have_a_limit_and_a_refund_above_it_keeps_its_
 
     tomorrow = CreditLedger(paid.shop.store_of_users, lambda: now_ms() + 24 * 3_600_000)
     assert (
-        await tomorrow.answer(CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
+        await tomorrow.execute(CreditRequest("2:1:refund", CreditOperation.GRANT, 1000, "EUR", paid.buyer.id))
     ).is_done
     with pytest.raises(Problem, match="does not fit"):
-        await tomorrow.answer(CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid.buyer.id))
+        await tomorrow.execute(CreditRequest("3:1:refund", CreditOperation.CORRECTION, 1000, "EUR", paid.buyer.id))
 
 
 async def test_credit_agrees_with_the_orders_again_whichever_store_is_restored(paid: PaidShop, tmp_path: Path) -> None:
