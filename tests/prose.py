@@ -1,7 +1,7 @@
 """Finds wording that readers stumble over, in comments, docstrings, messages, pages: `python -m tests.prose [PATH …]`.
 
-It knows only the patterns that are cheap to look for. CONTRIBUTING.md has the rules behind them. If a sentence is right
-as it is, rewrite it all the same: there is always another way to say it.
+It knows only the patterns that are cheap to look for. CONTRIBUTING.md has the rules behind them. If a pattern
+flags standard English or a term of the field, change the pattern.
 """
 
 from __future__ import annotations
@@ -18,15 +18,20 @@ _SENTENCE: Final = r"(?:\A|(?<=[.!?:;] )|(?<=\n\n)|(?<=[-*|] ))\s*"
 # Patterns, and the advice for each.
 PATTERNS: Final = {
     r"\bdesign section\b": "name the page or the module that says it",
-    r"(?<!here )\b(?:is|are|was|were) no (?!longer\b|more\b|less\b|fewer\b|other\b)[a-z]+": '"is not a …"',
     r"\bso many\b": '"at most 32", or the name of the number',
-    _SENTENCE + r"(?:What|Who|Whoever|Whatever)\b(?![^.]*\?)": "name the subject: the entry, the caller, the peer",
+    _SENTENCE + r"What (?:waits|comes|stays|remains|fails)\b(?![^.]*\?)": "name the subject: the entry, the caller, the peer",
     _SENTENCE + r"(?:One|Those) (?:that|who|which|whose)\b": "name the subject: the entry, the caller, the peer",
-    r",\stoo\b": '"also", before the verb',
 }
-# Answers that the state machine stores. All replicas have them alike, so their words never change.
-STORED: Final = frozenset({"the value is no signed 64-bit decimal number"})
-_COMPILED: Final = [(re.compile(pattern), advice) for pattern, advice in PATTERNS.items()]
+# Our former paraphrases, and the standard term for each. Tests and the changelog are not checked for these.
+PARAPHRASES: Final = {
+    r"\b(?:is|are|was|were) away\b(?! from)": '"unavailable"',
+    r"\b[Pp]rocessor time\b": '"CPU time"',
+    r"\b[Aa]n answer\b": '"a response", or "a reply" in Redis',
+    r"\b[Aa] mail\b(?! (?:server|client|program|provider))|\b[Mm]ails\b(?![/.]\w)": '"email"',
+    r"\b[Hh]and-overs?\b": '"leadership transfer"',
+    r"\b[Ss]lowest writes\b": '"tail latency"',
+    r"\bcluster (?:is|was) born\b|\b[Ff]ounders?\b": '"bootstrap", "initial member"',
+}
 
 
 class Found(NamedTuple):
@@ -37,7 +42,7 @@ class Found(NamedTuple):
 
 
 def prose_of(path: Path) -> Iterator[tuple[int, str]]:
-    """The pieces of text in a file, each with the line on which it begins."""
+    """Yield the texts in a file, each with the line on which it begins."""
     source = path.read_text()
     if path.suffix == ".md":
         blank = re.sub(
@@ -64,12 +69,11 @@ def prose_of(path: Path) -> Iterator[tuple[int, str]]:
 
 
 def findings(path: Path) -> Iterator[Found]:
+    patterns = PATTERNS if path.parts[0] in ("tests", "CHANGELOG.md") else PATTERNS | PARAPHRASES
     for begins, text in prose_of(path):
-        if text in STORED:
-            continue
         flat = re.sub(r"(?<!\n)\n[ \t]*(?!\n)", " ", text)  # a line break within a sentence has the length of a space
-        for pattern, advice in _COMPILED:
-            for match in pattern.finditer(flat):
+        for pattern, advice in patterns.items():
+            for match in re.finditer(pattern, flat):
                 line = begins + text.count("\n", 0, match.start())
                 yield Found(path, line, flat[match.start() : match.start() + 70].strip(), advice)
 
