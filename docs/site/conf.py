@@ -20,9 +20,9 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 import kvstore  # noqa: E402
-from docs.site import order_picture, protocol_tables, redis_tables, shop_tables  # noqa: E402
+from docs.site import order_diagram, protocol_tables, redis_tables, shop_tables  # noqa: E402
 
-PARTS = {**shop_tables.PARTS, **protocol_tables.PARTS, **redis_tables.PARTS, "order_states": order_picture.image}
+PARTS = {**shop_tables.PARTS, **protocol_tables.PARTS, **redis_tables.PARTS, "order_states": order_diagram.image}
 
 gc.set_threshold(500_000)  # the trees of the pages are many objects that live until the end
 logging.getLogger("kvstore").setLevel(logging.WARNING)  # `redis_tables` starts an embedded store

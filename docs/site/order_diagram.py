@@ -1,10 +1,10 @@
-"""Draws the picture of docs/shop/orders.md: the state machines of an order as an SVG, made from their tables.
+"""Draws the diagram of docs/shop/orders.md: the state machines of an order as an SVG, made from their tables.
 
 The positions of the states are written here, because a grid made by hand is easier to read than a computed one.
 The states and arrows come from the tables. If a state has no position, or a position has no state, a
 `ValueError` is raised.
 
-The picture has its own background, and follows the reader's light or dark mode. So it is readable on any page.
+The diagram has its own background, and follows the reader's light or dark mode. So it is readable on any page.
 """
 
 from __future__ import annotations
@@ -136,7 +136,7 @@ _STYLE: Final = """
 
 
 class Panel(NamedTuple):
-    """One state machine at a place in the picture."""
+    """One state machine at a place in the diagram."""
 
     machine: StateMachine[Any, Any]
     places: dict[str, Place]
@@ -180,7 +180,7 @@ def _panel(panel: Panel) -> list[str]:
     machine, places = panel.machine, panel.places
     states = {str(transition.target) for transition in machine.transitions}
     if states != set(places):
-        raise ValueError(f"the picture of the {machine.noun} has other states than its table: {states ^ set(places)}")
+        raise ValueError(f"the diagram of the {machine.noun} has other states than its table: {states ^ set(places)}")
     events: dict[tuple[str, str], list[str]] = {}
     for transition in machine.transitions:
         events.setdefault((str(transition.source or ""), str(transition.target)), []).append(_label(transition.event))
