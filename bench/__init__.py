@@ -1,5 +1,5 @@
 """Benchmarks of kvstore: a load generator for the native protocol, other stores to compare with, and micro-benchmarks.
 
-`python -m bench core` compares. `python -m bench micro` measures single functions. README.md explains each figure. The
-product never imports this package.
+`__main__.py` lists the commands, and README.md explains each figure. Nodes and shops are started with
+`tests/support/rig`. The product never imports this package.
 """

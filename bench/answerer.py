@@ -1,6 +1,6 @@
-"""A server that only answers. It shows how many requests the generator can send at most.
+"""A server that only responds. It shows how many requests the generator can send at most.
 
-It speaks the native protocol, stores nothing, and answers every request with success. Its figures say
+It speaks the native protocol, stores nothing, and responds to every request with success. Its figures say
 nothing about kvstore. Tests of the generator use it also: with `--refuse KIND` it refuses one kind of request, and
 the run must fail.
 

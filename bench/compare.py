@@ -1,7 +1,7 @@
 """`python -m bench compare COMMIT`: is the working tree faster than a commit?
 
 The speed of a machine changes from minute to minute. So both trees are measured directly after each other, workload by
-workload, and they take turns to be first. Each round gives one ratio. The median of these ratios counts.
+workload, and their order alternates. Each round gives one ratio. The median of these ratios counts.
 """
 
 from __future__ import annotations
@@ -64,8 +64,8 @@ class Comparison(Struct, frozen=True, kw_only=True):
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     add = parser.add_argument
     parser.description = (
-        "Measure the working tree and a commit in turns, and print the ratios. It takes about five minutes, and needs "
-        "the programs of `make bench-deps`. bench/README.md explains the figures."
+        "Measure the working tree and a commit alternately, and print the ratios. It takes about five minutes, and "
+        "needs the programs of `make bench-deps`. bench/README.md explains the figures."
     )
     add("commit", help="the commit to compare with, for example HEAD")
     add(

@@ -142,7 +142,7 @@ class Generator:
             self._failed.result()
         if not waiting.done():
             waiting.cancel()
-            raise BenchError(f"{self.spec.address} did not answer within {timeout_s:.0f} s")
+            raise BenchError(f"{self.spec.address} did not respond within {timeout_s:.0f} s")
         waiting.result()
 
 
@@ -229,7 +229,7 @@ class Connection(asyncio.Protocol):
         at, end = 0, len(data)
         answered = 0
         while end - at >= 4:
-            # This is the shortest answer with the fixed layout. The codec decodes shorter frames.
+            # This is the shortest response with the fixed layout. The codec decodes shorter frames.
             if end - at >= _RESPONSE.size:
                 size, head, kind, number, _, tag = _RESPONSE.unpack_from(data, at)
             else:
@@ -246,7 +246,7 @@ class Connection(asyncio.Protocol):
             at = after
             sent_at = self._sent.pop(number, None)
             if sent_at is None:
-                self._generator.fail(f"an answer arrived for request {number}, which was not waiting for one")
+                self._generator.fail(f"a response arrived for request {number}, which was not waiting for one")
                 return
             answered += 1
             if self._generator.begin_ns <= now < self._generator.end_ns:
@@ -284,7 +284,7 @@ class Connection(asyncio.Protocol):
             if isinstance(frame, codec.Failure):
                 self._refused(frame.code, frame.message)
                 return None
-            self._generator.fail(f"an answer arrived that belongs to no request: {frame!r}")
+            self._generator.fail(f"a response arrived that belongs to no request: {frame!r}")
         except Refused as error:
             self._generator.fail(f"{self._generator.spec.address} sent an invalid frame: {error}")
         return None

@@ -1,7 +1,7 @@
 -- The wrk script of `python -m bench http`. Arguments: `order` or `user`; a file with one customer per line (id, token);
 -- for orders also the sku of the product, and the beginning of all Idempotency-Keys of this run.
 --
--- Everything but the Idempotency-Key is prepared before the load. The status of every answer is checked.
+-- Everything but the Idempotency-Key is prepared before the load. The status of every response is checked.
 
 local heads, tail = {}, "\r\n\r\n"
 local at, sent, key_start = 0, 0, nil

@@ -1,7 +1,7 @@
 """`python -m bench http`: our services, and other services for the same work, under the same HTTP load.
 
 Each round starts every system anew, one at a time: our order service, its peer, our user service, its peers. Every
-system has two processes on the same cores, and answers 64 connections of wrk. Every response's status is checked. After
+system has two processes on the same cores, and serves 64 connections of wrk. Every response's status is checked. After
 the orders, the store must have given out one item from stock for each response, otherwise the run fails.
 """
 
@@ -213,10 +213,10 @@ def measure(system: WebSystem, everyone: People, options: Options, wrk: Wrk, scr
 
 
 def check_taken(who: str, taken: int, answered: int) -> None:
-    """Raise BenchError unless each answered order took one item from stock.
+    """Raise BenchError unless each accepted order took one unit from stock.
 
     Up to `2 * CONNECTIONS` more may be taken: by orders that were in flight when wrk ended, in the warm-up and
     in the window.
     """
     if not answered <= taken <= answered + 2 * CONNECTIONS:
-        raise BenchError(f"{who}: {answered} orders were answered with 201, but {taken} were taken from stock")
+        raise BenchError(f"{who}: {answered} orders got the status 201, but {taken} were taken from stock")

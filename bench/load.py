@@ -81,7 +81,7 @@ def measure(
         after, busy_after = _cpu(watched), machine.busy_seconds()
         latencies_ns = sorted(latency for child in children for latency in child.finish())
     if not latencies_ns:
-        raise BenchError(f"no {point.kind} request was answered within {load.window_s:.1f} s")
+        raise BenchError(f"no {point.kind} request completed within {load.window_s:.1f} s")
     used = {name: after[name] - before[name] for name in watched}
     operations = len(latencies_ns)
     return Measurement(

@@ -1,4 +1,4 @@
-"""Writes in an open loop: each has a planned time that does not depend on answers, and its latency counts from there.
+"""Writes in an open loop: each has a planned time that does not depend on responses, and its latency counts from there.
 
 So a pause of the cluster shows in all writes that were planned during it. The writes go to random records of `bulk.py`.
 Every run has the same keys and values in the same order.
@@ -25,7 +25,7 @@ _TICK_S = 0.002
 # Writes without a response at the same time: some seconds' worth. With more, the rate is not kept, and the run fails.
 _UNANSWERED_MAX = 20_000
 RESPONSE_S = 60.0
-# As many writers find the highest rate as the core benchmark has connections at most.
+# As many writers find the peak throughput as the core benchmark has connections at most.
 _WRITERS_AT_MOST = 256
 _VALUES = 100
 _RATE_HELD = 0.95
@@ -51,7 +51,7 @@ class Write(Struct, frozen=True):
 
 
 class PacedWrites:
-    """Sends writes at a fixed rate, even if answers are late. Latencies count from the planned time of each write."""
+    """Sends writes at a fixed rate, even if responses are late. Latencies count from the planned time of each write."""
 
     def __init__(self, put: Put, rate: float, records: int, value_bytes: int) -> None:
         self._put = put
@@ -85,7 +85,7 @@ class PacedWrites:
         if len(taken) < max(1, int(_RATE_HELD * self._rate * (end - begin))):
             raise BenchError(
                 f"only {len(taken) / (end - begin):,.0f} of {self._rate:,.0f} writes per second were sent: more than "
-                f"{_UNANSWERED_MAX:,} had no answer, or this process had no time"
+                f"{_UNANSWERED_MAX:,} had no response, or this process had no time"
             )
         return Latencies(
             writes=len(taken),
@@ -132,7 +132,7 @@ class PacedWrites:
 
 
 async def highest_rate(put: Put, records: int, value_bytes: int, seconds: float) -> float:
-    """Return how many writes per second are answered at most."""
+    """Return the peak throughput, in writes per second."""
     chance = random.Random(1)
     values = [chance.randbytes(value_bytes) for _ in range(_VALUES)]
     began = time.monotonic()

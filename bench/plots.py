@@ -46,7 +46,7 @@ def cpu_time(measurements: Sequence[Measurement]) -> Figure:
     shown = [one for one in measurements if (one.connections, one.pipeline) == (64, 1) and one.cpu_us_per_op]
     shown.sort(key=lambda one: one.workload)
     figure = Figure((_WIDTH_INCHES, 1.5 + 0.3 * len(shown)), layout="constrained")
-    axes = figure.add_subplot(title="Processor time for each operation, 64 connections", xlabel="µs")
+    axes = figure.add_subplot(title="CPU time for each operation, 64 connections", xlabel="µs")
     names, totals = [f"{one.workload}: {one.system}" for one in shown], [0.0] * len(shown)
     for part in dict.fromkeys(part for one in shown for part in one.cpu_us_per_op if part != "generator"):
         widths = [one.cpu_us_per_op.get(part, 0.0) for one in shown]
@@ -72,7 +72,7 @@ def latency(steps: Sequence[Latencies]) -> Figure:
 
 
 def timeline(tail: Tail) -> Figure:
-    figure, axes = _milliseconds("The slowest write of each second, first round", "seconds")
+    figure, axes = _milliseconds("The highest latency in each second, first round", "seconds")
     first = tail.ours[0]
     axes.plot([one.at_s for one in first.slowest], [one.latency_ms for one in first.slowest], linewidth=1)
     if tail.etcd_p999_ms is not None:

@@ -1,8 +1,8 @@
 """`python -m bench redis`: `kvstore redis` beside a Redis server that is about as safe.
 
 Ours: three nodes that sync every write, and some gateways in front of them. Theirs: Redis with two replicas,
-`appendfsync always`, and a WAIT for one replica after each write. Both run all the time, and are measured in turn, by
-the same generator (`redis_load.c`), with the commands of `redis-benchmark`.
+`appendfsync always`, and a WAIT for one replica after each write. Both run all the time, and are measured alternately,
+by the same generator (`redis_load.c`), with the commands of `redis-benchmark`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.support.rig.cluster import free_ports
 from tests.support.rig.process import Process, python, wait_until
 
 SET_SHARE_MIN = 0.25
-"""The rate of SET with 256 connections, as a share of Redis's. That is promised."""
+"""The throughput of SET with 256 connections, as a share of Redis's. That is promised."""
 _VALUE = "xxx"
 # The command that redis-benchmark sends for each of its tests.
 _COMMANDS = {
@@ -68,7 +68,7 @@ def run(options: argparse.Namespace, console: Console) -> int:
         cluster = ends.enter_context(MeasuredCluster(scratch))
         gateways = [_start_gateway(cluster, scratch, ends) for _ in range(options.gateways)]
         redis = _redis_with_replicas(scratch, ends)
-        table = Table("command", "kvstore redis", "p50 / p99 ms", "Redis", "p50 / p99 ms", "share of Redis's rate")
+        table = Table("command", "kvstore redis", "p50 / p99 ms", "Redis", "p50 / p99 ms", "ratio of throughput")
         share_of_set = None
         for test in tests:
             ours, theirs = [], []
@@ -89,7 +89,7 @@ def _shown(measured: list[Measured]) -> tuple[str, str]:
 
 
 def _together(load: Path, ports: list[int], options: argparse.Namespace, test: str, *, replicas: int) -> Measured:
-    """Load all ports at the same time, and return the sum of their rates."""
+    """Load all ports at the same time, and return the total throughput."""
     arguments = [str(options.connections // len(ports)), str(options.window), str(replicas), *_COMMANDS[test]]
     log = load.with_suffix(f".{test}.log")
     log.unlink(missing_ok=True)

@@ -89,7 +89,7 @@ def show(report: Report, console: Console, ours: str = OURS) -> None:
         cpu = one.cpu_us_per_op["generator"]
         console.print(
             f"generator alone ({one.workload}, {one.connections} x {one.pipeline}): {one.per_second:,.0f}/s against a "
-            f"server that only answers, {cpu:.1f} µs of CPU each: one core of it would send {1e6 / cpu:,.0f}/s",
+            f"server that only responds, {cpu:.1f} µs of CPU each: one core of it would send {1e6 / cpu:,.0f}/s",
             highlight=False,
         )
     if warning := noise(merged):
@@ -113,7 +113,7 @@ def noise(measurements: Sequence[Measurement]) -> str:
         return ""
     return (
         f"Other processes used up to {max(noisy):.2f} cores during {len(noisy)} of {len(measurements)} points: "
-        "those rates are too low."
+        "their throughput is too low."
     )
 
 

@@ -29,7 +29,7 @@ KEYS = 2000  # as in `python -m bench core`
 # Each process verifies each token once. With few users, even a slow tree has done this when the warm-up ends.
 USERS = 250
 PRICED_SALES = "paid sales with tax, shipping and a coupon"
-SALES_WITH_DOCUMENTS = "paid sales with tax, shipping, a coupon, an invoice and mails"
+SALES_WITH_DOCUMENTS = "paid sales with tax, shipping, a coupon, an invoice and mails"  # as in older commits
 # The options of each kind of sale.
 _SALES = {"paid sales": (), PRICED_SALES: ("is_priced",), SALES_WITH_DOCUMENTS: ("is_priced", "has_documents")}
 

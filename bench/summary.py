@@ -25,8 +25,8 @@ _STORES, _SERVICES = ("etcd", "postgres"), ("fastapi", "flask")
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Measure the store, the services, paid sales and other systems (the peers), and then the slowest writes "
-        "(the tail). Write one report with plots. It takes long, and needs `make bench-deps`."
+        "Measure the store, the services, paid sales and other systems (the peers), and then tail "
+        "latency. Write one report with plots. It takes long, and needs `make bench-deps`."
     )
     add, peers = parser.add_argument, _STORES + _SERVICES
     add("--quick", action="store_true", help="one round, short windows, and a short tail with few records")
@@ -109,7 +109,7 @@ def _paragraphs(summary: Summary, out: Path) -> Iterator[str]:
         yield f"## Paid sales\n\n{tables.sales(summary.sales)}"
     sections = [
         ("Throughput over connections", "throughput.svg", plots.throughput(merged), ""),
-        ("Processor time for each operation", "processor.svg", plots.cpu_time(merged), ""),
+        ("CPU time for each operation", "cpu.svg", plots.cpu_time(merged), ""),
     ]
     if summary.over_load:
         steps = tail.latency_table("per second", [(number(one.per_second), one) for one in summary.over_load])

@@ -147,7 +147,7 @@ def overview(summary: Summary) -> str:
 
 
 def sales(runs: Sequence[Comparison]) -> str:
-    """Return the rate and the leader's time of each shop. A ratio compares with the first shop of the same command."""
+    """Return the throughput and the leader's CPU time of each shop. Ratios are to the first shop of each run."""
     parts = []
     for run in runs:
         measured = [one for one in run.measurements if one.workload == SALES]
@@ -186,7 +186,7 @@ def _costs(summary: Summary) -> str:
         return number(median(sum(one.cpu_us_per_op.get(role, 0) for role in roles) for one in rounds) or None)
 
     return markdown.table(
-        ("µs of processor time", *_COLUMNS),
+        ("µs of CPU time", *_COLUMNS),
         [(name, *(cost(some, roles) for roles in _COLUMNS.values())) for name, some in operations.items() if some],
     )
 

@@ -1,8 +1,8 @@
-"""`python -m bench tail`: how slow are the slowest writes, beside etcd's, and while the cluster does its other work?
+"""`python -m bench tail`: the tail latency of writes, beside etcd's, and during a backup, a join and compactions.
 
-Writes come at a third of our highest rate, in an open loop (`paced.py`). After a steady phase a backup is taken, and
+Writes come at a third of our peak throughput, in an open loop (`paced.py`). After a steady phase a backup is taken, and
 then a fourth node joins. Flushes and compactions come by themselves; RocksDB's own log tells when. etcd gets the same
-records, and the steady phase with the same writes. Each round starts both anew, and they take turns to be first.
+records, and the steady phase with the same writes. Each round starts both anew, and their order alternates.
 
 `over_load` uses the same cluster and the same writes at several rates, for a plot of `python -m bench report`.
 """
@@ -49,7 +49,7 @@ _BUSY_RATIO = 3.0
 _SETTLE_S = 2.0
 _SINGLE_KEYS = 2000  # as in `python -m bench core`
 _ONE_CONNECTION = Point(kind=Kind.PUT, connections=1)
-# The rates of `over_load`, as shares of the highest rate.
+# The rates of `over_load`, as shares of the peak throughput.
 _SHARES = (0.1, 0.25, 0.5, 0.75, 0.9)
 _WORST_MOMENTS = 10
 _BACKUP_S = 3600.0  # `kvstore backup` has a time limit of its own for each page
@@ -59,7 +59,7 @@ class Options(Struct, frozen=True, kw_only=True):
     """The options of the command line.
 
     - `steady_s`: the length of the steady phase. `single_s`: that of the puts at one connection.
-    - `most_s`: the time to find the highest rate. `rate`: writes per second; 0 means a third of the highest rate.
+    - `most_s`: the time to find the peak throughput. `rate`: writes per second; 0 means a third of the peak throughput.
     """
 
     rounds: int = 3
@@ -142,8 +142,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--single", type=between(1, 60), default=usual.single_s, help="seconds at one connection (%(default)s)")
     add("--records", type=between(1, 10**8), default=usual.records, help="in the store (default: %(default)s)")
     add("--value-bytes", type=between(1, 200_000), default=usual.value_bytes, help="per value (default: %(default)s)")
-    add("--most", type=between(1, 600), default=usual.most_s, help="seconds to find the highest rate (%(default)s)")
-    add("--rate", type=between(10, 10**6), default=0, help="writes per second (default: a third of the highest rate)")
+    add("--most", type=between(1, 600), default=usual.most_s, help="seconds to find the peak throughput (%(default)s)")
+    add("--rate", type=between(10, 10**6), default=0, help="writes per second (default: a third of the peak)")
     add("--peers", type=some_of(["etcd"]), default="etcd", help="etcd or none (default: %(default)s)")
     add("--scratch", type=absolute, help="directory for the data; its disk is measured (default: temporary)")
     add("--json", type=Path, help="also write all results to this file")
@@ -217,7 +217,7 @@ def over_load(options: Options, window_s: float, console: Console) -> list[Laten
                 try:
                     found.append(writes.between(begin, begin + window_s))
                 except BenchError as error:
-                    console.print(f"the plot ends below {share:.0%} of the highest rate: {error}", highlight=False)
+                    console.print(f"the plot ends below {share:.0%} of the peak throughput: {error}", highlight=False)
                     break
         return found
 
@@ -272,7 +272,7 @@ async def _highest_rate(cluster: MeasuredCluster, options: Options, console: Con
     async with _client(cluster) as kv:
         most = await paced.highest_rate(kv.put, options.records, options.value_bytes, options.most_s)
     console.print(f"at most {most:,.0f} writes/s", highlight=False)
-    await asyncio.sleep(options.most_s / 4)  # the nodes finish the work that the highest rate has caused
+    await asyncio.sleep(options.most_s / 4)  # the nodes finish the work that the peak throughput has caused
     return most
 
 
@@ -445,7 +445,7 @@ def describe(tail: Tail) -> str:
 
 
 def load_line(tail: Tail) -> str:
-    most = f", a third of our highest rate of {tail.most_per_second:,.0f}/s" if tail.most_per_second else ""
+    most = f", a third of our peak throughput of {tail.most_per_second:,.0f}/s" if tail.most_per_second else ""
     singles = [one.single for one in tail.ours] + [one.single for one in tail.etcd]
     steady, _ = tail.ours[0].phases[0]
     return (

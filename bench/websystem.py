@@ -13,7 +13,7 @@ from bench.people import People
 from bench.results import BenchError
 from tests.support.rig.process import Process, wait_until
 
-PROCESSES = 2  # processes that answer HTTP, for every system
+PROCESSES = 2  # processes that serve HTTP, for every system
 # The product of all orders. There is more in stock than any run sells, because a refused order fails the run.
 SKU, PRODUCT_NAME, PRICE, CURRENCY, STOCK = "hot-1", "A kettle that everyone wants", 2995, "EUR", 10**9
 # The longest time for a request that prepares or checks something. After it, something hangs.
@@ -67,12 +67,12 @@ def wait_ready(server: Process, url: str, said: str, processes: int = PROCESSES)
 
 
 def send(method: str, url: str, headers: Mapping[str, str], body: bytes | None = None) -> bytes:
-    """Return the body of a successful answer. Raises BenchError for every other response."""
+    """Return the body of a successful response. Raises BenchError for every other response."""
     request = urllib.request.Request(url, body, dict(headers), method=method)
     try:
         with urllib.request.urlopen(request, timeout=_RESPONSE_S) as response:
             return bytes(response.read())
     except urllib.error.HTTPError as error:
-        raise BenchError(f"{method} {url} was answered {error.code}: {error.read()[:400]!r}") from None
+        raise BenchError(f"{method} {url} got the status {error.code}: {error.read()[:400]!r}") from None
     except OSError as error:
         raise BenchError(f"{method} {url}: {error}") from None

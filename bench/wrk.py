@@ -25,7 +25,7 @@ class WrkResult(Struct, frozen=True, array_like=True):
     """The line that the scripts print.
 
     - `errors`: failed connections, late responses, and statuses above 399.
-    - `unexpected`: answers with another status than the script expects, if it expects one.
+    - `unexpected`: responses with another status than the script expects, if it expects one.
     """
 
     requests: int
@@ -57,8 +57,8 @@ class Wrk:
         result = msgspec.json.decode(found.group(1), type=WrkResult)
         if result.unexpected:
             first = re.search(r"^UNEXPECTED (.*)$", printed, re.MULTILINE)
-            response = f"; the first answer was: {first.group(1)}" if first else ""
+            response = f"; the first response was: {first.group(1)}" if first else ""
             raise BenchError(f"{who}: {result.unexpected} of {result.requests} requests were refused{response}")
         if result.errors or not result.requests:
-            raise BenchError(f"{who}: {result.errors} errors beside {result.requests} answers")
+            raise BenchError(f"{who}: {result.errors} errors beside {result.requests} responses")
         return result

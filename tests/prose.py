@@ -19,7 +19,7 @@ _SENTENCE: Final = r"(?:\A|(?<=[.!?:;] )|(?<=\n\n)|(?<=[-*|] ))\s*"
 PATTERNS: Final = {
     r"\bdesign section\b": "name the page or the module that says it",
     r"\bso many\b": '"at most 32", or the name of the number',
-    _SENTENCE + r"What (?:waits|comes|stays|remains|fails)\b(?![^.]*\?)": "name the subject: the entry, the caller, the peer",
+    _SENTENCE + r"(?:What|Who)\b(?! to\b)(?![^.]*\?)": "name the subject: the entry, the caller, the peer",
     _SENTENCE + r"(?:One|Those) (?:that|who|which|whose)\b": "name the subject: the entry, the caller, the peer",
 }
 # Our former paraphrases, and the standard term for each. Tests and the changelog are not checked for these.

@@ -201,7 +201,7 @@ async def connect(address: str, method: bytes, timeout_s: float) -> AsyncIterato
             before = answers if waiting else None
             await asyncio.sleep(timeout_s)
             if answers == before:
-                failed(f"etcd did not answer within {timeout_s:.0f} s")
+                failed(f"etcd did not respond within {timeout_s:.0f} s")
 
     async def call(message: bytes) -> None:
         if not failure:

@@ -43,13 +43,13 @@ class PostgresServer:
         self.directory = Path()
 
     def start(self, scratch: Path) -> None:
-        """Start a server with an empty database in `scratch`, and wait until it answers. Raises BenchError."""
+        """Start a server with an empty database in `scratch`, and wait until it responds. Raises BenchError."""
         self.directory = scratch
         if self._user is not None:  # the server's user must reach the data and the socket. No other user needs to
             os.chown(scratch, self._user.pw_uid, self._user.pw_gid)
         self._run([self._initdb, *_INITDB_OPTIONS, str(scratch / "data")], "initdb")
         self._serve("data", _PORT)
-        wait_until("PostgreSQL to answer", self._responses, self._servers)
+        wait_until("PostgreSQL to respond", self._responses, self._servers)
         settings = self.sql("-c", "SHOW fsync", "-c", "SHOW synchronous_commit").split()
         if settings != ["on", "on"]:
             raise BenchError(f"PostgreSQL runs with fsync, synchronous_commit {settings}, so it cannot be compared")

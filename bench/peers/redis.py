@@ -1,4 +1,4 @@
-"""Redis: one node that syncs every write before it answers (appendfsync always), loaded by redis-benchmark.
+"""Redis: one node that syncs every write before it responds (appendfsync always), loaded by redis-benchmark.
 
 It is measured only for information, without a threshold: it is one node, written in C, and has no replicas to wait for.
 """

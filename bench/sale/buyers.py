@@ -1,6 +1,6 @@
 """The buyers. Each one orders with an address, pays, waits until the order is paid, and then orders again.
 
-A buyer sends `?wait=`, and the shop answers when the payment has a result. If a shop does not offer that, the buyer
+A buyer sends `?wait=`, and the shop responds when the payment has a result. If a shop does not offer that, the buyer
 polls the order. The pause before the first poll follows the time that recent sales took. So the number of polls for a
 sale is about the same in a fast shop and in a slow one.
 """

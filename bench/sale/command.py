@@ -32,7 +32,7 @@ _BUYERS_PER_PROVIDER_MS = 3
 
 
 class Variant(Struct, frozen=True):
-    """One of the things that are measured in turn."""
+    """One of the things that are measured alternately."""
 
     name: str
     run: Run
@@ -47,10 +47,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add("--two-requests", action="store_true", help="first order, then pay; otherwise one request does both")
     add("--poll", action="store_true", help="buyers poll their order; otherwise they wait for the payment")
     add("--priced", action="store_true", help="each sale has tax, shipping costs and a coupon")
-    add("--documents", action="store_true", help="each sale has an invoice and two mails")
+    add("--documents", action="store_true", help="each sale has an invoice and two emails")
     add("--aged", type=between(0, 10**7), default=0, metavar="SALES", help="sell this often first; copy it for a round")
     add("--keep", type=Path, metavar="DIRECTORY", help="keep the aged shop here, or take it from here")
-    add("--each", action="store_true", help="measure the plain shop, and in turn with it each option by itself")
+    add("--each", action="store_true", help="measure the plain shop, and alternately with it each option by itself")
     add("--peers", type=some_of(peer.SYSTEMS), default=(), help=f"also measure some of {','.join(peer.SYSTEMS)}")
     add("--replay", type=Path, metavar="FILE", help="place the orders of this file, each once")
     add(
@@ -73,7 +73,7 @@ def variants(options: argparse.Namespace, sales: int = 0) -> list[Variant]:
         "two requests": {"two_requests": options.two_requests},
         "polling": {"polls": options.poll},
         "tax, shipping and a coupon": {"is_priced": options.priced},
-        "invoices and mails": {"has_documents": options.documents},
+        "invoices and emails": {"has_documents": options.documents},
         f"after {options.aged:,} sales": {"aged": options.aged},
     }
     changes = {name: change for name, change in asked.items() if replace(plain, **change) != plain}

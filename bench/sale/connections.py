@@ -19,7 +19,7 @@ class Connections:
     """At most `count` connections to a port of this machine. Requests wait for a free one, as they do in a proxy."""
 
     def __init__(self, port: int, count: int) -> None:
-        self.repeated = Counter[str]()  # requests that were sent again, by the code of the problem
+        self.repeated = Counter[str]()  # requests that were retried, by the code of the problem
         self._port = port
         self._all = [_Connection() for _ in range(count)]
         self._free: asyncio.Queue[_Connection] = asyncio.Queue()
@@ -58,7 +58,7 @@ class Connections:
             code = _CODE.search(response)
             self.repeated[code[1].decode() if code else "503"] += 1
             await asyncio.sleep(pause_s)
-        raise BenchError(f"{line.decode()} was answered {status}: {response[:400]!r}")
+        raise BenchError(f"{line.decode()} got the status {status}: {response[:400]!r}")
 
     def close(self) -> None:
         for connection in self._all:
@@ -67,7 +67,7 @@ class Connections:
 
 
 class _Connection(asyncio.Protocol):
-    """Has one request at a time. It reads only answers with a Content-Length."""
+    """Has one request at a time. It reads only responses with a Content-Length."""
 
     def __init__(self) -> None:
         self.transport: asyncio.Transport | None = None
@@ -94,7 +94,7 @@ class _Connection(asyncio.Protocol):
             return
         length = _LENGTH.search(head)
         if length is None:
-            self._answer.set_exception(ConnectionError(f"an answer has no Content-Length: {head[:400]!r}"))
+            self._answer.set_exception(ConnectionError(f"a response has no Content-Length: {head[:400]!r}"))
         elif len(body) >= int(length[1]):
             self._received = b""
             self._answer.set_result((int(head[9:12]), body))

@@ -1,4 +1,4 @@
-"""How many cores a rate of sales needs, computed from the CPU time of one sale. docs/operate/scale.md has the
+"""How many cores a throughput of sales needs, computed from the CPU time of one sale. docs/operate/scale.md has the
 result."""
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def describe(rounds: Sequence[Measurement]) -> str:
     rows += [(name, "", *(f"{count:,}" for count in row)) for name, row in counts.items()]
     table = markdown.table(("", "µs for a sale", *(f"{rate:,} sales/s" for rate in RATES)), rows)
     return (
-        f"{table}\n\nOne cluster ends at about **{_rough(limit)} sales a second**, where a node's core is full. "
+        f"{table}\n\nOne cluster peaks at about **{_rough(limit)} sales a second**, where a node's core is full. "
         f"Plan for {_rough(limit * _BUSY)}."
     )
 

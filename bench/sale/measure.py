@@ -182,7 +182,7 @@ class _Load:
         self._say(
             f"{sales:,} sales in {whole_s:.1f} s on {sum(used.values()) / whole_s:.2f} cores; for each "
             f"{self._buyers.reads / sales:.2f} reads and {self._webhooks.delivered / sales:.2f} webhooks; "
-            f"sent again: {', '.join(f'{count:,} ({why})' for why, count in repeated.items()) or 'nothing'}; "
+            f"retried: {', '.join(f'{count:,} ({why})' for why, count in repeated.items()) or 'nothing'}; "
             f"buyers waited for {awaited} {self._held_ticks / self._ticks:.0%} of the time"
         )
         counted, seconds = window or (sales, whole_s)

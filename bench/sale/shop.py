@@ -166,7 +166,7 @@ class OurShop:
         with smtplib.SMTP("127.0.0.1", self._email_port, "bench") as server:
             messages, orders = int(server.noop()[1]), asyncio.run(count_emailed())
         if not 0 < orders <= messages:
-            raise BenchError(f"the mail server has got {messages:,} mails for {orders:,} orders")
+            raise BenchError(f"the mail server has got {messages:,} emails for {orders:,} orders")
 
     async def _put_invoicing(self) -> None:
         with closing(Connections(self._setup.port, 1)) as service:

@@ -22,7 +22,7 @@ _LIMITS = {
     "bytes of a key": model.KEY_BYTES_MAX,
     "bytes of a value": model.VALUE_BYTES_MAX,
     "operations of a transaction": model.TXN_OPERATIONS_MAX,
-    "answers of a session that are not acknowledged": model.RESPONSES_MAX,
+    "responses of a session that are not acknowledged": model.RESPONSES_MAX,
     "smallest `window_bytes`": model.WATCH_WINDOW_BYTES_MIN,
     "largest `window_bytes`": model.WATCH_WINDOW_BYTES_MAX,
 }

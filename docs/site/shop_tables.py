@@ -70,7 +70,7 @@ def problems() -> str:
 
 
 def reasons() -> str:
-    lines = ["| code of a parked job | |", "|---|---|"]
+    lines = ["| code of a dead letter | |", "|---|---|"]
     return "\n".join([*lines, *(f"| `{code}` | {meaning} |" for code, meaning in PARK_REASONS.items())])
 
 

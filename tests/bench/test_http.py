@@ -165,8 +165,8 @@ async def test_users_read_their_own_accounts(seen: tuple[Seen, str], load: Calla
     ("answer", "told"),
     [
         (lambda: web.Response(status=409, text='{"code": "short"}'), r'them: \d+ of \d+ .*409 \{"code": "short"\}'),
-        (lambda: web.Response(status=200, text="fine"), "first answer was: 200 fine"),
-        (lambda: web.Response(status=201, headers={"Idempotent-Replayed": "true"}), "first answer was: 201"),
+        (lambda: web.Response(status=200, text="fine"), "first response was: 200 fine"),
+        (lambda: web.Response(status=201, headers={"Idempotent-Replayed": "true"}), "first response was: 201"),
     ],
 )
 async def test_any_other_answer_fails_the_run(

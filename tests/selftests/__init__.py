@@ -1,0 +1,1 @@
+"""Tests of the test tools. They show that each check can fail."""

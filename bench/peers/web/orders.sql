@@ -43,7 +43,7 @@ CREATE TABLE signing_key (kid text PRIMARY KEY, public bytea NOT NULL);
 CREATE TABLE ended_session (id text PRIMARY KEY, ended_ms bigint NOT NULL);
 
 -- With a token, the intent to pay and its job are stored too.
--- `found` is NULL if the order was placed. Otherwise it is the earlier answer for this scope. An exception undoes
+-- `found` is NULL if the order was placed. Otherwise it is the earlier response for this scope. An exception undoes
 -- everything: P0001 with the message `products_changed`, or `insufficient_stock` with the sku as the detail.
 CREATE FUNCTION place_order(
     of_scope text, of_fingerprint text, of_location text, of_body text,

@@ -25,11 +25,11 @@ CREATE TYPE new_order AS (
 CREATE FUNCTION place_orders(batch new_order[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     wanted text[];
-    pieces bigint[];
+    units bigint[];
     are_unchanged bool;
 BEGIN
     SELECT array_agg(sku), array_agg(quantity), bool_and(oldest IS NOT DISTINCT FROM version)
-        INTO wanted, pieces, are_unchanged
+        INTO wanted, units, are_unchanged
         FROM (
             SELECT line.sku, sum(line.quantity) AS quantity, min(line.version) AS oldest
             FROM unnest(batch) o, unnest(o.skus, o.quantities, o.versions) line (sku, quantity, version) GROUP BY 1
@@ -55,14 +55,14 @@ BEGIN
     INSERT INTO job SELECT expires_ms, id, 0 FROM o UNION ALL SELECT at_ms, id, 1 FROM o WHERE token IS NOT NULL;
     PERFORM FROM stock WHERE sku = ANY(wanted) ORDER BY sku FOR NO KEY UPDATE;
     UPDATE stock SET on_hand = on_hand - quantity, reserved = reserved + quantity
-        FROM unnest(wanted, pieces) demand (sku, quantity) WHERE stock.sku = demand.sku;
+        FROM unnest(wanted, units) demand (sku, quantity) WHERE stock.sku = demand.sku;
 END
 $$;
 
 CREATE TYPE new_payment AS (scope text, fingerprint text, order_id bigint, user_id bigint, token text, at_ms bigint);
 
--- Stores the intents to pay orders that were placed before. Returns one answer for each, in their order. A refusal is
--- remembered like any other answer.
+-- Stores the intents to pay orders that were placed before. Returns one response for each, in their order. A refusal is
+-- remembered like any other response.
 CREATE FUNCTION pay_orders(batch new_payment[])
 RETURNS TABLE (found_fingerprint text, found_status int, found_location text, found_body text, is_replay bool)
 LANGUAGE plpgsql AS $$
@@ -72,7 +72,7 @@ DECLARE
     last record;
     code text;
 BEGIN
-    -- Copies of a request name the same order. So the second one waits here, and then finds the answer of the first.
+    -- Copies of a request name the same order. So the second one waits here, and then finds the response of the first.
     PERFORM FROM orders WHERE id = ANY(ARRAY(SELECT order_id FROM unnest(batch))) ORDER BY id FOR NO KEY UPDATE;
     FOREACH one IN ARRAY batch LOOP
         RETURN QUERY SELECT fingerprint, status, location, body, true FROM idempotency WHERE scope = one.scope;
@@ -112,7 +112,7 @@ END
 $$;
 
 -- Claims jobs that are due: it moves them into the future, further with each claim. So they come again if the worker
--- dies or the provider does not answer. The new `due_ms` is the fencing token of the result.
+-- dies or the provider does not respond. The new `due_ms` is the fencing token of the result.
 CREATE FUNCTION claim_jobs(now_ms bigint, claim_ms bigint, most int) RETURNS TABLE (
     due_ms bigint, order_id bigint, payment int, state text, token text, number text, total bigint, currency text,
     expires_ms bigint
@@ -134,13 +134,13 @@ BEGIN
 END
 $$;
 
--- Takes the pieces of these orders out of `reserved`. They are allocated if the orders are paid, otherwise on hand.
+-- Takes the units of these orders out of `reserved`. They are allocated if the orders are paid, otherwise on hand.
 CREATE FUNCTION release_stock(of_orders json[], are_paid bool) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     held text[];
-    pieces bigint[];
+    units bigint[];
 BEGIN
-    SELECT array_agg(sku), array_agg(quantity) INTO held, pieces FROM (
+    SELECT array_agg(sku), array_agg(quantity) INTO held, units FROM (
         SELECT sku, sum(quantity) AS quantity
         FROM unnest(of_orders) lines, json_to_recordset(lines) line (sku text, quantity bigint) GROUP BY sku
     ) sums;
@@ -148,7 +148,7 @@ BEGIN
     UPDATE stock SET
         reserved = reserved - quantity, allocated = allocated + quantity * are_paid::int,
         on_hand = on_hand + quantity * (NOT are_paid)::int
-    FROM unnest(held, pieces) sums (sku, quantity) WHERE stock.sku = sums.sku;
+    FROM unnest(held, units) sums (sku, quantity) WHERE stock.sku = sums.sku;
 END
 $$;
 

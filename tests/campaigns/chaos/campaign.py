@@ -52,7 +52,7 @@ LONGER_MAX = 0.25
 ALL_KINDS_MINUTES = 10
 LOSS_MAX_S = 2.0  # docs/operate/backups.md promises it
 CONVERGE_S = 60.0
-# Calls in doubt end after 20 s. Then a few hundred thousand small records are read.
+# Calls with an unknown outcome end after 20 s. Then a few hundred thousand small records are read.
 FINISH_S = 180.0
 # With small limits, the logs and stores take a few megabytes. A store that grows without end is also a fault.
 DISK_BYTES_MAX = 4 * 1024**3

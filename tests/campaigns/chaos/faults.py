@@ -181,7 +181,7 @@ class RollingRestart(Fault):
 
 
 class HandOver(Fault):
-    kind = "hand over leadership"
+    kind = "transfer leadership"
 
     async def begin(self) -> None:
         target = self.chance.choice(self.followers)
@@ -190,7 +190,7 @@ class HandOver(Fault):
             await kv.transfer_leader(target)
 
     async def end(self) -> None:
-        """Nothing to do: a hand-over stays."""
+        """Nothing to do: a leadership transfer stays."""
 
 
 # --- network ----------------------------------------------------------------------------------------------------------

@@ -31,7 +31,7 @@ class Meter:
         self.probe_began_at = array("d")
         self.probe_acknowledged_at = array("d")
         self.unknown = self.unavailable = self.refused = 0
-        """Calls without an acknowledgement: in doubt, surely without effect, or refused by the
+        """Calls without an acknowledgement: with an unknown outcome, surely without effect, or refused by the
         store (mostly lost races)."""
 
     def operation(self, began_at: float, ended_at: float) -> None:

@@ -29,7 +29,7 @@ _SORTS = {
     "killed or paused": "#E69F00",
     "network": "#56B4E9",
     "disk": "#CC79A7",
-    "members, restarts, hand-over": "#009E73",
+    "members, restarts, leadership transfer": "#009E73",
 }
 _THROUGHPUT, _P50, _P99 = "#404040", "#0072B2", "#B03A2E"
 
@@ -42,13 +42,13 @@ def sort_of(kind: str) -> str:
         return "killed or paused"
     if "disk" in kind:
         return "disk"
-    if kind.startswith(("rolling", "hand over", "a node joins", "a dead node")):
-        return "members, restarts, hand-over"
+    if kind.startswith(("rolling", "transfer", "a node joins", "a dead node")):
+        return "members, restarts, leadership transfer"
     return "network"
 
 
 def draw(report: Statistics, subject: str, path: Path) -> None:
-    """Draw the picture into a file. The suffix of the path decides its format."""
+    """Draw the plot into a file. The suffix of the path decides its format."""
     strips = max(1, math.ceil(report.lasted_s / STRIP_S))
     length_s = max(report.lasted_s, 1.0) / strips
     figure = Figure(figsize=(18, 1.2 + 3.6 * strips), layout="constrained")

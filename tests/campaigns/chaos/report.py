@@ -75,8 +75,8 @@ def details_of(found: Statistics) -> list[str]:
         "",
         f"{found.acknowledged} operations acknowledged in {found.lasted_s / 60:.1f} minutes ({found.per_second:.0f} a "
         f"second, latency p50 {found.p50_ms:.1f} ms, p99 {found.p99_ms:.0f} ms, faults included); {found.unknown} "
-        f"ended in doubt, {found.unavailable} without effect, {found.refused} were refused. The workers pause between "
-        "their operations, so this does not measure what the store can do.",
+        f"ended with an unknown outcome, {found.unavailable} without effect, {found.refused} were refused. "
+        "The workers pause between their operations, so this does not measure what the store can do.",
         "",
         f"![Throughput and latency over time, with the faults]({PLOT})",
         "",

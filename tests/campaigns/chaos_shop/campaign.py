@@ -179,7 +179,7 @@ class ShopChaos(Campaign[Options]):
             messages.answer = lambda: "451 try again later" if chance.random() < _EMAILS_REFUSED else TAKEN
             shoppers, staff = self._shoppers(shop), await staff_of(shop.clusters[Service.USERS].endpoints)
             stripe.shop_urls = shoppers.orders_urls
-            with self.collecting("wrong answers from the services"):
+            with self.collecting("wrong responses from the services"):
                 async with Simulation.open(shoppers, staff) as simulation:
                     self.simulation = simulation
                     await simulation.staff_account.ask("PUT", "/v1/shop/unpaid-budget", body=_BUDGET)
@@ -314,9 +314,9 @@ class ShopChaos(Campaign[Options]):
             return mails.turned_away > 0
 
         with suppress(AssertionError):  # then the report says that this kind never happened
-            await until(was_met, lasts_s / 2, "a mail meets the server that is down", poll_s=0.25)
+            await until(was_met, lasts_s / 2, "an email meets the server that is down", poll_s=0.25)
         mails.is_down = False
-        self.say(f"the mail server is back. It has turned {mails.turned_away} mails away")
+        self.say(f"the mail server is back. It has turned {mails.turned_away} emails away")
 
     async def _arrivals(self, leavers: Leavers) -> None:
         """Wait until each erasure and each ended session has arrived at the order service."""
@@ -374,8 +374,8 @@ class ShopChaos(Campaign[Options]):
                 **of_restore,
                 "late money pays an order twice": len(late_money.refunded_at_desk),
                 **{failure: stripe.counts[failure] for failure in STRIPE_RATES},
-                "a mail arrives": len(messages.mails),
-                "a mail meets a server that is down": messages.turned_away,
+                "an email arrives": len(messages.mails),
+                "an email meets a server that is down": messages.turned_away,
             }
             self.figures.parked = await _parked(stores)
         unlisted = sorted(set(self.figures.parked) - set(PARK_REASONS))
@@ -396,10 +396,10 @@ class ShopChaos(Campaign[Options]):
             return not lost
 
         with suppress(AssertionError):  # the violation below names them
-            await until(none_is_lost, QUIET_WITHIN_S, "all mails arrive", poll_s=1.0)
-        self.say(f"{wanted - len(lost)} of {wanted} mails about orders have arrived")
+            await until(none_is_lost, QUIET_WITHIN_S, "all emails arrive", poll_s=1.0)
+        self.say(f"{wanted - len(lost)} of {wanted} emails about orders have arrived")
         if lost:
-            self.found("mails are lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
+            self.found("emails are lost", f"{len(lost)}, such as {lost[:_STORIES_MAX]}")
 
     async def _heal(self, provider: ProviderControl) -> None:
         try:
@@ -545,7 +545,7 @@ class ShopChaos(Campaign[Options]):
                 figures.confirmed_after >= after_min,
             ),
             Promise("shoppers had no errors, and nothing acknowledged is lost", visits, is_whole),
-            Promise("parked jobs have a listed reason", parked, "parked for a reason that is not listed" not in broken),
+            Promise("dead letters have known reasons", parked, "parked for a reason that is not listed" not in broken),
             Promise("quiet after the last fault", f"{figures.quiet_after_s:.0f} s", "jobs are still due" not in broken),
             Promise("the auditor finds nothing", checked, is_clean),
             Promise("no order is paid twice", "by the providers' books", "paid twice" not in broken),

@@ -55,7 +55,7 @@ class Leavers:
     def __init__(
         self, session: aiohttp.ClientSession, users_url: str, orders_urls: Sequence[str], tally: Tally, seed: int
     ) -> None:
-        """Wrong answers are errors of `tally`."""
+        """Wrong responses are errors of `tally`."""
         self.counts: Counter[str] = Counter()
         self.waiting: deque[End] = deque()
         self.arrived: Counter[str] = Counter()

@@ -19,7 +19,7 @@ from services.orders.providers.loading import open_sandbox, sandbox_secrets
 
 _POLL_EVERY_S = 0.5
 _TIMEOUT = aiohttp.ClientTimeout(3.0)
-# One request in six gets no plain answer, and one webhook in eight is delivered wrongly or late.
+# One request in six gets no plain response, and one webhook in eight is delivered wrongly or late.
 RATES: dict[str, float] = {
     **{str(kind): 0.02 for kind in OF_RESPONSES},
     **{str(kind): 0.03 for kind in OF_WEBHOOKS},

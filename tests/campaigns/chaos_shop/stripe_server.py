@@ -20,10 +20,10 @@ from aiohttp.test_utils import TestServer
 from services.orders.providers.provider import LIST_MAX
 from tests.support.shop.fake_stripe import FakeStripe, Json, error, signed
 
-TOO_MANY: Final = "Stripe answers 429"
-FAILS: Final = "Stripe answers 500"
-FORGETS_KEY: Final = "Stripe loses an answer, and forgets its key"
-FORGETS_REFUND: Final = "Stripe loses the answer to a refund, and forgets its key"
+TOO_MANY: Final = "Stripe responds 429"
+FAILS: Final = "Stripe responds 500"
+FORGETS_KEY: Final = "Stripe loses a response, and forgets its key"
+FORGETS_REFUND: Final = "Stripe loses the response to a refund, and forgets its key"
 FASTER: Final = "a customer pays while the shop closes Stripe's page"
 LATE: Final = "a webhook of Stripe is late"
 LOST: Final = "a webhook of Stripe is lost"

@@ -146,7 +146,7 @@ def _measure(path: str, given: inputs.Input, scale: float) -> Cost:
             times.append(time.thread_time() - began)
             if results:
                 response = results[0]
-                assert max(map(len, results)) < codec.FRAME_BYTES_MAX - 32, "an answer does not fit into a frame"
+                assert max(map(len, results)) < codec.FRAME_BYTES_MAX - 32, "a response does not fit into a frame"
         hold_s, total_s = max(hold_s, *times), max(total_s, sum(times))
     memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss - before_kib
     return Cost(1000 * hold_s, 1000 * total_s, memory_kib / 1024, repr(response[4:44])[2:-1])

@@ -33,7 +33,7 @@ _CUP: Final = {"name": "A cup", "price": 1250, "currency": "EUR"}
 # The load is small. It only has to show whether the shop takes orders.
 BUYERS: Final = 6
 _PAUSE_S: Final = 0.4
-# Before a request is sent again. Longer pauses would add to the times that are measured.
+# Before a request is retried. Longer pauses would add to the times that are measured.
 _AGAIN_S: Final = (0.05, 0.15)
 
 

@@ -17,7 +17,7 @@ from services.shared.store.owners import Service
 from services.shared.telemetry.tracing import PROBES
 from tests.campaigns.chaos_shop.campaign import under_way
 from tests.campaigns.drill.buyers import BUYERS, SKU, Buyers, Customer, waited
-from tests.campaigns.drill.shop import STAFF, Shop
+from tests.campaigns.drill.shop import STAFF, Deployment
 from tests.campaigns.drill.traces import Traces
 from tests.campaigns.drill.versions import install_newer
 from tests.campaigns.drill.wires import Wires, frames_of, is_tls, streams_of
@@ -25,7 +25,7 @@ from tests.campaigns.runner import Campaign
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
-# If the store has no leader, a service asks it for 5 s, and then answers 503. So whoever waits for longer than twice
+# If the store has no leader, a service asks it for 5 s, and then responds 503. So whoever waits for longer than twice
 # that was refused although there was a leader again.
 FAILOVER_S: Final = 10.0
 # A text that the drill sends unencrypted, to see that it would be found.
@@ -54,7 +54,7 @@ class Drill(Campaign[Options]):
         except PermissionError:
             self.say("only root can see what is on the wires of this system, so the drill does not look there")
         async with (
-            Shop.open(self.path, self._traces) as shop,
+            Deployment.open(self.path, self._traces) as shop,
             Buyers.open(shop.tls, shop.users_url, shop.orders_url, self._traces) as buyers,
         ):
             await self._seed(shop)
@@ -75,7 +75,7 @@ class Drill(Campaign[Options]):
             self._check_wires(wires)
         self._check_files(backups)
 
-    async def _seed(self, shop: Shop) -> None:
+    async def _seed(self, shop: Deployment) -> None:
         """Load test data, and remember the people in it."""
         seed, users = ("seed", f"--users={_SEEDED}", "--products=20", "--json"), shop.url_of("users", at=Service.USERS)
         await shop.command(*seed, key="orders", main="services", KVSTORE_USERS_URL=users)
@@ -88,7 +88,7 @@ class Drill(Campaign[Options]):
 
     # --- events -------------------------------------------------------------------------------------------------------
 
-    async def _events(self, shop: Shop, buyers: Buyers) -> None:
+    async def _events(self, shop: Deployment, buyers: Buyers) -> None:
         """Cause one event after the other, and check how long buyers had to wait. A new event needs only a row."""
         newer = await asyncio.to_thread(install_newer, self.path / "newer")
 
@@ -119,11 +119,11 @@ class Drill(Campaign[Options]):
                 self.found(f"buyers had to wait for longer than {FAILOVER_S:g} s", what)
 
     @staticmethod
-    async def _renew(shop: Shop) -> None:
+    async def _renew(shop: Deployment) -> None:
         await shop.certify()
         await shop.shows_new_certificates()
 
-    async def _sell_alone(self, shop: Shop, buyers: Buyers) -> None:
+    async def _sell_alone(self, shop: Deployment, buyers: Buyers) -> None:
         """Check that placing an order makes no request to the user service or its cluster, and needs neither."""
         await buyers.sign_in_again()
         began_s, before = monotonic(), await shop.requests_to_users()
@@ -148,7 +148,7 @@ class Drill(Campaign[Options]):
 
     # --- checks -------------------------------------------------------------------------------------------------------
 
-    async def _check_orders(self, shop: Shop, buyers: Buyers) -> None:
+    async def _check_orders(self, shop: Deployment, buyers: Buyers) -> None:
         """Check that no order is lost, and that the auditor finds nothing."""
         orders = await buyers.end()
         for story in buyers.tally.stories:
@@ -162,7 +162,7 @@ class Drill(Campaign[Options]):
         report = await shop.audit()
         self.say(f"the auditor's {report['checks']} checks have found nothing")
 
-    async def _check_erasure(self, shop: Shop, buyers: Buyers, backup: Path, erased: Customer) -> None:
+    async def _check_erasure(self, shop: Deployment, buyers: Buyers, backup: Path, erased: Customer) -> None:
         """Check that an old backup gives back everybody but the customer who has left."""
         users_url = await shop.restore(backup, erased.account.user_id)
         for customer, is_there in ((buyers.all[0], True), (erased, False)):

@@ -17,7 +17,7 @@ from contextlib import suppress
 import aiohttp
 import uvloop
 
-# A machine on the same network answers within milliseconds, unless it is gone.
+# A machine on the same network responds within milliseconds, unless it is gone.
 _WITHIN: aiohttp.ClientTimeout = aiohttp.ClientTimeout(2.0)
 _EVERY_S = 1.0
 

@@ -59,8 +59,8 @@ _RESTART_S: Final = 5.0
 _WITHIN: Final = aiohttp.ClientTimeout(5.0)  # then the next attempt
 
 
-class Shop:
-    """`async with Shop.open(path, traces) as shop`. `stores` has the client of an admin for each cluster."""
+class Deployment:
+    """`async with Deployment.open(path, traces) as shop`. `stores` has the client of an admin for each cluster."""
 
     def __init__(self, path: Path, traces: Traces) -> None:
         self.path = path
@@ -97,7 +97,7 @@ class Shop:
 
     @classmethod
     @asynccontextmanager
-    async def open(cls, path: Path, traces: Traces) -> AsyncIterator[Shop]:
+    async def open(cls, path: Path, traces: Traces) -> AsyncIterator[Deployment]:
         """Start everything. At the end, all programs are killed."""
         shop = cls(path, traces)
         async with AsyncExitStack() as stack:
@@ -446,7 +446,7 @@ class Shop:
     # --- looking ------------------------------------------------------------------------------------------------------
 
     async def answers(self, url: str) -> None:
-        """Wait until a URL answers with 200."""
+        """Wait until a URL responds with 200."""
         await until(lambda: self._got(url), PATIENCE_S, url, poll_s=0.1)
 
     async def _got(self, url: str) -> bytes:

@@ -65,7 +65,7 @@ def what_the_document_allows_is_not_malformed(
 def problems_tell_what_they_are(
     ctx: schemathesis.CheckContext, response: schemathesis.Response, case: schemathesis.Case[Any]
 ) -> bool | None:
-    # a repeated answer, with the words of that time
+    # a repeated response, with the words of that time
     if response.status_code < 400 or "idempotent-replayed" in response.headers:
         return None
     problem = json.loads(response.content)

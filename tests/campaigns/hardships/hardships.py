@@ -7,11 +7,10 @@ than at the end of the hardship. All processes share the clock of the measured t
 from __future__ import annotations
 
 import asyncio
+import re
 import resource
 import shutil
 import socket
-import subprocess
-import sys
 import time
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
@@ -25,7 +24,8 @@ from tests.campaigns.hardships.names import write_names
 from tests.campaigns.hardships.program import ORDERS, STOCK
 from tests.campaigns.runner import Campaign, checking, option
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, Cluster, run_command, until
+from tests.support.rig.cluster import Cluster, run_command, until
+from tests.support.rig.process import Process, python
 
 STOCKED = 1_000_000_000
 # Enough to see that the program goes on, and that the first order was not the last.
@@ -42,7 +42,7 @@ class Hardships(Campaign[Options]):
 
     async def play(self) -> None:
         hold_s, count = self.options.hold, self.options.connections
-        async with Shop(self.path) as shop:
+        async with Setting(self.path) as shop:
             for what, trouble in (
                 (f"ulimit -n 256, and {count:,} idle connections", partial(shop.idle_connections, count, hold_s)),
                 (f"a disk that is full for {hold_s:g} s", partial(shop.full_disk, hold_s)),
@@ -63,22 +63,13 @@ class Hardships(Campaign[Options]):
                 self.say(f"{await shop.audit():,} orders in the store, each once; no acknowledged one is missing")
 
 
-class Program:
-    """The program that takes orders. It runs in its own process, and its output goes to a file."""
-
-    def __init__(self, path: Path, endpoints: str, names: Path) -> None:
-        self._lines, self.errors = path / "orders.txt", path / "errors.txt"
-        with self._lines.open("wb") as lines, self.errors.open("wb") as errors:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", "tests.campaigns.hardships.program", endpoints, str(names)],
-                cwd=ROOT, stdout=lines, stderr=errors,
-            )  # fmt: skip
+class Program(Process):
+    """The program that takes orders. Its log has a line for each."""
 
     def orders(self) -> list[tuple[int, float]]:
         """Return the numbers of the acknowledged orders with their times. Fails if the program has ended."""
-        assert self._process.poll() is None, f"the program ended: {self.errors.read_text()[-2000:]}"
-        whole, _, _ = self._lines.read_text().rpartition("\n")
-        return [(int(number), float(at)) for number, at in map(str.split, whole.splitlines())]
+        self.check()
+        return [(int(number), float(at)) for number, at in re.findall(r"(?m)^(\d+) ([\d.]+)\n", self.log())]
 
     async def takes_more(self, count: int) -> None:
         """Wait until `count` more orders are acknowledged."""
@@ -89,12 +80,8 @@ class Program:
 
         await until(taken, PATIENCE_S, f"{count} more orders")
 
-    def stop(self) -> None:
-        self._process.kill()
-        self._process.wait()
 
-
-class Shop:
+class Setting:
     """A cluster of three nodes, and the program that takes its orders."""
 
     def __init__(self, path: Path) -> None:
@@ -104,7 +91,7 @@ class Shop:
         self.program: Program
         self.backup_began_at = self.lost_at = float("inf")
 
-    async def __aenter__(self) -> Shop:
+    async def __aenter__(self) -> Setting:
         async with AsyncExitStack() as unless_started:
             await unless_started.enter_async_context(self.cluster)
             async with self.cluster.client() as kv:
@@ -112,14 +99,15 @@ class Shop:
             self._say_where()
             nodes = self.cluster.nodes.values()
             endpoints = ",".join(f"{node.name}.test:{node.client_address.split(':')[1]}" for node in nodes)
-            self.program = Program(self._path, endpoints, self._names)
-            unless_started.callback(self.program.stop)
+            command = python("tests.campaigns.hardships.program", endpoints, str(self._names))
+            self.program = Program(self._path / "program.log", command).start()
+            unless_started.callback(self.program.kill)
             await self.program.takes_more(ORDERS_AFTER)
             unless_started.pop_all()
         return self
 
     async def __aexit__(self, *error: object) -> None:
-        self.program.stop()
+        self.program.kill()
         await self.cluster.__aexit__(*error)  # type: ignore[arg-type]
 
     def _say_where(self) -> None:
@@ -197,7 +185,7 @@ class Shop:
         acknowledged = {
             number for number, at in self.program.orders() if at < self.backup_began_at or at > self.lost_at
         }
-        self.program.stop()
+        self.program.kill()
         async with self.cluster.client() as kv:
             held = {int(record.key.removeprefix(ORDERS)) async for record in kv.scan(prefix=ORDERS)}
             stock = await kv.get(STOCK)

@@ -21,7 +21,7 @@ class Reached(Struct):
 
 
 class Chosen(Struct):
-    """The tests for one fault, the nearest first, with their processor times. `left_out` is the number of further
+    """The tests for one fault, the nearest first, with their CPU times. `left_out` is the number of further
     tests that run the line."""
 
     tests: dict[str, float]

@@ -70,7 +70,7 @@ async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> Async
             for port in ports:
                 arguments = ("redis", "--listen", f"127.0.0.1:{port}", "--endpoints", cluster.endpoints)
                 ends.enter_context(running(path, f"gateway-{port}", COMMAND, *arguments))
-            await asyncio.gather(*map(answering, ports))
+            await asyncio.gather(*map(responding, ports))
             kills = Kills(cluster, every_s)
             killing = asyncio.create_task(kills.run())
             try:
@@ -82,9 +82,9 @@ async def killed_cluster(path: Path, every_s: float, gateways: int = 1) -> Async
                 await asyncio.wait([killing])
 
 
-async def answering(port: int) -> None:
+async def responding(port: int) -> None:
     """Wait until a Redis client gets a response at this port."""
-    await until(lambda: asyncio.to_thread(_responses, port), PATIENCE_S, f"an answer at port {port}")
+    await until(lambda: asyncio.to_thread(_responses, port), PATIENCE_S, f"a response at port {port}")
 
 
 def _responses(port: int) -> bool:

@@ -83,7 +83,7 @@ async def _metrics(exporter: str, port: int) -> dict[str, float]:
         return True
 
     async with _running(exporter, f"-redis.addr=127.0.0.1:{port}", f"-web.listen-address={address}"):
-        await until(scrape, PATIENCE_S, "an answer of the exporter")
+        await until(scrape, PATIENCE_S, "a response of the exporter")
     samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
     return {" ".join([sample.name, *sample.labels.values()]): sample.value for sample in samples}
 

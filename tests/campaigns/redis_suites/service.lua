@@ -1,6 +1,6 @@
 -- The wrk script of `service.py`. Argument: how many users and orders there are.
 --
--- Each thread has one connection. So an answer belongs to the last request, and the script can tell whether it is right.
+-- Each thread has one connection. So a response belongs to the last request, and the script can tell whether it is right.
 
 local count, at, expected = 0, 0, ""
 local threads = {}

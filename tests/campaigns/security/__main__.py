@@ -25,7 +25,7 @@ from tests.support.imports import ROOT
 
 NODES: Final = 3
 # Attacks that go on for as long as there is time.
-ENDLESS: Final = "security/test_ports.py"
+ENDLESS: Final = "campaigns/security/test_ports.py"
 
 
 class Reporter:
@@ -76,7 +76,7 @@ class Reporter:
             verdict = "not tried" if attack.name in self._skipped else "stopped"
             if attack.name in self.succeeded:
                 verdict = "SUCCEEDED"
-            self._lines.line(f"{verdict:<9}  {attack.name:<15}  {attack.wanted} → {attack.answer}{notes}")
+            self._lines.line(f"{verdict:<9}  {attack.name:<15}  {attack.wanted} → {attack.defence}{notes}")
 
 
 def main(arguments: list[str]) -> int:

@@ -20,12 +20,12 @@ _ROW: Final = re.compile(r"^\| (.+?) \| (.+?) \| `([\w-]+)` \|$", re.MULTILINE)
 TESTS: Final[dict[str, tuple[str, ...]]] = {
     # on the network
     "eavesdrop": (
-        "security/test_running_nodes.py::test_a_copy_of_all_bytes_is_of_no_use",
+        "campaigns/security/test_running_nodes.py::test_a_copy_of_all_bytes_is_of_no_use",
         "kvstore/system/tls/test_tls.py::test_bytes_arrive_unchanged_and_unreadable_on_the_wire",
     ),
     "tamper": ("kvstore/system/tls/test_tls.py::test_bytes_that_were_changed_on_their_way_end_the_connection",),
     "stranger": (
-        "security/test_running_nodes.py::test_strangers_learn_nothing",
+        "campaigns/security/test_running_nodes.py::test_strangers_learn_nothing",
         "kvstore/server/listeners/test_certificate.py::test_all_others_are_told_at_once_what_is_wrong",
     ),
     "false-node": ("kvstore/raft/wire/test_transport_certificates.py::test_a_node_cannot_pretend_to_be_another",),
@@ -38,12 +38,12 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/server/listeners/test_relay.py::test_nobody_gets_around_the_access_keys_at_the_port_for_nodes",
     ),
     "flood": (
-        "security/test_running_nodes.py::test_a_flood_of_connections_keeps_nobody_out",
+        "campaigns/security/test_running_nodes.py::test_a_flood_of_connections_keeps_nobody_out",
         "kvstore/system/tls/test_tls.py::test_handshakes_that_never_end",
         "kvstore/server/listeners/test_native.py::test_connections_without_a_greeting_make_room_for_clients",
         "kvstore/raft/wire/test_transport.py::test_the_number_of_connected_strangers_is_bounded",
         "kvstore/raft/wire/test_transport.py::test_silent_connections_make_room_for_a_member",
-        "security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
+        "campaigns/security/test_running_nodes.py::test_silent_tls_connections_keep_no_node_out",
         "kvstore/raft/test_parts.py::test_strangers_cannot_fill_the_memory",
     ),
     "used-up-pools": (
@@ -77,7 +77,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/protocol/test_codec.py::test_a_large_frame_that_comes_byte_by_byte_costs_no_time",
     ),
     "unknown-keys": ("services/shared/http/test_tokens.py::test_forged_key_ids_cause_one_fetch_a_second",),
-    "endless-work": ("kvstore/test_work.py", "costs/test_slice.py"),
+    "endless-work": ("kvstore/test_work.py", "campaigns/costs/test_slice.py"),
     "own-root": (
         "kvstore/redis/gateway/test_rights.py::test_a_key_writes_nothing_outside_of_its_prefix_under_a_root_of_its_choice",
         "kvstore/redis/gateway/test_rights.py::test_a_key_that_may_write_all_redis_keys_cannot_forge_one_to_read_another",
@@ -98,7 +98,7 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
     ),
     # a node that is not a voter
     "no-member": (
-        "security/test_running_nodes.py::test_the_certificate_of_a_node_does_not_make_a_member",
+        "campaigns/security/test_running_nodes.py::test_the_certificate_of_a_node_does_not_make_a_member",
         "kvstore/raft/membership/test_admission.py::test_a_node_that_was_never_admitted_gets_no_connection",
         "kvstore/raft/membership/test_admission.py::test_a_handshake_for_one_node_is_worthless_at_another",
     ),
@@ -287,21 +287,21 @@ TESTS: Final[dict[str, tuple[str, ...]]] = {
         "kvstore/state/access/test_access.py::test_a_session_belongs_to_the_key_that_opened_it",
     ),
     # malformed input
-    "requests": ("security/test_ports.py::test_requests",),
-    "messages": ("security/test_ports.py::test_messages_of_nodes",),
-    "handshakes": ("security/test_ports.py::test_tls_handshakes",),
-    "certificates": ("security/test_ports.py::test_certificates",),
-    "urls": ("security/test_ports.py::test_urls",),
+    "requests": ("campaigns/security/test_ports.py::test_requests",),
+    "messages": ("campaigns/security/test_ports.py::test_messages_of_nodes",),
+    "handshakes": ("campaigns/security/test_ports.py::test_tls_handshakes",),
+    "certificates": ("campaigns/security/test_ports.py::test_certificates",),
+    "urls": ("campaigns/security/test_ports.py::test_urls",),
     "hostile-input": ("services/pages/test_hostile_input.py",),
 }
 
 
 class Attack(Struct, frozen=True):
-    """`wanted` and `answer` are the words of the page, without links."""
+    """`wanted` and `defence` are the words of the page, without links."""
 
     name: str
     wanted: str
-    answer: str
+    defence: str
     tests: tuple[str, ...]
 
 

@@ -76,7 +76,7 @@ def judge(pins: Iterable[str], answers: Answers, now_s: float) -> tuple[list[str
         lines.append(f"{missing} of {len(pins)} packages were NOT looked up: the database cannot be reached from here")
     age_s = max((now_s - one.asked_s for one in known.values()), default=0.0)
     if known:
-        lines.append(f"{len(known)} packages were looked up. The oldest answer is from {age_s / 86400:.0f} days ago")
+        lines.append(f"{len(known)} packages were looked up. The oldest response is from {age_s / 86400:.0f} days ago")
     return lines, is_known, not missing and age_s < OLD_S
 
 

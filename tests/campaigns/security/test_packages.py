@@ -18,7 +18,7 @@ def test_vulnerabilities_and_missing_answers_are_reported() -> None:
     assert lines == [
         "mypy-extensions==1.0: PYSEC-1",
         "1 of 3 packages were NOT looked up: the database cannot be reached from here",
-        "2 packages were looked up. The oldest answer is from 3 days ago",
+        "2 packages were looked up. The oldest response is from 3 days ago",
     ]
     assert (is_known, is_complete) == (True, False)
 

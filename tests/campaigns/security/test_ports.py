@@ -89,7 +89,7 @@ def frame_of(number: int, chance: Random) -> codec.ClientFrame:
 
 
 def stream_of(chance: Random) -> bytes:
-    """Return frames, some of them damaged, and then a question that the node has to answer."""
+    """Return frames, some of them damaged, and then a request to which the node has to respond."""
     frames = [GREETING]
     for number in range(2, 30):
         body = codec.encode_frame(frame_of(number, chance))[4:]

@@ -6,11 +6,8 @@ The name of this file does not begin with `test_`, so `make test` does not run i
 from __future__ import annotations
 
 import os
-import socket
-import subprocess
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -20,8 +17,8 @@ from services.orders.providers.contract import CHECKS, Check
 from services.orders.providers.provider import Lookup, Succeeded
 from services.orders.providers.stripe import API_VERSION, EVENTS
 from tests.campaigns.stripe_world.openapi import OpenApi
-from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import until
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process
 from tests.support.shop.fake_stripe import FakeStripe, StripeRig, fake_stripe, paid_at, signed
 
 WORLD = Path(os.environ["STRIPE_WORLD"])
@@ -37,24 +34,17 @@ def openapi() -> OpenApi:
 
 
 @pytest.fixture(scope="module")
-def port() -> Iterator[int]:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with subprocess.Popen([WORLD / "bin/python", "-P", Path(__file__).with_name("serve.py"), str(port)]) as process:
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    (port,) = free_ports(1)
+    command = [str(WORLD / "bin/python"), "-P", str(Path(__file__).with_name("serve.py")), str(port)]
+    with Process(tmp_path_factory.mktemp("stripe") / "stripe.log", command) as server:
+        server.wait_for_port(port)
         yield port
-        process.terminate()
 
 
 @pytest.fixture
 async def fake(port: int, openapi: OpenApi, request: pytest.FixtureRequest) -> AsyncIterator[FakeStripe]:
     """Our fake in front of a new account at the other Stripe. At the end, all that has passed it must be valid."""
-
-    async def listens() -> bool:
-        with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port)):
-            return True
-        return False
-
-    await until(listens, PATIENCE_S, "the other Stripe listens")
     is_alone = getattr(request, "param", "") == "fake alone"
     async with fake_stripe("" if is_alone else f"http://127.0.0.1:{port}/worlds/w{time.time_ns()}") as fake:
         yield fake

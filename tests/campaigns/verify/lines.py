@@ -20,8 +20,8 @@ class Line(NamedTuple):
 
 
 _STORE = ("kvstore",)
-_SHOP = ("kvstore", "services")
-_ALL = ("kvstore", "services", "bench", "examples", "deploy", "tests")
+_SHOP = ("kvstore", "services", "demo")
+_ALL = ("kvstore", "services", "demo", "bench", "examples", "deploy", "tests")
 _REDIS = ("kvstore", "tests/campaigns/redis_suites")
 _PYTEST = ("tests/conftest.py", "tests/support/time_limits.py")
 _QUOTES = "tests/services/orders/prices/test_calculation.py"

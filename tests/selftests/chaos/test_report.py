@@ -109,4 +109,4 @@ def test_every_kind_of_fault_has_a_colour() -> None:
     )
 
     sorts = {sort_of(entry.fault.kind) for entry in ROUND}
-    assert sorts == {"leader killed", "killed or paused", "network", "disk", "members, restarts, hand-over"}
+    assert sorts == {"leader killed", "killed or paused", "network", "disk", "members, restarts, leadership transfer"}

@@ -1,0 +1,1 @@
+"""Fakes for disks (`files.py`), networks (`network.py`), time (`virtual_time.py`) and nodes (`server.py`)."""

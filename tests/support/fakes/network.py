@@ -292,7 +292,7 @@ class _Stream(asyncio.Transport):
             self.network.waiting.append(self)
 
     def _is_unknown(self) -> None:
-        """The other host does not know this stream. It answers with a reset, unless it was sent only a reset."""
+        """The other host does not know this stream. It responds with a reset, unless it was sent only a reset."""
         expects_a_response = any(what is not _RESET for _, _, what in self._outbox)
         self._drop_sent()
         if expects_a_response and not self.is_lost:

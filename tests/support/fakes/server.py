@@ -272,7 +272,7 @@ def answer(node: FakeNode, connection: _Connection, frame: Write | Read) -> None
 
 
 def apply_and_lose(node: FakeNode, connection: _Connection, frame: Write | Read) -> None:
-    """Apply the request, but never answer. The connection stays open."""
+    """Apply the request, but never respond. The connection stays open."""
     node.execute(frame)
 
 

@@ -249,7 +249,7 @@ class Cluster:
 
     async def ask(self, name: str, frame: codec.ClientFrame, timeout_s: float) -> codec.ServerFrame | None:
         """Return the response of one node, without a client that would try the others. None if it
-        does not answer in time."""
+        does not respond in time."""
         return await self.exchange(name, GREETING + codec.encode_frame(frame), frame.id, timeout_s)
 
     async def exchange(self, name: str, data: bytes, response_id: int, timeout_s: float) -> codec.ServerFrame | None:
@@ -273,7 +273,7 @@ class Cluster:
         return None
 
     async def status(self, name: str, *, digest: bool = False, timeout_s: float = 1.0) -> NodeStatus | None:
-        """Return the status of one node, or None if it does not answer."""
+        """Return the status of one node, or None if it does not respond."""
         response = await self.ask(name, codec.StatusRequest(2, digest), timeout_s)
         return response.status if isinstance(response, codec.StatusAnswer) else None
 

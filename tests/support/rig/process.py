@@ -151,6 +151,11 @@ class Process:
         return process is not None and process.poll() is None
 
     @property
+    def exit_code(self) -> int | None:
+        """The exit code of a process that has ended and is not reaped yet. Otherwise None."""
+        return None if self.process is None else self.process.poll()
+
+    @property
     def pid(self) -> int:
         assert self.process is not None, f"{self.name} was not started"
         return self.process.pid
@@ -158,8 +163,7 @@ class Process:
     def check(self) -> None:
         """Raise ProcessError unless the process runs."""
         if not self.running:
-            code = None if self.process is None else self.process.returncode
-            raise ProcessError(f"{self.name} ended with code {code}\n{self.describe()}")
+            raise ProcessError(f"{self.name} ended with code {self.exit_code}\n{self.describe()}")
 
     def log(self) -> str:
         """Return the output of all starts."""

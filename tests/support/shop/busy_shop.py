@@ -129,7 +129,7 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
     await paid.did(staff, f"{path('returned')}/notes", {"text": "She prefers green."})
     await paid.becomes(order, state="completed", payment_status="partially_refunded")
 
-    # One of two pieces came back. Another return was closed, because nothing came.
+    # One of two units came back. Another return was closed, because nothing came.
     order = await begin("short return", {"cup": 3}, "tok_ok")
     await paid.becomes(order, payment_status="paid")
     parcel = {"lines": some("cup", 3), "carrier": "Post", "tracking": "P"}
@@ -143,7 +143,7 @@ async def be_busy(paid: PaidShop) -> dict[str, int]:
         await paid.did(staff, f"{path('short return')}/returns/{number}/{ending}", {"note": "checked", **came})
     await paid.becomes(order, state="completed", refunded=1250)
 
-    # One parcel is lost, and one came back with a broken piece. One of the two lost pieces has been shipped again.
+    # One parcel is lost, and one came back with a broken unit. One of the two lost units has been shipped again.
     order = await begin("lost parcel", {"cup": 4}, "tok_ok")
     await paid.becomes(order, payment_status="paid")
     for quantity in (2, 2):

@@ -693,7 +693,7 @@ async def a_response_about_a_missing_order(it: Damaged) -> str:
     for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['placed']}":
             return await it.set(key, location="/v1/orders/7")
-    raise AssertionError("no answer names the order")
+    raise AssertionError("no response names the order")
 
 
 @damage("answered_order")
@@ -701,7 +701,7 @@ async def a_response_about_a_missing_refund(it: Damaged) -> str:
     for key in await it.keys("orders/idem/"):
         if (await it.read(key))["location"] == f"/v1/orders/{it.orders['second attempt']}/refunds/1":
             return await it.set(key, location=f"/v1/orders/{it.orders['second attempt']}/refunds/2")
-    raise AssertionError("no answer names the refund")
+    raise AssertionError("no response names the refund")
 
 
 @damage("answered_order")
@@ -711,7 +711,7 @@ async def a_response_about_another_users_order(it: Damaged) -> str:
             other = "orders/idem/999 " + key.partition(" ")[2]
             await it.put(other, await it.read(key))
             return other
-    raise AssertionError("no answer names the order")
+    raise AssertionError("no response names the order")
 
 
 @damage("ordered_cart")

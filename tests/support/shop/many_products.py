@@ -19,7 +19,7 @@ LONGEST_ITEM_NAME = "😀" * ITEM_NAME_CHARS_MAX
 async def stock_all(
     store: kvstore.Client, name: str = LONGEST_ITEM_NAME, description: str = "", skus: list[str] = SKUS
 ) -> None:
-    """Write the products `skus`, each with ten million pieces at 10,000 euros."""
+    """Write the products `skus`, each with ten million units at 10,000 euros."""
     catalogue = Catalogue(store)
 
     async def write(sku: str) -> None:

@@ -1,13 +1,13 @@
 """Finds the command lines of docs/shop/services.md, and runs them as a reader would: in a shell, with curl.
 
 A line in a ```sh block is run by a test if it begins with `curl`. It may continue over several lines, as in a shell. It
-ends with a comment that has the expected status, and the values to remember from the answer:
+ends with a comment that has the expected status, and the values to remember from the response:
 
     curl $ORDERS/v1/orders/$ORDER -i --oauth2-bearer $TOKEN        # 200 TOTAL=.total TAG=ETag
 
-`.total` is a field of the body (`.data.0.id` goes deeper), `ETag` is a header, and `email:KIND` is the token in a mail.
-If the answer to a GET does not have such a value yet, the line is repeated until it does. `until X` is for a stream of
-events: the line ends when the event X has arrived.
+`.total` is a field of the body (`.data.0.id` goes deeper), `ETag` is a header, and `mail:KIND` is the token in an
+email. If the response to a GET does not have such a value yet, the line is repeated until it does. `until X` is for a
+stream of events: the line ends when the event X has arrived.
 
 If there is no curl, as in a new Debian, `curl_stand_in.py` replaces it.
 """
@@ -144,7 +144,7 @@ class Shell:
                 self.variables[name] = value
             return True
 
-        await until(answered, PATIENCE_S, f"the answer that line {line.number} of the page waits for", poll_s=0.05)
+        await until(answered, PATIENCE_S, f"the response that line {line.number} of the page waits for", poll_s=0.05)
 
     async def _answer(self, line: Line) -> tuple[int, dict[str, str], bytes]:
         process = await asyncio.create_subprocess_exec(

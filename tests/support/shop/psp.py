@@ -24,7 +24,7 @@ from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
 
 API_KEY, WEBHOOK_SECRET = SECRETS["SANDBOX_PSP_API_KEY"], secret_of(SECRETS["SANDBOX_PSP_WEBHOOK_SECRETS"].encode())
-# How long to wait for a response that does not come. Real answers take a few milliseconds.
+# How long to wait for a response that does not come. Real responses take a few milliseconds.
 IMPATIENT_S = 0.3
 _orders = count(1)
 

@@ -21,7 +21,8 @@ from tests.support.workloads.base import ATTEMPTS
 # The gateway's errors if the store surely did not run a command, and if nobody knows
 # (`kvstore/redis/gateway/store.py`).
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
-# While all disks are unavailable, an empty cluster answers in place of ours. The client refuses it, so nothing has run.
+# While all disks are unavailable, an empty cluster responds in place of ours. The client refuses it, so nothing has
+# run.
 _OTHER_CLUSTER = "[wrong_cluster]"
 # In the short stalls, others write the keys of a script, or the keys expire. In the longest one, its turn ends.
 _STALLS_S = (0.01, 0.04, 0.04, 0.04, 0.1, 1.2)

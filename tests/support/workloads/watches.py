@@ -56,7 +56,7 @@ class _View:
         except Refused as refusal:
             if (
                 refusal.code == "wrong_cluster"
-            ):  # all disks are unavailable, and an empty cluster answers in place of ours
+            ):  # all disks are unavailable, and an empty cluster responds in place of ours
                 await asyncio.sleep(timeout_s / 10)
                 return
             oldest = re.search(r"can be watched from is (\d+)", refusal.message)

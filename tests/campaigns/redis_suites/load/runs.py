@@ -6,7 +6,6 @@ import asyncio
 import os
 import shutil
 import signal
-import subprocess
 import tempfile
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
@@ -18,12 +17,13 @@ from typing import Final
 from msgspec import Struct
 from redis import Redis, RedisError
 
-from tests.campaigns.redis_suites.killed_cluster import answering, killed_cluster
+from tests.campaigns.redis_suites.killed_cluster import killed_cluster, responding
 from tests.campaigns.redis_suites.load.journal import Journal
 from tests.campaigns.redis_suites.load.queues import QUEUES, Command, Queue
 from tests.campaigns.redis_suites.packages import Missing
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, free_ports
+from tests.support.rig.cluster import free_ports
+from tests.support.rig.process import Process
 
 GATEWAYS: Final = 3
 # Sidekiq's pool has five connections.
@@ -55,13 +55,12 @@ class _Stopped(Exception):
 class _Run:
     def __init__(self, path: Path, jobs: int, show: Show, ends: ExitStack) -> None:
         self.journal = Journal(path / "journal", jobs)
-        self.processes: dict[Path, subprocess.Popen[bytes]] = {}
-        """All that were started, by the file with their output."""
+        self.processes: list[Process] = []
         self._path = path
         self._show = show
         self._ends = ends
 
-    def start(self, role: str, command: Command, ports: Sequence[int]) -> list[subprocess.Popen[bytes]]:
+    def start(self, role: str, command: Command, ports: Sequence[int]) -> list[Process]:
         """Start a process for each port."""
         started, jobs = [], self.journal.jobs
         for index, port in enumerate(ports):
@@ -69,15 +68,10 @@ class _Run:
             numbers = range(index, jobs, len(ports))
             share.write_text("".join(f"{number} {_delay_s(number, jobs)}\n" for number in numbers))
             told = {"ROLE": role, "PORT": port, "JOURNAL": self.journal.path, "JOBS": share, "SENDERS": _SENDERS}
-            environment = {**os.environ, "PYTHONPATH": str(ROOT), **{name: str(value) for name, value in told.items()}}
-            with log.open("wb") as output:
-                process = subprocess.Popen(
-                    command, env=environment, start_new_session=True,
-                    stdin=subprocess.DEVNULL, stdout=output, stderr=output,
-                )  # fmt: skip
-            self._ends.callback(_kill, process)
-            self.processes[log] = process
+            process = Process(log, list(map(str, command)), environment={name: str(one) for name, one in told.items()})
+            self._ends.callback(_kill, process.start())
             started.append(process)
+        self.processes += started
         return started
 
     async def until(self, condition: Callable[[], object], what: str, poll_s: float = _POLL_S) -> float:
@@ -89,9 +83,9 @@ class _Run:
             now = monotonic()
             if await asyncio.to_thread(condition):
                 return now
-            for log, process in self.processes.items():
-                if process.poll():
-                    raise _Stopped(f"{log.stem} ended with code {process.returncode}")
+            for process in self.processes:
+                if process.exit_code:
+                    raise _Stopped(f"{process.name} ended with code {process.exit_code}")
             before, progress = progress, f"{len(journal.added):,} jobs added, {len(journal.runs):,} run"
             if progress != before:
                 moved = now
@@ -107,10 +101,10 @@ def _delay_s(number: int, jobs: int) -> int:
     return _DELAY_S if number < jobs // 2 and not number % _DELAYED_EACH else 0
 
 
-def _kill(process: subprocess.Popen[bytes]) -> None:
+def _kill(process: Process) -> None:
     with suppress(ProcessLookupError):  # all have ended by themselves
         os.killpg(process.pid, signal.SIGKILL)  # also ends its children
-    process.wait()
+    process.reap()
 
 
 async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, show: Show) -> Outcome:
@@ -127,21 +121,20 @@ async def run_jobs(queue: Queue, ports: Sequence[int], jobs: int, show: Show) ->
             producers = run.start("producer", producer, ports)
             began = await run.until(lambda: journal.added, "the first job")
             seconds = await run.until(lambda: len(journal.runs) == jobs, "all jobs to run") - began
-            await run.until(lambda: all(one.poll() == 0 for one in producers), "the producers to end")
+            await run.until(lambda: all(one.exit_code == 0 for one in producers), "the producers to end")
             # A job that the library still has could run again. So go on until it has none, and no worker is left.
             await run.until(lambda: not client.exists(*queue.unfinished), f"the end of {queue.unfinished}", 0.5)
             for one in workers:
-                one.terminate()
-            await run.until(lambda: all(one.poll() == 0 for one in workers), "the workers to end")
+                one.signal(signal.SIGTERM)
+            await run.until(lambda: all(one.exit_code == 0 for one in workers), "the workers to end")
             if not await asyncio.to_thread(queue.is_cleaned, client):
                 faults.append("the library has not removed its old records")
         except (_Stopped, RedisError) as error:
             faults.append(str(error))
         journal.read()
         if faults := faults + journal.faults():
-            for log in run.processes:
-                lines = log.read_text(errors="replace").splitlines()[-_LINES_SHOWN:]
-                faults += [f"{log.stem}: {line[:300]}" for line in lines]
+            for process in run.processes:
+                faults += [f"{process.name}: {line[:300]}" for line in process.log().splitlines()[-_LINES_SHOWN:]]
         return Outcome(seconds, faults)
 
 
@@ -179,13 +172,7 @@ async def _redis_server(path: Path) -> AsyncIterator[int]:
     if not shutil.which("redis-server"):
         raise Missing("Redis is not installed: apt install redis-server")
     (port,) = free_ports(1)
-    process = await asyncio.create_subprocess_exec(
-        "redis-server", "--bind", "127.0.0.1", "--port", str(port), "--dir", path, "--logfile", "redis.log",
-        "--save", "", "--appendonly", "yes", "--appendfsync", "always",
-    )  # fmt: skip
-    try:
-        await answering(port)
+    command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
+    with Process(path / "redis.log", [*command, "--appendonly", "yes", "--appendfsync", "always"], directory=path):
+        await responding(port)
         yield port
-    finally:
-        process.kill()
-        await process.wait()
