@@ -19,7 +19,7 @@ _SENTENCE: Final = r"(?:\A|(?<=[.!?:;] )|(?<=\n\n)|(?<=[-*|] ))\s*"
 PATTERNS: Final = {
     r"\bdesign section\b": "name the page or the module that says it",
     r"\bso many\b": '"at most 32", or the name of the number',
-    _SENTENCE + r"(?:What|Who)\b(?! to\b)(?![^.]*\?)": "name the subject: the entry, the caller, the peer",
+    _SENTENCE + r"(?:What|Who)\b(?! to\b)(?![^.]*[?:])": "name the subject: the entry, the caller, the peer",
     _SENTENCE + r"(?:One|Those) (?:that|who|which|whose)\b": "name the subject: the entry, the caller, the peer",
 }
 # Our former paraphrases, and the standard term for each. Tests and the changelog are not checked for these.
@@ -32,6 +32,8 @@ PARAPHRASES: Final = {
     r"\b[Ss]lowest writes\b": '"tail latency"',
     r"\bcluster (?:is|was) born\b|\b[Ff]ounders?\b": '"bootstrap", "initial member"',
 }
+# Texts that must not change. `bench compare` passes this one to older commits.
+KEPT: Final = frozenset({"paid sales with tax, shipping, a coupon, an invoice and mails"})
 
 
 class Found(NamedTuple):
@@ -71,6 +73,8 @@ def prose_of(path: Path) -> Iterator[tuple[int, str]]:
 def findings(path: Path) -> Iterator[Found]:
     patterns = PATTERNS if path.parts[0] in ("tests", "CHANGELOG.md") else PATTERNS | PARAPHRASES
     for begins, text in prose_of(path):
+        if text in KEPT:
+            continue
         flat = re.sub(r"(?<!\n)\n[ \t]*(?!\n)", " ", text)  # a line break within a sentence has the length of a space
         for pattern, advice in patterns.items():
             for match in re.finditer(pattern, flat):

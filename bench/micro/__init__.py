@@ -5,13 +5,15 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Sequence
 from pathlib import Path
-
-import pytest
 
 
 def run(arguments: Sequence[str]) -> int:
     """Measure all functions. `arguments` go to pytest (`-k wal`, `--benchmark-json FILE`). Return its exit code."""
     columns = "--benchmark-columns=min,median,mean,stddev,ops,rounds"
-    return int(pytest.main([str(Path(__file__).parent), "--benchmark-enable", columns, *arguments]))
+    # A new process, because pytest refuses plugins that the other benchmarks have imported already.
+    command = [sys.executable, "-m", "pytest", str(Path(__file__).parent), "--benchmark-enable", columns, *arguments]
+    return subprocess.run(command).returncode

@@ -15,6 +15,7 @@ import pytest
 
 import kvstore
 from kvstore import KvError, OutcomeUnknown
+from kvstore.server.identity import DATA_FORMAT
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import Cluster, free_base_port, free_ports, run_command, until
 from tests.support.rig.process import Process, python
@@ -195,7 +196,7 @@ async def test_reasons_why_a_node_refuses_to_start(tmp_path: Path) -> None:
         assert "data_dir_mismatch" in await refusal("serve", *of_another)
         meta = node.data_dir / "META"
         before = meta.read_bytes()
-        meta.write_bytes(before.replace(b'"format":3', b'"format":9'))
+        meta.write_bytes(before.replace(b'"format":%d' % DATA_FORMAT, b'"format":%d' % (DATA_FORMAT + 1)))
         assert "data_format_newer" in await refusal(*arguments)
         meta.write_bytes(before)
         cluster.start("n1")
