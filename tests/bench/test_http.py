@@ -65,7 +65,7 @@ def test_each_acknowledged_order_must_take_one_unit() -> None:
     check_taken("x", taken=100, answered=100)
     check_taken("x", taken=100 + 2 * 64, answered=100)
     for taken in (99, 100 + 2 * 64 + 1):
-        with pytest.raises(BenchError, match=f"x: 100 orders were answered with 201, but {taken} were taken"):
+        with pytest.raises(BenchError, match=f"x: 100 orders got the status 201, but {taken} were taken"):
             check_taken("x", taken, 100)
 
 
@@ -184,7 +184,7 @@ def test_wrk_without_a_result_or_with_errors_fails(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
     for printed, told in (
         ("nothing", "wrk printed no result"),
-        ("RESULT [10,1000000,1.0,1.0,1.0,3,0]", "them: 3 errors beside 10 answers"),
+        ("RESULT [10,1000000,1.0,1.0,1.0,3,0]", "them: 3 errors beside 10 responses"),
         ("RESULT [0,1000000,1.0,1.0,1.0,0,0]", "them: 0 errors beside 0 answers"),
     ):
         program.write_text(f"#!/bin/sh\necho '{printed}'\n")

@@ -77,7 +77,7 @@ async def test_a_busy_shop_gets_the_same_request_again() -> None:
 
 
 async def test_a_refusal_or_an_order_that_ends_unpaid_fails_the_run() -> None:
-    with pytest.raises(BenchError, match=r"POST /v1/orders was answered 409.*insufficient_stock"):
+    with pytest.raises(BenchError, match=r"POST /v1/orders got the status 409.*insufficient_stock"):
         await sell_once((409, {"code": "insufficient_stock"}))
     with pytest.raises(BenchError, match=r"not paid.*expired"):
         await sell_once((201, PENDING), (200, {**PENDING, "state": "expired"}))
