@@ -185,7 +185,7 @@ def test_wrk_without_a_result_or_with_errors_fails(tmp_path: Path, monkeypatch: 
     for printed, told in (
         ("nothing", "wrk printed no result"),
         ("RESULT [10,1000000,1.0,1.0,1.0,3,0]", "them: 3 errors beside 10 responses"),
-        ("RESULT [0,1000000,1.0,1.0,1.0,0,0]", "them: 0 errors beside 0 answers"),
+        ("RESULT [0,1000000,1.0,1.0,1.0,0,0]", "them: 0 errors beside 0 responses"),
     ):
         program.write_text(f"#!/bin/sh\necho '{printed}'\n")
         program.chmod(0o755)
