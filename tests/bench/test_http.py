@@ -65,7 +65,7 @@ def test_each_acknowledged_order_must_take_one_unit() -> None:
     check_taken("x", taken=100, answered=100)
     check_taken("x", taken=100 + 2 * 64, answered=100)
     for taken in (99, 100 + 2 * 64 + 1):
-        with pytest.raises(BenchError, match=f"x: 100 orders were answered with 201, but {taken} were taken"):
+        with pytest.raises(BenchError, match=f"x: 100 orders got the status 201, but {taken} were taken"):
             check_taken("x", taken, 100)
 
 
@@ -165,8 +165,8 @@ async def test_users_read_their_own_accounts(seen: tuple[Seen, str], load: Calla
     ("answer", "told"),
     [
         (lambda: web.Response(status=409, text='{"code": "short"}'), r'them: \d+ of \d+ .*409 \{"code": "short"\}'),
-        (lambda: web.Response(status=200, text="fine"), "first answer was: 200 fine"),
-        (lambda: web.Response(status=201, headers={"Idempotent-Replayed": "true"}), "first answer was: 201"),
+        (lambda: web.Response(status=200, text="fine"), "first response was: 200 fine"),
+        (lambda: web.Response(status=201, headers={"Idempotent-Replayed": "true"}), "first response was: 201"),
     ],
 )
 async def test_any_other_answer_fails_the_run(
@@ -184,8 +184,8 @@ def test_wrk_without_a_result_or_with_errors_fails(tmp_path: Path, monkeypatch: 
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
     for printed, told in (
         ("nothing", "wrk printed no result"),
-        ("RESULT [10,1000000,1.0,1.0,1.0,3,0]", "them: 3 errors beside 10 answers"),
-        ("RESULT [0,1000000,1.0,1.0,1.0,0,0]", "them: 0 errors beside 0 answers"),
+        ("RESULT [10,1000000,1.0,1.0,1.0,3,0]", "them: 3 errors beside 10 responses"),
+        ("RESULT [0,1000000,1.0,1.0,1.0,0,0]", "them: 0 errors beside 0 responses"),
     ):
         program.write_text(f"#!/bin/sh\necho '{printed}'\n")
         program.chmod(0o755)
