@@ -1,6 +1,7 @@
 """This program takes over the directories and the backups of three nodes of an earlier release.
 
 That release is `programs/previous_version.py`, or with KVSTORE_PREVIOUS=DIRECTORY the checkout there (`make verify`).
+The test with a shop needs such a checkout.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ import asyncio
 import json
 import os
 import signal
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -18,7 +20,9 @@ import kvstore
 from kvstore.backup.directory import DirectoryReader
 from kvstore.protocol import versions
 from tests.support.patience import PATIENCE_S
-from tests.support.rig.cluster import ROOT, Cluster, NodeProcess, run_command, until
+from tests.support.rig.cluster import ROOT, Cluster, NodeProcess, free_ports, run_command, until
+from tests.support.rig.process import Process, python
+from tests.support.rig.shop import SandboxProcess, ServiceProcess, Shop, WorkerProcess, command, sandbox_options
 
 CHECKOUT = os.environ.get("KVSTORE_PREVIOUS", "")
 
@@ -56,6 +60,47 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     cluster.kill_all()
 
 
+async def stop_cleanly(cluster: Cluster) -> None:
+    """Stop the running nodes as docs/operate/operations.md says."""
+    await until_all_applied(cluster)
+    running = [node for node in cluster.nodes.values() if node.running]
+    for node in running:
+        node.signal(signal.SIGTERM)
+    assert {node.reap() for node in running} == {0}
+
+
+@asynccontextmanager
+async def old_follower(cluster: Cluster) -> AsyncIterator[None]:
+    """Follow the cluster into `backups`. The block begins when the base is saved, and ends when all changes are."""
+    backups, follower = cluster.path / "backups", NodeProcess("follower", cluster.path, 0, 0)
+
+    async def until_saved() -> None:
+        nodes = json.loads((await old_command(cluster, "status", "--output", "json"))[1])
+        revision = max(node["status"]["revision"] for node in nodes if node["status"])
+
+        async def is_saved() -> bool:
+            spans = DirectoryReader(str(backups), None).spans if (backups / "MANIFEST").exists() else []
+            return bool(spans) and spans[-1].last_revision >= revision
+
+        await until(is_saved, PATIENCE_S, f"the follower has saved revision {revision}")
+
+    run_old(follower, "backup", "--follow", str(backups), url=cluster.endpoints)
+    try:
+        await until_saved()
+        yield
+        await until_saved()
+    finally:
+        follower.stop()
+
+
+async def restored(cluster: Cluster) -> Path:
+    """Restore the follower's backup with this program, and return the new data directory."""
+    path = cluster.path / "restored"
+    code, _, error = await run_command("restore", str(cluster.path / "backups"), "--data-dir", str(path))
+    assert code == 0, error
+    return path
+
+
 async def write(cluster: Cluster, *keys: str) -> None:
     for key in keys:
         code, output = await old_command(cluster, "put", key, key)
@@ -68,31 +113,13 @@ async def keys_of(kv: kvstore.Client) -> list[bytes]:
 
 async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restores(cluster: Cluster) -> None:
     """n3 stops two writes before the others. It must get a snapshot, because nobody can replay these writes."""
-    backups, follower = cluster.path / "backups", NodeProcess("follower", cluster.path, 0, 0)
-
-    async def until_saved(revision: int) -> None:
-        async def is_saved() -> bool:
-            spans = DirectoryReader(str(backups), None).spans if (backups / "MANIFEST").exists() else []
-            return bool(spans) and spans[-1].last_revision >= revision
-
-        await until(is_saved, PATIENCE_S, f"the follower has saved revision {revision}")
-
     await write(cluster, "a")
-    run_old(follower, "backup", "--follow", str(backups), url=cluster.endpoints)
-    try:
-        await until_saved(1)
+    async with old_follower(cluster):
         await write(cluster, "b")
         await until_all_applied(cluster)
         assert cluster.stop("n3") == 0
         await write(cluster, "c", "d")
-        await until_saved(4)
-    finally:
-        follower.signal(signal.SIGTERM)
-        follower.reap()
-    await until_all_applied(cluster)
-    for name in ("n1", "n2"):
-        cluster.nodes[name].signal(signal.SIGTERM)
-    assert [cluster.nodes[name].reap() for name in ("n1", "n2")] == [0, 0]
+    await stop_cleanly(cluster)
 
     cluster.start("n1")
     run_old(cluster.nodes["n3"], *cluster.serve_arguments("n3"))
@@ -116,10 +143,54 @@ async def test_a_cluster_that_was_stopped_cleanly_goes_on_and_its_backup_restore
         assert code, output
         assert "speaks protocol 2, and the client 1" in output
 
-    code, _, error = await run_command("restore", str(backups), "--data-dir", str(cluster.path / "restored"))
-    assert code == 0, error
-    async with kvstore.open_embedded(cluster.path / "restored", timeout_s=PATIENCE_S) as kv:
+    async with kvstore.open_embedded(await restored(cluster), timeout_s=PATIENCE_S) as kv:
         assert await keys_of(kv) == [b"a", b"b", b"c", b"d"]
+
+
+@pytest.mark.skipif(not CHECKOUT, reason="`make verify NAME=upgrade` runs it")
+async def test_a_shop_goes_on_and_its_backup_has_all_records(cluster: Cluster) -> None:
+    path, store, (users_port, orders_port) = cluster.path, cluster.endpoints, free_ports(2)
+    users_url, orders_url = (f"http://127.0.0.1:{port}" for port in (users_port, orders_port))
+    shoppers = [
+        "shoppers", "--endpoints", store, "--users-url", users_url, "--orders-url", orders_url, "--minutes=0.1",
+        "--shoppers=4", "--accounts=3", "--hot-products=3", "--json",
+    ]  # fmt: skip
+
+    def shop_of(checkout: Path | None, *providers: str) -> Shop:
+        shop, unlimited = Shop({}, directory=checkout), "--customer-kib-per-day=0"
+        of_orders = (*providers, f"--users-url={users_url}", "--declined-cards=0", unlimited)
+        shop.add(
+            "users", ServiceProcess("users", store, path, f"--orders-url={orders_url}", unlimited, port=users_port)
+        )
+        shop.add("orders", ServiceProcess("orders", store, path, *of_orders, port=orders_port))
+        shop.add("worker", WorkerProcess(store, path, *providers))
+        return shop
+
+    async def records_of(kv: kvstore.Client) -> dict[bytes, bytes]:
+        return {record.key: record.value async for record in kv.scan(prefix=b"") if not record.lease}
+
+    await write(cluster, "a")
+    async with SandboxProcess(path, orders_port=orders_port) as provider:
+        async with old_follower(cluster), shop_of(Path(CHECKOUT), f"--psp-url={provider.url}") as shop:
+            with Process(path / "shoppers.log", python("services", *shoppers), directory=Path(CHECKOUT)) as old:
+                assert await asyncio.to_thread(old.reap, 2 * PATIENCE_S) == 0
+            assert json.loads(old.log())["orders_placed"] > 0
+            shop.stop()
+        await stop_cleanly(cluster)
+
+        async with cluster, cluster.client() as kv:
+            async with kvstore.open_embedded(await restored(cluster), timeout_s=PATIENCE_S) as backup:
+                assert await records_of(backup) == await records_of(kv)
+            async with shop_of(None, *sandbox_options(provider.url)) as shop:
+                code, output = await command(*shoppers, "--seed=2")
+                assert code == 0, output
+                assert json.loads(output)["orders_placed"] > 0
+                code, output = await command(
+                    "audit", "--endpoints", store, "--declined-cards=0", *sandbox_options(provider.url)
+                )
+                assert code == 0, output
+                assert (shop.fallen(), shop.outcries()) == ([], [])
+            await cluster.converged()
 
 
 async def test_a_log_with_unapplied_requests_is_refused_and_stays_as_it_was(cluster: Cluster) -> None:

@@ -63,9 +63,10 @@ LINES: Final = (
     ),
     Line(
         "upgrade", "from ec833804",
-        "rm -rf build/previous && mkdir build/previous && git archive ec833804 kvstore | tar -x -C build/previous"
+        "rm -rf build/previous && mkdir -p build/previous"
+        " && git archive ec833804 kvstore services | tar -x -C build/previous"
         ' && KVSTORE_PREVIOUS="$PWD/build/previous" python -m pytest tests/cluster/test_earlier_release.py',
-        (*_STORE, *_PYTEST, "tests/cluster/test_earlier_release.py"), 1,
+        (*_SHOP, *_PYTEST, "tests/cluster/test_earlier_release.py"), 2,
     ),
     Line("deploy-drill", "the whole drill", "python -m tests.campaigns.drill",
          (*_SHOP, "deploy", "tests/campaigns/drill"), 2),
