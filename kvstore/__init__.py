@@ -250,8 +250,8 @@ def connect(
       reached is enough: the client learns the other addresses from it.
     - `timeout_s`: the seconds that a call may take if it gets no `timeout` of its own.
     - `cluster_id`: refuse every other cluster. Calls then raise `Refused` with the code `wrong_cluster`. Without it,
-      the client uses the first cluster that answers. If another cluster takes its place at the same addresses, as after
-      a restore, the client logs a warning and uses the new one.
+      the client uses the first cluster that responds. If another cluster takes its place at the same addresses, as
+      after a restore, the client logs a warning and uses the new one.
     - `cluster_file`: remember the id of the first cluster in this file. From then on, use only that cluster and those
       that were restored or recovered from it. Calls to any other raise `wrong_cluster`, until a person writes its id
       into the file. Use this in every program that runs for long.

@@ -146,7 +146,7 @@ class EmbeddedClient(DualClient):
         await super().start()
 
     async def close(self) -> None:
-        """End all calls, and close the store. May be called twice."""
+        """Cancel all calls, and close the store. May be called twice."""
         home = self._home
         if home is not None and home is not asyncio.get_running_loop():
             if not home.is_running():
@@ -364,13 +364,13 @@ class EmbeddedChannel:
         return False  # the node runs on the same loop as its client, so if one stands still, the other does too
 
     def close(self, reason: str) -> None:
-        """End the channel in the next turn of the loop, as a connection would."""
+        """Close the channel in the next loop iteration, as a connection would."""
         if not self._closed:
             self._closed = True
             self._loop.call_soon(self._end, reason)
 
     def _reply(self, frame: ServerFrame) -> None:
-        # The node may answer before `handle` returns. The sender must not get the response that early.
+        # The node may respond before `handle` returns. The sender must not get the response that early.
         if self._sending:
             self._loop.call_soon(self._deliver, frame)
         else:

@@ -1,4 +1,4 @@
-"""Shares of a pool: how much one caller may hold of something that all callers need, such as sessions or memory.
+"""Fair shares of a pool: how much one caller may hold of something that all callers need, such as sessions or memory.
 
 One rule serves all pools of a node and of a gateway:
 
@@ -23,7 +23,7 @@ from itertools import chain
 from typing import Generic, Protocol, TypeVar
 
 Caller = Hashable
-"""The holder of a share: the number or the name of an access key, or `ADMINS`."""
+"""The holder of a fair share: the number or the name of an access key, or `ADMINS`."""
 ADMINS = -1
 """All callers who may use the reserve: admin keys, and the nodes themselves."""
 
@@ -95,25 +95,25 @@ _Item = TypeVar("_Item", bound=_OfCaller)
 
 
 class FairQueue(Generic[_Item]):
-    """A queue in which the callers take turns (round robin). The items of each caller keep their order."""
+    """A queue that serves its callers round robin. The items of each caller keep their order."""
 
     __slots__ = ("_count", "_lines")
 
     def __init__(self) -> None:
-        self._lines: dict[Caller, deque[_Item]] = {}  # the first one is next
+        self._queues: dict[Caller, deque[_Item]] = {}  # the first one is next
         self._count = 0
 
     def __len__(self) -> int:
         return self._count
 
     def __iter__(self) -> Iterator[_Item]:
-        return chain.from_iterable(self._lines.values())
+        return chain.from_iterable(self._queues.values())
 
     def append(self, item: _Item) -> None:
-        line = self._lines.get(item.caller)
-        if line is None:
-            line = self._lines[item.caller] = deque()
-        line.append(item)
+        queue = self._queues.get(item.caller)
+        if queue is None:
+            queue = self._queues[item.caller] = deque()
+        queue.append(item)
         self._count += 1
 
     def extend(self, items: Iterable[_Item]) -> None:
@@ -122,15 +122,15 @@ class FairQueue(Generic[_Item]):
 
     def popleft(self) -> _Item:
         """Remove and return the next item. The queue must not be empty."""
-        caller = next(iter(self._lines))
-        line = self._lines.pop(caller)
-        if len(line) > 1:
-            self._lines[caller] = line
+        caller = next(iter(self._queues))
+        queue = self._queues.pop(caller)
+        if len(queue) > 1:
+            self._queues[caller] = queue
         self._count -= 1
-        return line.popleft()
+        return queue.popleft()
 
     def clear(self) -> None:
-        self._lines.clear()
+        self._queues.clear()
         self._count = 0
 
 
@@ -262,7 +262,7 @@ class TimeShares:
         return account is not None and account.paid_at > self.now() + DEBT_S_MAX - BURST_S
 
     def is_costly(self, caller: Caller) -> bool:
-        """Return whether a single piece of the caller's work was more than a burst lately. Begin only one at a time
+        """Return whether a single step of the caller's work was more than a burst lately. Begin only one at a time
         then: work is charged when it has ended."""
         account = self.accounts.get(caller)
         return account is not None and account.costly_until > account.seen_at and account.costly_until > self.now()
@@ -279,7 +279,7 @@ class TimeShares:
         )
 
     def _look(self, caller: Caller, since: float, used_s: float, silent_s: float, debt_s: float) -> None:
-        """Decide whether a caller goes on waiting. `since` and `used_s` are from the last look. `silent_s` is how long
+        """Decide whether a caller goes on waiting. `since` and `used_s` are from the last check. `silent_s` is how long
         the others had been silent by then, and `debt_s` is the largest debt of this wait."""
         account, now = self.waiting[caller], self.now()
         account.waited_s += now - since

@@ -3,7 +3,7 @@
     slices = Slices()
     result = slices.start(lambda: machine.apply(index, term, kind, payload))
     while slices.is_paused:
-        ...  # the loop answers heartbeats and other requests
+        ...  # the loop serves heartbeats and other requests
         result = slices.resume()
 
 Work is counted in microseconds of a usual machine. The code names these numbers, and no clock is asked. So all replicas
@@ -198,7 +198,7 @@ class Slices:
         return self._run(None)
 
     def cancel(self) -> None:
-        """End the paused job, if there is one. Its `finally` blocks run."""
+        """Cancel the paused job, if there is one. Its `finally` blocks run."""
         if self.is_paused and self._stack is not None:
             self.is_paused = False
             self._stack.parent = getcurrent()

@@ -6,8 +6,8 @@ There are three formats:
 2. **Batches**: the payload of a log entry, `[version, log_time_ms, [[session, seq, acked_below, request, actor], …]]`.
    A `ClockStamp` may follow.
 3. **Frames** of the native protocol: a length (4 bytes, big-endian), then one of the frame structs below. A frame
-   carries its request still encoded (`Raw`). So the server puts it into a batch without encoding it again. Answers come
-   in any order; the `id` says to which frame they belong.
+   carries its request still encoded (`Raw`). So the server puts it into a batch without encoding it again. Responses
+   come in any order; the `id` says to which frame they belong.
 
 Bytes that cannot be decoded raise `Refused`: `malformed_frame`, `unknown_request` or `invalid_request`.
 """
@@ -129,7 +129,7 @@ class ReadLevel:
 
 
 class Read(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=3):
-    """A request that changes nothing. A `LOCAL` read is answered when the node has `min_revision`."""
+    """A request that changes nothing. A `LOCAL` read is served when the node has `min_revision`."""
 
     id: int
     level: int
@@ -206,13 +206,13 @@ class WatchCredit(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class WatchCancel(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=11):
-    """End watch `id`. There is no response. Frames that are on their way may still arrive."""
+    """Cancel watch `id`. There is no response. Frames that are on their way may still arrive."""
 
     id: int
 
 
 class Intent(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=14):
-    """Begin or end a write intent at the leader. `request` is an `intents.IntentRequest`."""
+    """Ask for or release a write intent at the leader. `request` is an `intents.IntentRequest`."""
 
     id: int
     request: Raw
@@ -285,7 +285,7 @@ class StatusAnswer(Struct, array_like=True, forbid_unknown_fields=True, frozen=T
 
 
 class AdminAnswer(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=5):
-    """A membership change or a hand-over of leadership is done. `members` is the configuration after it."""
+    """A membership change or a leadership transfer is done. `members` is the configuration after it."""
 
     id: int
     members: tuple[model.Member, ...] = ()

@@ -3,7 +3,7 @@
 There are three families, because a caller can do three different things:
 
 - `Refused`: the store understood the request and refused it. Nothing changed. Correct the request, or what it met.
-- `Unavailable`: the request did not take effect. It may succeed later. The client repeats it until its timeout ends.
+- `Unavailable`: the request did not take effect. It may succeed later. The client retries it until its timeout.
 - `OutcomeUnknown`: the request may have taken effect or not. Read the records before you decide what to do.
 
 Operators meet a fourth one, `StartupError`: a process that cannot start says why, and what to do.
@@ -96,7 +96,8 @@ class RecordMismatch(Refused):
 
 
 class LeaseNotFound(Refused):
-    """The lease has ended, or never existed. `key` is that of the record that should go under it, if there is one."""
+    """The lease has expired, was revoked, or never existed. `key` is that of the record that should go under it, if
+    there is one."""
 
     default_code = "lease_not_found"
 
@@ -217,7 +218,7 @@ REFUSED_CODES = frozenset(
         "member_unknown",
         "node_identity_changed",  # a known name came back with another node id
         "member_unreachable",  # the leader does not hear from this member
-        "wrong_node",  # another node answers at the member's address
+        "wrong_node",  # another node responds at the member's address
         "would_lose_quorum",
         "not_learner",
         "not_voter",  # a learner cannot become leader
@@ -245,7 +246,7 @@ UNAVAILABLE_CODES = frozenset(
         "timeout",  # no response came in time
         "closed",
         "lock_held",  # others held the lock for as long as this caller would wait
-        "lock_lost",  # the lease of the lock has ended
+        "lock_lost",  # the lease of the lock has expired
         "upgrade_pending",  # not all members understand this feature yet
     }
 )

@@ -26,7 +26,7 @@ _Keys = Annotated[tuple[bytes, ...], Meta(max_length=INTENT_KEYS_MAX)]
 
 
 class IntentBegin(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=70):
-    """Wait for a write intent. `count` in the response is 1 if it has begun, and 0 if the client has lost its place.
+    """Ask for a write intent. `count` in the response is 1 if it is granted, and 0 if it was dropped while it waited.
 
     - `session`, `number`: the client's session, and a number of its choice. Together they name the intent.
     - `reads`, `ranges`, `writes`: the keys and ranges that the transaction reads, and the keys that it writes.
@@ -46,7 +46,7 @@ class IntentBegin(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class IntentEnd(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=71):
-    """End an intent, or stop waiting for it. `seq` is the number of the commit that was sent just before, or 0.
+    """Release an intent, or stop waiting for it. `seq` is the number of the commit that was sent just before, or 0.
 
     `count` in the response is 1 if the intent has held back a write or another intent.
     """

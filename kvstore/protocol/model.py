@@ -85,7 +85,7 @@ REVOKED_NAME_BYTES_MAX = 64
 BACKUP_PROBLEM_LENGTH_MAX = 500  # a few sentences
 # Redis commands in one request. Programs often send thousands of commands as one transaction.
 COMMANDS_MAX = 10_000
-# A block that is too large for a request is uploaded in pieces (`kvstore/redis/internal/uploads.py`). Watched keys
+# A block that is too large for a request is uploaded in chunks (`kvstore/redis/internal/uploads.py`). Watched keys
 # count as arguments. A node holds all of it in memory while it runs. More commands or arguments would be too much work
 # anyway.
 BLOCK_BYTES_MAX = 32 * 1024 * 1024
@@ -93,7 +93,7 @@ BLOCK_COMMANDS_MAX = 100_000
 BLOCK_ARGUMENTS_MAX = 1_000_000
 # The records that one block writes and deletes. They take about 200 MB of memory until they are written.
 BLOCK_RECORDS_MAX = 250_000
-BLOCKS_MAX = 4_096  # a block that does not run still has a short answer, and all responses must fit into a frame
+BLOCKS_MAX = 4_096  # a block that does not run still has a short response, and all responses must fit into a frame
 COMMANDS_ROOT_BYTES_MAX = 64
 DATABASES = 16  # as many as a Redis server has by default
 TXN_DEPTH_MAX = 8  # levels of nested transactions: more would only hide how many operations there are
@@ -182,7 +182,7 @@ ANYBODY = "anybody"
 
 
 class AccessSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
-    """A secret that proves an access key. `sha256` is its hash. It ends when log time reaches `until_ms` (0: never).
+    """A secret that proves an access key. `sha256` is its hash. It expires when log time reaches `until_ms` (0: never).
     `number` is never used again."""
 
     number: int
@@ -446,7 +446,7 @@ class KeepSession(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 
 class ExpireSessions(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=19):
-    """End every session whose time has passed in log time. Only the leader proposes this."""
+    """Remove every session that has expired in log time. Only the leader proposes this."""
 
 
 class Compact(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=20):
@@ -456,15 +456,15 @@ class Compact(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, 
 
 
 class GrantLease(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=21):
-    """Grant a lease. It ends when `ttl_ms` of log time have passed since its grant or its last keep-alive. `lease` is
-    an id that the client chooses; with 0 the store chooses one."""
+    """Grant a lease. It expires when `ttl_ms` of log time have passed since its grant or its last keep-alive. `lease`
+    is an id that the client chooses; with 0 the store chooses one."""
 
     ttl_ms: int
     lease: int = 0
 
 
 class RevokeLease(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=22):
-    """End a lease and delete its records."""
+    """Revoke a lease and delete its records."""
 
     lease: int
 
@@ -476,7 +476,7 @@ class KeepLease(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class ExpireLeases(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=24):
-    """End leases whose time has passed in log time. Only the leader proposes this."""
+    """Remove the leases that have expired in log time. Only the leader proposes this."""
 
 
 class RaiseVersion(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=28):
@@ -526,13 +526,13 @@ class SetAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class RemoveAccess(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=31):
-    """Remove an access key. Its connections and watches end."""
+    """Remove an access key. Its connections and watches are closed."""
 
     name: str
 
 
 class AddSecret(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=32):
-    """Give an access key a second secret, by its SHA-256. The first one ends when `overlap_ms` of log time have
+    """Give an access key a second secret, by its SHA-256. The first one expires when `overlap_ms` of log time have
     passed."""
 
     name: str
@@ -681,7 +681,7 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
     """Run Redis commands on the records whose keys begin with `root`. The blocks may come from different clients:
     whatever happens to one of them does not affect the others.
 
-    If a block writes a key during the turn of another client, the whole request waits. But with `defers`, only
+    If a block writes a key under another client's write intent, the whole request waits. But with `defers`, only
     the block that would wait is left out, and its response says so (`kvstore/server/writes/intents.py`).
     """
 
@@ -692,7 +692,7 @@ class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 DEFERRED_BLOCK = 0
 """The `protocol` of a block that the leader has put in the place of a deferred one. Its only argument is the key of the
-record that has a turn. Clients cannot send such a block."""
+record that has a write intent. Clients cannot send such a block."""
 
 
 Read = Union[
@@ -814,7 +814,7 @@ class TxnResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True
 
 
 class SessionResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=16):
-    """The response to OpenSession, CloseSession and KeepSession. `ttl_ms`: a session ends after this time without a
+    """The response to OpenSession, CloseSession and KeepSession. `ttl_ms`: a session expires after this time without a
     request."""
 
     session: int

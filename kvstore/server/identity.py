@@ -1,10 +1,10 @@
 """The identity of a node: its name and its cluster, as the data directory records them.
 
 The server has two files there. `LOCK` is locked while a process uses the directory. `META` has the format, the name of
-the node and its cluster. It is written when the cluster is born (`raft/membership/bootstrap.py`), or at the end of the
-first start of a node that joins. `KEY`, `wal/` and `state/` belong to consensus. If there is a `META`, there must also
-be a log: this node may have acknowledged what was in it. If there is no `META`, there must be no data: nobody knows
-whose it is.
+the node and its cluster. It is written when the cluster is bootstrapped (`raft/membership/bootstrap.py`), or at the end
+of the first start of a node that joins. `KEY`, `wal/` and `state/` belong to consensus. If there is a `META`, there
+must also be a log: this node may have acknowledged what was in it. If there is no `META`, there must be no data: nobody
+knows whose it is.
 """
 
 from __future__ import annotations
@@ -71,10 +71,10 @@ def _parent(path: str) -> str:
 class Meta(msgspec.Struct, frozen=True, omit_defaults=True):
     """The content of `META`.
 
-    - `cluster_id`: in a restored directory it is `NOT_BOOTSTRAPPED` and the founding id, until the cluster is born.
+    - `cluster_id`: in a restored directory it is `NOT_BOOTSTRAPPED` and the founding id, until the bootstrap.
     - `ancestors`: the clusters from which this one was restored or recovered, the nearest first.
-    - `founders`: the node ids from which the cluster was born, if this node was a founder.
-    - `first_members`: only in a restored directory, until the cluster is born.
+    - `founders`: the node ids of the initial members, if this node was one of them.
+    - `first_members`: only in a restored directory, until the bootstrap.
     """
 
     format: int

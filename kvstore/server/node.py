@@ -1,30 +1,31 @@
 """`ServerNode` puts a node together: storage, state, consensus and listeners. All requests come in at `handle`.
 
 `handle(frame, reply)` takes a frame of the native protocol, from the native listener or from an embedded client. It
-calls `reply` exactly once with the response, at once or later on the loop:
+calls `reply` exactly once with the response, at once or later on the event loop:
 
-- the first frame of a connection goes to `Admission`, which finds out who the client is;
-- writes are checked here, and go to the batcher: without an admin key, through `Screening`. A follower answers
-  `not_leader` with the leader's address. If a client cannot reach that address, it asks the follower to pass the
-  request on (`relay.py`);
-- a write that only reads is served as a linearizable read (`read_only.py`);
-- reads are checked here, and go to `Reads`;
+- the first frame of a connection goes to `Admission`, which authenticates the client;
+- writes are validated in `_write`, and go to the `Batcher`. Without an admin key, they pass `Screening` first, which
+  keeps unauthorized writes out of the log;
+- a follower responds to a write with `not_leader` and the leader's address. If a client cannot reach that address, it
+  asks the follower to forward the request (`listeners/relay.py`);
+- a write that only reads is served as a linearizable read (`writes/read_only.py`);
+- reads are validated in `_read`, and go to `Reads`;
 - write intents go to `WriteIntents`, which may also make a write wait;
 - watches go to the `WatchHub`, which sends their events through the client's connection;
-- status, membership and hand-over of leadership go to consensus.
+- membership changes and leadership transfers go to consensus.
 
-If a request is wrong in itself, its result is an `ErrorResult`. If it was not taken, or its outcome is unknown, the
-response is a `Failure`.
+An invalid request gets an `ErrorResult`. If a request was not accepted, or its outcome is unknown, the response is a
+`Failure`.
 
 **Start**: lock the directory, open consensus (which opens log and state), open the listeners. Only then claim the
-directory for this node and cluster, and answer requests. So a first start that fails leaves nothing that would stop the
-next one. A founder of a new cluster opens its listeners first, and waits for the birth
+directory for this node and cluster, and serve requests: a first start that fails leaves nothing that would stop the
+next one. An initial member of a new cluster opens its listeners first, and waits for the bootstrap
 (`raft/membership/bootstrap.py`). Meanwhile it tells clients and probes what it waits for.
 
-**Stop**: stop reading, hand over leadership, answer all requests under way, close the listeners, stop consensus. Each
-step has a time limit.
+**Stop**: stop reading, transfer leadership, drain the requests in flight, close the listeners, stop consensus. Each
+step has a timeout.
 
-When the disk was full and has space again, the node opens log and state anew (`recovery.py`). This is like a start, but
+When the disk was full and has space again, the node reopens log and state (`recovery.py`). This is like a start, but
 the directory stays locked and the listeners stay open.
 """
 
@@ -48,7 +49,7 @@ from kvstore.raft.membership.bootstrap import Bootstrap, bootstrapped_id
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.access.admin_keys import AdminKeys
-from kvstore.server.access.authentication import Admission, ended
+from kvstore.server.access.authentication import Admission, key_revoked
 from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
 from kvstore.server.listeners.certificate import NodeCertificate
 from kvstore.server.listeners.native import NativeListener, NativeStats
@@ -61,7 +62,7 @@ from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal
 from kvstore.server.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
 from kvstore.server.upgrade import upgrade
-from kvstore.server.writes.batcher import Batcher, line_of, operations_in
+from kvstore.server.writes.batcher import Batcher, operations_in, queue_of
 from kvstore.server.writes.intents import WriteIntents
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.server.writes.maintenance import Maintenance
@@ -83,8 +84,9 @@ from kvstore.work import pause
 if TYPE_CHECKING:
     from kvstore.server.telemetry.http import HttpListener
 
-# How long a stopping leader tries to hand over: a few election timeouts. If it fails, the others elect a leader.
-HAND_OVER_S = 2.0
+# How long a stopping leader tries to transfer leadership: a few election timeouts. If it fails, the others elect a
+# leader.
+TRANSFER_S = 2.0
 # How long a stopping node waits for the responses to proposed requests.
 DRAIN_S = 2.0
 
@@ -93,9 +95,9 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     """The options of one node.
 
     - `members`: the initial members, with this node. Empty if it joins a cluster, or has a data directory already.
-    - `founding_id`: from the names of the initial members and the token. With it, an empty node founds a cluster.
+    - `founding_id`: from the names of the initial members and the token. With it, an empty node bootstraps a cluster.
     - `cluster_id`, `ancestors`: those of the cluster that an empty node joins.
-    - `founders`: the start reads them from the directory, and the two above as well.
+    - `founders`: the node ids of the initial members. `start` reads them from the directory, like the two above.
     - `client_listen`, `http_listen`: if empty, there is no such listener. An embedded store has none.
     - `peer_advertise`, `client_advertise`: the addresses that others and clients are told, if not the above.
     - `certificates`: the connections of the node use TLS. None: they do not.
@@ -128,7 +130,7 @@ class ServerOptions(Struct, frozen=True, kw_only=True):
     admin_key: model.SetAccess | None = None
 
 
-# A client cannot put these into the log, or not at any time, or not as it has sent them.
+# Requests that `_as_proposed` may refuse or rewrite before they enter the log.
 _NOT_AS_SENT = frozenset(
     {model.ExpireSessions, model.ExpireLeases, model.RaiseVersion, model.SkipRevisions, model.NoteBackup, model.Compact}
 )
@@ -163,14 +165,14 @@ class ServerNode:
         self._command_clock: CommandClock
         self._batcher: Batcher
         self._screening: Screening
-        self._turns: WriteIntents
+        self._intents: WriteIntents
         self._reads: Reads
         self._read_only: ReadOnlyWrites
         self._watches: WatchHub
         self._relay: Relay
         self._maintenance: Maintenance
         self._admission: Admission
-        self._access: Access  # as the connections and watches were last judged by it
+        self._access: Access  # as the connections and watches were last authorized by it
         self._quota: Quota
         self.listener: NativeListener | None = None
         self.http: HttpListener | None = None
@@ -178,13 +180,13 @@ class ServerNode:
         self.leader_changes = 0
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.on_recovered: Callable[[], None] = lambda: None
-        self._recovery = Recovery(env, self._log, self._look_for_room, self._reopen, self._gave_up)
+        self._recovery = Recovery(env, self._log, self._probe_room, self._reopen, self._gave_up)
         self._lost: KvError | None = None  # the reason if log and state could not be opened anew
 
     # --- start and stop -----------------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Start the node. A founder of a new cluster returns only when all founders run; it may be cancelled meanwhile.
+        """Start the node. In a new cluster, this returns only when all initial members run; it may be cancelled.
 
         Raises `StartupError`, and then leaves nothing open.
         """
@@ -223,7 +225,7 @@ class ServerNode:
             self._directory.first_log(self._env.chance)
             meta = Meta.of(options.name, options.cluster_id, options.ancestors)
         elif meta is None or not meta.is_bootstrapped:
-            meta = await self._found_cluster(meta)
+            meta = await self._bootstrap_cluster(meta)
         options = self.options = msgspec.structs.replace(
             options, cluster_id=meta.cluster_id, ancestors=meta.ancestors, founders=meta.founders
         )
@@ -241,8 +243,9 @@ class ServerNode:
             await self._raft.stop()
             raise
 
-    async def _found_cluster(self, restored: Meta | None) -> Meta:
-        """Wait for the birth of the cluster, and record it. `restored` is the `META` that a restore has written."""
+    async def _bootstrap_cluster(self, restored: Meta | None) -> Meta:
+        """Wait until the cluster is bootstrapped, and record it. `restored` is the `META` that a restore has
+        written."""
         options = self.options
         if restored is None and not options.founding_id:
             raise StartupError(
@@ -254,7 +257,7 @@ class ServerNode:
             founding, ancestors = restored.cluster_id.removeprefix(NOT_BOOTSTRAPPED), restored.ancestors
             moved = {member.name: member for member in options.members}
             members = tuple(moved.get(member.name, member) for member in restored.first_members)
-        # Restored founders all have the same data. A sole founder has nobody whose data could replace its own.
+        # Restored members all have the same data. A sole member has nobody whose data could replace its own.
         node_id = self._directory.first_log(self._env.chance, may_have_data=restored is not None or len(members) == 1)
         own = model.Member(options.name, "", "", node_id, True)
         self.bootstrap = Bootstrap(self._env, self._log, founding, own, members, options.peer_listen)
@@ -263,7 +266,7 @@ class ServerNode:
         meta = Meta.of(options.name, bootstrapped_id(founding, founders), ancestors, founders)
         self._directory.claim(meta)
         self.bootstrap = None
-        self._log.info("the cluster is born", cluster_id=meta.cluster_id)
+        self._log.info("the cluster is bootstrapped", cluster_id=meta.cluster_id)
         return meta
 
     def _serve(self) -> None:
@@ -274,12 +277,12 @@ class ServerNode:
     async def _reopen(self) -> None:
         """Open log and state anew, as a restart does. Raises OSError and `StartupError`; then it may be called again.
 
-        Waiting requests are answered. Watches end, and their clients open them again.
+        Waiting requests fail. Watches are closed, and their clients open them again.
         """
         self._running = False
         self._maintenance.stop()
         self._watches.stop()
-        self._turns.end_all(shutting_down())
+        self._intents.release_all(shutting_down())
         await self._within(DRAIN_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
@@ -290,13 +293,13 @@ class ServerNode:
         await raft.start()
         self._raft = raft
         self._assemble()
-        self._pressed(False)
+        self._backpressure(False)
         if not self._stopped:
             self._serve()
             self.on_recovered()
 
     async def stop(self) -> None:
-        """Stop cleanly, within a few seconds even if the other nodes do not answer. May be called twice."""
+        """Stop cleanly, within a few seconds even if the other nodes do not respond. May be called twice."""
         if not self._started or self._stopped:
             return
         self._running = False
@@ -306,11 +309,11 @@ class ServerNode:
         await self._recovery.stop()
         self._maintenance.stop()
         self._watches.stop()
-        self._turns.end_all(shutting_down())
+        self._intents.release_all(shutting_down())
         if self.listener is not None:
             self.listener.stop_accepting()
         if self._raft.is_leader and sum(member.voter for member in self._raft.members) > 1:
-            await self._within(HAND_OVER_S, lambda done: self._raft.transfer("", self._handed_over(done)))
+            await self._within(TRANSFER_S, lambda done: self._raft.transfer("", self._log_transfer(done)))
         await self._within(DRAIN_S, self._batcher.stop)
         self._reads.stop()
         self._relay.stop()
@@ -330,7 +333,7 @@ class ServerNode:
     # --- requests -----------------------------------------------------------------------------------------------------
 
     def handle(self, frame: codec.ClientFrame, reply: Reply, connection: ClientConnection | None = None) -> None:
-        """Answer `frame` through `reply`, exactly once. Raises for no mistake of a client."""
+        """Respond to `frame` through `reply`, exactly once. A client's mistake never raises."""
         kind = type(frame)
         if not self._running:
             reply(self._failure(frame.id, self._not_running()))
@@ -352,7 +355,7 @@ class ServerNode:
             self._administer(frame, reply, NOBODY if connection is None else connection.actor)
 
     def caller(self, connection: ClientConnection | None) -> int:
-        """Return whose share of the pools a connection uses (`kvstore/shares.py`)."""
+        """Return whose fair share of the pools a connection uses (`kvstore/shares.py`)."""
         return self._access.caller(NOBODY if connection is None else connection.actor)
 
     def account(self, connection: ClientConnection | None) -> int:
@@ -360,10 +363,10 @@ class ServerNode:
         return self._access.account(NOBODY if connection is None else connection.actor)
 
     def gone(self, connection: ClientConnection) -> None:
-        """Forget the watches and turns of a connection that was closed."""
+        """Forget the watches and write intents of a connection that was closed."""
         if self._running:
             self._watches.gone(connection)
-            self._turns.gone(connection)
+            self._intents.gone(connection)
 
     def status(self, *, digest: bool = False) -> model.NodeStatus:
         """Return the status of this node. With `digest` it hashes the whole state, and may pause."""
@@ -399,12 +402,12 @@ class ServerNode:
         )
 
     def _tell_status(self, frame: codec.StatusRequest, reply: Reply, actor: int) -> None:
-        """Answer with the status, which every client needs to find the leader. Only an admin key also gets the
+        """Respond with the status, which every client needs to find the leader. Only an admin key also gets the
         addresses and ids with which nodes meet each other."""
         rights = self.machine.access.rights(actor)
         try:
             if rights is None:
-                raise ended()
+                raise key_revoked()
             if frame.digest:
                 rights.check_read(b"", b"")
         except Refused as error:
@@ -427,6 +430,7 @@ class ServerNode:
             tell()
 
     def _write(self, frame: codec.Write, reply: Reply, connection: ClientConnection | None) -> None:
+        """Validate a write, and pass it on towards the log."""
         raft, actor = self._raft, NOBODY if connection is None else connection.actor
         if not raft.is_leader:
             reply(self._failure(frame.id, not_leading(raft)))
@@ -443,9 +447,8 @@ class ServerNode:
             if self._batcher.entry_version < versions.VERSION:
                 versions.check(mutation, self._batcher.entry_version)
         except Refused as error:
-            kept = self.machine.kept_response(
-                frame, actor
-            )  # an earlier attempt may have come before the store was full
+            # An earlier attempt may have come before the store was full.
+            kept = self.machine.kept_response(frame, actor)
             reply(refusal(frame.id, error) if kept is None else codec.Answer(frame.id, msgspec.Raw(kept)))
             return
         except Unavailable as error:
@@ -456,19 +459,19 @@ class ServerNode:
             read = Waiting(frame.id, cast(model.Read, mutation), reply, connection, caller, account)
             self._read_only.serve(frame, actor, read)
             return
-        if self._turns.begun:
+        if self._intents.granted:
             if type(mutation) is model.RunCommands and mutation.defers:
-                sent, mutation = mutation, self._turns.defer(mutation, actor)
+                sent, mutation = mutation, self._intents.defer(mutation, actor)
                 if mutation is not sent:
                     frame = msgspec.structs.replace(frame, request=msgspec.Raw(codec.encode_request(mutation)))
-            elif self._turns.holds_back(frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)):
+            elif self._intents.holds_back(frame, mutation, actor, partial(self._submit, frame, mutation, reply, actor)):
                 return
         self._submit(frame, mutation, reply, actor)
 
     def _submit(self, frame: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
         if self._access.caller(actor) == ADMINS:
             self._batcher.submit(
-                frame, reply, actor, line_of(mutation, self._access.account(actor)), operations_in(mutation)
+                frame, reply, actor, queue_of(mutation, self._access.account(actor)), operations_in(mutation)
             )
         else:
             self._screening.submit(frame, mutation, reply, actor)
@@ -504,14 +507,14 @@ class ServerNode:
         read = Waiting(frame.id, request, reply, connection, self.caller(connection), self.account(connection))
         if frame.level != codec.ReadLevel.LOCAL:
             self._reads.linearizable(read)
-        elif type(request) is not model.RunCommands or not self._turns.delays_read(
+        elif type(request) is not model.RunCommands or not self._intents.delays_read(
             connection, partial(self._reads.local, read, frame.min_revision)
         ):
             self._reads.local(read, frame.min_revision)
 
     def _intent(self, frame: codec.Intent, reply: Reply, connection: ClientConnection | None) -> None:
         if self._raft.is_leader:
-            self._turns.handle(frame, reply, connection)
+            self._intents.handle(frame, reply, connection)
         else:
             reply(self._failure(frame.id, not_leading(self._raft)))
 
@@ -577,7 +580,7 @@ class ServerNode:
             why = "the leader must first apply entries that may change the cluster's version or access keys; try again"
             done(Unavailable(why, code="membership_busy"))
         elif rights is None or not rights.is_admin:
-            reply(refusal(frame.id, ended() if rights is None else rights.needs_admin()))
+            reply(refusal(frame.id, key_revoked() if rights is None else rights.needs_admin()))
         elif isinstance(frame, codec.MemberAdd):
             if frame.cluster_id != self.options.cluster_id:
                 message = f"this is cluster {self.options.cluster_id}, the new node is of {frame.cluster_id}"
@@ -624,7 +627,7 @@ class ServerNode:
         if (stats := self.listener_stats()) is not None:
             found["connections"] = stats.connections
             for kind in ("read", "write"):
-                found[f"{kind}s_total"] = sum(count for of, _, count in stats.answered if of == kind)
+                found[f"{kind}s_total"] = sum(count for of, _, count in stats.responses if of == kind)
         tells_problem = rights.reads.hold(b"", b"") and BACKUP_FAILED in machine.backups.alarms(now_ms)
         return model.NodeReport(
             name=self.options.name,
@@ -696,18 +699,18 @@ class ServerNode:
             self._reads.followers.began_to_lead()
             self._maintenance.began_to_lead()
         else:
-            self._turns.end_all(not_leading(self._raft))
+            self._intents.release_all(not_leading(self._raft))
         self._batcher.leadership_changed(leading)
 
     def _charge_entry(self, seconds: float, now: float) -> None:
         """Divide the time of an entry among its keys, by their counted work. Followers do this too. So they know who is
         active, and a new leader knows the debts."""
-        worked = self.machine.worked
-        if len(worked) == 1:
-            self.time.charge_entry(worked[0][0], seconds, now)
-        elif worked:
-            for (account, from_us), (_, to_us) in pairwise(worked):
-                self.time.charge_entry(account, seconds * (to_us - from_us) / worked[-1][1], now)
+        charged_work = self.machine.charged_work
+        if len(charged_work) == 1:
+            self.time.charge_entry(charged_work[0][0], seconds, now)
+        elif charged_work:
+            for (account, from_us), (_, to_us) in pairwise(charged_work):
+                self.time.charge_entry(account, seconds * (to_us - from_us) / charged_work[-1][1], now)
 
     def _applied(self) -> None:
         machine, raft = self.machine, self._raft
@@ -724,18 +727,18 @@ class ServerNode:
         self._batcher.entry_version = machine.version
 
     def _access_changed(self, access: Access) -> None:
-        """End the connections and watches of clients that have lost their access."""
+        """Close the connections and watches of clients that have lost their access."""
         changed, self._access = access.changed_since(self._access), access
         self._refuse_revoked()
         if not changed:
             return  # this node has a new state, with the same keys
         self._log.info("access_changed", keys=changed, index=self.machine.applied_index)
         if self.listener is not None:
-            self.listener.dismiss(lambda actor: access.rights(actor) is not None, ended())
+            self.listener.dismiss(lambda actor: access.rights(actor) is not None, key_revoked())
         self._watches.access_changed()
 
     def _refuse_revoked(self) -> None:
-        """Refuse the revoked certificates at all ports, and end their connections."""
+        """Refuse the revoked certificates at all ports, and close their connections."""
         if self._env.tls is not None:
             self._env.tls.trust.set_revoked(self._access.revoked)
 
@@ -748,7 +751,7 @@ class ServerNode:
         if isinstance(error, StorageFailure) and error.lacks:
             self._recovery.begin()
 
-    def _look_for_room(self) -> None:
+    def _probe_room(self) -> None:
         """Raise OSError while the node still lacks what made it stop. Runs in a thread."""
         failure = self._raft.failure
         assert isinstance(failure, StorageFailure)
@@ -791,7 +794,7 @@ class ServerNode:
         self._command_clock = self.machine.extension.clock(env.clock.monotonic, raft.real_time)
         self._command_clock.observe(self.machine.command_time)
         self._batcher = Batcher(
-            env, raft, self._log_clock, self._command_clock, self._failure, self._pressed, self._slow, self.time
+            env, raft, self._log_clock, self._command_clock, self._failure, self._backpressure, self._slow, self.time
         )
         self._screening = Screening(env, raft, lambda: self.machine, self._batcher, self._failure)
         self._reads = Reads(
@@ -807,7 +810,7 @@ class ServerNode:
             self.options.cluster_id,
         )
         self._read_only = ReadOnlyWrites(lambda: self.machine, self._reads, self._batcher)
-        self._turns = WriteIntents(env, lambda: self.machine, self._batcher, self._failure)
+        self._intents = WriteIntents(env, lambda: self.machine, self._batcher, self._failure)
         self._watches = WatchHub(env, raft, lambda: self.machine, self._failure, self.time)
         self._relay = Relay(
             env, raft, self.options.name, lambda: self.machine.access, self.handle, self._failure, self.time
@@ -871,9 +874,9 @@ class ServerNode:
         # The listeners open a moment before the directory is claimed (`start`).
         return starting() if not self._started or self._raft.failure is None else not_leading(self._raft)
 
-    def _pressed(self, pressed: bool) -> None:
+    def _backpressure(self, is_on: bool) -> None:
         if self.listener is not None:
-            self.listener.press(pressed)
+            self.listener.set_backpressure(is_on)
 
     def _leader_address(self) -> str:
         leader = self._raft.leader
@@ -886,10 +889,10 @@ class ServerNode:
         leader = self._leader_address() if error.code == "not_leader" else ""
         return codec.Failure(request_id, error.code, error.message, leader)
 
-    def _handed_over(self, done: Callable[[], None]) -> Callable[[KvError | None], None]:
+    def _log_transfer(self, done: Callable[[], None]) -> Callable[[KvError | None], None]:
         def transferred(error: KvError | None) -> None:
             if error is not None:
-                self._log.warning("hand_over_failed", code=error.code, message=error.message)
+                self._log.warning("leadership_transfer_failed", code=error.code, message=error.message)
             done()
 
         return transferred

@@ -1,4 +1,4 @@
-"""Work on a data directory while no node runs on it: restore a backup, recover a surviving node, look inside.
+"""Work on a data directory while no node runs on it: restore a backup, recover a surviving node, inspect it.
 
 Each of these locks the directory, so it cannot meet a running node.
 """
@@ -67,7 +67,7 @@ def restore(
     `file` is one backup, or a base with the changes after it.
 
     The node belongs to a new cluster of `members`. Do the same for each member, with the same file, names and token:
-    then they give birth to one cluster at their first start. Its id is new, so no other cluster can mix with it.
+    then they bootstrap one cluster at their first start. Its id is new, so no other cluster can mix with it.
 
     On return, everything is durable. Raises `Refused` as `read_backup` does, `StartupError`
     (`data_dir_not_empty`, `data_dir_in_use`, …), or OSError. The directory is then empty again, except for `LOCK`, or
@@ -349,7 +349,7 @@ def replay(
         wal.sync()
 
 
-# --- looking inside ---------------------------------------------------------------------------------------------------
+# --- inspecting -------------------------------------------------------------------------------------------------------
 
 
 def inspect(files: Files, open_storage: OpenStorage, data_dir: str, *, digest: bool = False) -> dict[str, Any]:

@@ -27,20 +27,20 @@ _PASSING = ("address_in_use", "startup_failed")
 
 
 class Recovery:
-    """`look()` raises OSError while the shortage lasts; it runs in a thread. `reopen()` may raise OSError and
+    """`probe()` raises OSError while the shortage lasts; it runs in a thread. `reopen()` may raise OSError and
     `StartupError`. `gave_up(error)` is called if only a restart or a person can bring the node back."""
 
     def __init__(
         self,
         env: Environment,
         log: Log,
-        look: Callable[[], None],
+        probe: Callable[[], None],
         reopen: Callable[[], Awaitable[None]],
         gave_up: Callable[[KvError], None],
     ) -> None:
         self._env = env
         self._log, self._limited_log = log, RateLimitedLog(log, env.clock)
-        self._look = look
+        self._probe = probe
         self._reopen = reopen
         self._gave_up = gave_up
         self._wait_s = LOOK_S
@@ -64,12 +64,12 @@ class Recovery:
 
     def _wait(self) -> None:
         if not self._is_stopped:
-            self._countdown.start(self._wait_s, self._begin_look)
+            self._countdown.start(self._wait_s, self._begin_probe)
 
-    def _begin_look(self) -> None:
-        self._env.scheduler.run_in_thread(self._look, self._looked)
+    def _begin_probe(self) -> None:
+        self._env.scheduler.run_in_thread(self._probe, self._probed)
 
-    def _looked(self, _result: None, error: BaseException | None) -> None:
+    def _probed(self, _result: None, error: BaseException | None) -> None:
         if self._is_stopped:
             return
         if error is None:

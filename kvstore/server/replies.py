@@ -1,4 +1,5 @@
-"""How a request is answered: the function that takes the response, the client's connection, and the common errors."""
+"""How a request gets its response: the function that takes the response, the client's connection, and the common
+errors."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from kvstore.shares import Caller, Usage
 from kvstore.system.tls.x509 import Certificate
 
 Reply = Callable[[codec.ServerFrame], None]
-"""Takes the only answer to a frame. It never raises, even if the client is gone: `apply` may be calling it."""
+"""Takes the only response to a frame. It never raises, even if the client is gone: `apply` may be calling it."""
 
 
 def holding(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
@@ -29,7 +30,7 @@ def holding(usage: Usage, caller: Caller, amount: int, reply: Reply) -> Reply:
 
 
 class ClientConnection(Protocol):
-    """The connection on which a request came. If the client reads slowly, further answers wait."""
+    """The connection on which a request came. If the client reads slowly, further responses wait."""
 
     actor: int
     """The number of the client's access key (`state/access/keys.py`), or 0 if it has not proved one."""
@@ -76,4 +77,4 @@ def refusal(request_id: int, error: KvError) -> codec.Answer:
 
 def share_used(pool: str) -> Unavailable:
     """Return the error for a client that may take no more of a pool (`kvstore/shares.py`)."""
-    return Unavailable(f"this access key has used its share of {pool}; try again in a moment", code="overloaded")
+    return Unavailable(f"this access key has used its fair share of {pool}; try again in a moment", code="overloaded")

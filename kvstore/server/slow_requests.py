@@ -1,10 +1,10 @@
 """Keeps the slowest requests of the last hour, for `Client.report`. It keeps their first key, and never a value.
 
-The clock is not read for each request, because that would make all of them dearer. These are timed:
+The clock is not read for each request, because that would make all of them slower. These are timed:
 
 - a log entry, from the arrival of its first write to its responses. It shows as the largest write of each client in it;
-- the question to the leader that linearizable reads share. It shows as the first of these reads;
-- each read of a range, and each other read that may be long, from its turn to its response.
+- the barrier (ReadIndex) that linearizable reads share. It shows as the first of these reads;
+- each read of a range, and each other read that may be long, from its start to its response.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvstore.protocol import codec, model
 from kvstore.state.access.keys import NOBODY, NODE, Access
 from kvstore.system.env import Clock
 
-# A healthy cluster answers in a few milliseconds.
+# A healthy cluster responds in a few milliseconds.
 SLOW_S = 0.01
 # Each minute has places of its own. So a slow minute does not hide the requests of later ones.
 _MINUTES, _PER_MINUTE_MAX = 60, 16

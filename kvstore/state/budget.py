@@ -18,12 +18,12 @@ bounds the number.
 the entry did to them. They do not count history, of which each replica may keep more or less.
 
 The requests of one log entry also share a budget of the same size. When it is used up, requests that would need more
-are sent back unexecuted (`SENT_BACK`), and the client repeats them. So no entry takes much longer than its largest
+are not executed (`RETRY_LATER`), and the client retries them. So no entry takes much longer than its largest
 request.
 
 **Work** is the time that a request takes, in all that it does (`kvstore/work.py`). A request may do `WORK_US_MAX`.
-When an entry has done a third of that, it only takes cheap requests, and sends the others back. So a costly request
-cannot keep the cheap ones of other clients out.
+When an entry has done a third of that, it only takes cheap requests, and the others are retried. So a costly request
+cannot starve the cheap ones of other clients.
 """
 
 from __future__ import annotations
@@ -51,11 +51,11 @@ _SCANNED_US = 3
 BYTES_PER_US = 256
 # A usual transaction or command takes a tenth of this.
 _CHEAP_US = 500
-# When an entry has changed this many records, the rest of its requests are sent back. The storage writes an entry in
+# When an entry has changed this many records, the rest of its requests must be retried. The storage writes an entry in
 # one step, which cannot pause. With the largest transaction on top, this takes about 50 ms. Only commands
 # can change more, and these are written in steps (`Storage.write_ahead`).
 CHANGES_PER_ENTRY_MAX = 16_384
-# A request is also sent back if its entry would replace more than this: a quarter more than one request may. The
+# A request must also be retried if its entry would replace more than this: a quarter more than one request may. The
 # storage writes an entry in one step, which cannot pause.
 _ENTRY_REPLACED, _ENTRY_REPLACED_BYTES = model.REPLACED_MAX * 5 // 4, model.REPLACED_BYTES_MAX * 5 // 4
 
@@ -119,19 +119,19 @@ class Budget:
 
     def too_much_work(self) -> Refused | Unavailable:
         """Return the error for a request that has raised `TooMuchWork`."""
-        return sent_back() if self._only_cheap else Refused(TooMuchWork.message, code="range_too_large")
+        return retry_later() if self._only_cheap else Refused(TooMuchWork.message, code="range_too_large")
 
     def begin(self) -> None:
         """Give the request its budget. A second call for the same request does nothing.
 
         Raises `Unavailable(overloaded)` if the entry has used up its own budget. The request must then do nothing, and
-        the client may send it again.
+        the client may retry it.
         """
         if self._has_begun:
             return
         self._has_begun = True
         if self.is_entry and self.spent:
-            raise sent_back()
+            raise retry_later()
         self._scanned.begin(model.SCANNED_MAX, model.SCANNED_BYTES_MAX)
         self._ahead.begin(model.COUNT_AHEAD_MAX, model.COUNT_AHEAD_BYTES_MAX)
         self._replaced.begin(model.REPLACED_MAX, model.REPLACED_BYTES_MAX)
@@ -224,7 +224,7 @@ class Budget:
         replaced = self._replaced
         is_too_many = self._limits_counts and replaced.records > _ENTRY_REPLACED
         if is_too_many or replaced.size_bytes > _ENTRY_REPLACED_BYTES:
-            raise sent_back()
+            raise retry_later()
         self.work.spend(records * _SCANNED_US + size_bytes // BYTES_PER_US)
 
     def replacing(self, pairs: Pairs) -> Pairs:
@@ -234,12 +234,13 @@ class Budget:
             yield pair
 
     def end_lease(self, records: int, size_bytes: int) -> None:
-        """Count the records of a lease that ends. There is no limit: all of them are deleted with it."""
+        """Count the records of a lease that expires or is revoked. There is no limit: all of them are deleted with
+        it."""
         self._replaced.add(records, size_bytes)
 
 
-def sent_back() -> Unavailable:
-    return Unavailable("the requests sent together with this one had too much to do; send it again", code="overloaded")
+def retry_later() -> Unavailable:
+    return Unavailable("the requests in the same log entry had too much to do; retry", code="overloaded")
 
 
 def _scanned_too_far() -> Refused:

@@ -27,9 +27,9 @@ from kvstore.state.storage.layout import HISTORY, check_format, family_end, pack
 from kvstore.state.storage.storage import Storage
 from kvstore.work import pace, paced
 
-# How many of the last entries keep their changes in memory. A node applies a few entries before the watches get their
-# turn. An entry also keeps the records that it replaced. Most of them are in the cache of hot records anyway, but the
-# records of a large deleted range are only here.
+# How many of the last entries keep their changes in memory. A node applies a few entries before the watches are served.
+# An entry also keeps the records that it replaced. Most of them are in the cache of hot records anyway, but the records
+# of a large deleted range are only here.
 _FRESH_BATCHES = 8
 _FRESH_BYTES = 48 * 1024 * 1024
 # The memory of a change without its records. It only matters in a large batch.

@@ -1,10 +1,10 @@
 """Leases: records that are deleted when nobody renews their lease.
 
-A lease has a time to live, in **log time**. It begins with the grant, and anew with each keep-alive. When a lease ends
-or is revoked, all its records are deleted in one revision.
+A lease has a time to live, in **log time**. It begins with the grant, and anew with each keep-alive. When a lease
+expires or is revoked, all its records are deleted in one revision.
 
-A lease ends only by an `ExpireLeases` in the log, so it ends at the same entry on every replica. A leader change
-neither shortens nor renews it. While a whole cluster is down, log time stands still, and no lease ends.
+A lease expires only by an `ExpireLeases` in the log, and so at the same entry on every replica. A leader change
+neither shortens nor renews it. While a whole cluster is down, log time stands still, and no lease expires.
 
 - The id of a lease is (log index << 16) | a number for its request (`_number_in_entry` in `machine.py`). After a
   recovery, the ids skip as the revisions do. So no id is used twice, unless a client chooses an id of its own.
@@ -16,19 +16,19 @@ neither shortens nor renews it. While a whole cluster is down, log time stands s
   taken them.
 
 Records with a time to live of their own (`put(key, value, ttl=60)`) are under **shared leases**. The store grants these
-itself, one for all records that end at about the same time. So a million such records need only a few leases, and a
+itself, one for all records that expire at about the same time. So a million such records need only a few leases, and a
 record that is written again and again leaves none behind for each write.
 
-- The end of a record is rounded up to a step: a second, or at most a thousandth of its time to live. So there are
-  about 21,000 ends at most, whatever clients ask for.
-- The id of a shared lease is made of its end and a slot. If the lease in a slot is full, the next bit of the revision
-  chooses one of two further slots. So a write tries few slots, however many leases are full.
+- The deadline of a record is rounded up to a step: a second, or at most a thousandth of its time to live. So there are
+  about 21,000 deadlines at most, whatever clients ask for.
+- The id of a shared lease is made of its deadline and a slot. If the lease in a slot is full, the next bit of the
+  revision chooses one of two further slots. So a write tries few slots, however many leases are full.
 - A shared lease belongs to no access key. Nobody can keep or revoke it, because that would affect records of others.
 
 There are at most `LEASES_MAX` leases. Each has at most `model.LEASE_KEYS_MAX` records and `model.LEASE_BYTES_MAX`
-bytes, because one entry has to delete them all. Each access key has a share of the leases (`kvstore/shares.py`).
+bytes, because one entry has to delete them all. Each access key has a fair share of the leases (`kvstore/shares.py`).
 
-If a key is removed, each of its leases ends as soon as it has no records. The others keep their time, because the
+If a key is removed, each of its leases expires as soon as it has no records. The others keep their time, because the
 removal of a key must not delete data.
 """
 
@@ -149,7 +149,7 @@ class Leases:
     def expired(self, log_time_ms: int, changes: LeaseChanges) -> Iterator[Lease]:
         """Yield the leases whose time has passed, earliest deadline first. `changes` are those of the current entry.
 
-        End each lease before you ask for the next one.
+        Remove each lease before you ask for the next one.
         """
         while self.expiry_due(log_time_ms):
             lease = changes.find(self._deadlines.take())
@@ -251,7 +251,7 @@ class LeaseChanges:
 
     def __init__(self, base: Leases) -> None:
         self._base = base
-        self.changed: dict[int, Lease | None] = {}  # None: ended
+        self.changed: dict[int, Lease | None] = {}  # None: expired or revoked
         self.granted: set[int] = set()  # by this entry
         self.attached: dict[int, dict[bytes, bool]] = {}  # by lease: the keys that came (True) or left (False)
         self._more_keys: dict[int, int] = {}  # by lease: how many more records it has than `keys`
@@ -318,7 +318,7 @@ class LeaseChanges:
         return lease.size_bytes
 
     def grant(self, lease_id: int, ttl_ms: int, now_ms: int, has_share: bool) -> None:
-        """Add a lease. With `has_share`, the client may use only its share. Raises `Refused`: `lease_exists`,
+        """Add a lease. With `has_share`, the client may use only its fair share. Raises `Refused`: `lease_exists`,
         `too_many_leases`."""
         if self.find(lease_id) is not None:
             raise Refused(f"there is a lease {lease_id} already", code="lease_exists")
@@ -357,7 +357,7 @@ class LeaseChanges:
         """Check a put below a prefix where the client may only append. `before` is the record that it would replace,
         and `lease_id` is that of the `Put`.
 
-        Raises `Refused`: `record_exists`, `lease_not_found`, or `access_denied` if the lease could end too early.
+        Raises `Refused`: `record_exists`, `lease_not_found`, or `access_denied` if the lease could expire too early.
         """
         name, retention_ms = self.rights.name, self.rights.retention_ms
         if before is not None:
@@ -493,7 +493,8 @@ class LeaseMoves:
         return self._write_until(key, before, end_s, size_bytes, revision)
 
     def write_again(self, key: bytes, before: bytes, lease_id: int, size_bytes: int, revision: int) -> int:
-        """Do the same as `write` for a record that keeps its end under a shared lease. Returns the id of its lease.
+        """Do the same as `write` for a record that keeps its deadline under a shared lease. Returns the id of its
+        lease.
 
         That is another one if the record has outgrown its lease. Otherwise other clients could fill the lease, and so
         block the write.

@@ -1,22 +1,25 @@
-"""The state machine: it takes log entries and returns results. Consensus calls it by `kvstore/raft/fsm.py`.
+"""The state machine: it applies log entries and returns their results. Raft calls it through `kvstore/raft/fsm.py`.
+
+To follow a put, read `apply`, `_apply_batch` and `_commit`. An entry holds a batch of requests. Each request runs on an
+`Overlay`, which collects the entry's changes in memory (`txn.execute`). At the end, one write batch stores them all.
 
 Rules:
-- `apply` depends only on the state and the entry, not on a clock, on chance or on settings of this node. So all
-  replicas that applied the same entries have the same logical state (`digest`), even if they flushed or restarted at
-  other times.
-- If a request is wrong, its result is an `ErrorResult`. An exception from `apply` means a bug, a damaged or newer
-  entry, or a failing disk. Reads then see nothing of the entry, and the machine takes no further entry.
-- A request needs the rights for all that it does (`rights.py`), by the access keys at its own place in the log. A read
-  needs them by the state from which it is answered.
-- Each entry is one write batch of the storage. The batch also has the position: applied index, terms, revisions, log
-  time. So data and position agree after a crash at any moment.
-- Log time is the greatest stamp so far. Commands have their own time (`extension.py`).
-- A result is encoded once. The same bytes answer the client and are kept in its session.
-- `apply` and reads count their work, and pause if they run as a job of `Slices` (`kvstore/work.py`). While an entry is
-  paused, reads and checkpoints have nothing of it. While a read is paused, it stays at its revision.
+- `apply` is deterministic: it uses no clock, no randomness and no setting of this node. Replicas that applied the same
+  entries have the same logical state (`digest`), even if they flushed or restarted at different times.
+- Its only time is *log time*: the highest timestamp that a leader has written into an entry so far.
+- An invalid request gets an `ErrorResult`. An exception from `apply` means a bug, a damaged or newer entry, or a
+  failing disk. Reads then see nothing of the entry, and the machine takes no further entry.
+- A write is authorized by the access keys at its own position in the log, and a read by those of the state that it
+  reads (`access/rights.py`). A request's `actor` is the number that identifies its access key.
+- The write batch of an entry also has the position: applied index, terms, revisions, log time. Data and position
+  therefore agree after a crash at any moment.
+- A result is encoded once. The same bytes go to the client, and are kept in its session for a retry.
+- `apply` and reads may pause, so that the event loop stays responsive (`kvstore/work.py`). While an entry is paused,
+  reads and checkpoints see nothing of it. A paused read stays at its revision.
+- The machine does not interpret `RunCommands`. It passes these requests to its extension (`extension.py`).
 
-Reads run on the same thread as `apply`. `flush`, `checkpoint` and `inspect` may run in another thread, beside
-`apply` and `read`. The caller must not let them run during `restore` and `close`.
+Reads run on the same thread as `apply`. `flush`, `checkpoint` and `inspect` may run in another thread, concurrently
+with `apply` and `read`. The caller must not let them run during `restore` and `close`.
 """
 
 from __future__ import annotations
@@ -89,7 +92,7 @@ from kvstore.state.storage.layout import (
     check_format,
 )
 from kvstore.state.storage.storage import OpenStorage, Storage, StorageFailed
-from kvstore.state.txn import SENT_BACK
+from kvstore.state.txn import RETRY_LATER
 from kvstore.work import Slices, TooMuchWork, pace, paced
 
 # The kinds of log entries, as in `raft/fsm.py`. A test compares the two, because `state` does not import `raft`.
@@ -100,7 +103,7 @@ MEMBERS = 17
 # The machine asks for a flush after at most this many requests or bytes, so that a restart has little to replay.
 FLUSH_REQUESTS = 50_000
 FLUSH_BYTES = 64 * 1024 * 1024
-# It also asks after this many compactions of history. Each one deletes ranges that cover those before it, and until a
+# It also asks after this many MVCC compactions. Each one deletes ranges that cover those before it, and until a
 # flush, RocksDB's time and memory for them grow with the square of their number.
 _FLUSH_COMPACTIONS = 50
 # To replay a request with commands takes as long as this many simple requests, before its first command.
@@ -114,28 +117,28 @@ SILENCE_MS = 5_000
 # usual requests has about 100 KiB of responses. Only requests that ask for large records reach this limit.
 RESPONSES_BYTES_PER_ENTRY_MAX = 32 * 1024 * 1024
 
-# The leases in a page of changes. With the largest record, they still fit into a frame.
+# The lease renewals in a page of changes. With the largest record, they still fit into a frame.
 RENEWALS_PER_PAGE = 20_000
 
-# The work of a simple request, with its session and its response.
+# The CPU time that is counted for a simple request, with its session and its response.
 _REQUEST_US = 5
 # The same with the part that `Work` does not count: to decode the request, and to store its record.
 _WHOLE_REQUEST_US = 20
 
 _OVERLOADED = txn.refused(
-    Refused("the answers to the requests sent together with this one are too large; send it again", code="overloaded")
+    Refused("the responses to the requests in the same log entry are too large; retry", code="overloaded")
 )
-# After this many requests without budget, the rest of an entry is sent back without trying.
-SENT_BACK_PER_ENTRY_MAX = 256
+# When this many requests have exceeded their entry's budget (`budget.py`), the rest get `RETRY_LATER` at once.
+RETRIES_PER_ENTRY_MAX = 256
 UNAUTHENTICATED = txn.refused(
-    Refused("this request needs a valid access key; the key that it was sent with has ended", code="unauthenticated")
+    Refused("this request needs a valid access key; the key that it was sent with is revoked", code="unauthenticated")
 )
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 _OPERATIONS = frozenset({Put, Delete, Range, model.Add, model.Append, Txn})
 
 
 class Machine:
-    """The replicated state in one directory. After opening, it is what the last durable batch made it."""
+    """The replicated state in one directory. After opening, it is as the last durable write batch left it."""
 
     __slots__ = (
         "_access",
@@ -159,10 +162,10 @@ class Machine:
         "_unflushed_bytes",
         "_unflushed_requests",
         "_version",
+        "charged_work",
         "extension",
         "is_applying",
         "paused_read",
-        "worked",
     )
 
     def __init__(self, open_storage: OpenStorage, path: str, extension: Extension, retention: Retention) -> None:
@@ -208,9 +211,9 @@ class Machine:
         self._feed = Feed(storage, self._records)
         self.is_applying = False
         """True while an entry is paused. Its requests have changed the sessions in memory already."""
-        self.worked: list[tuple[int, int]] = []
-        """Whose work the last entry was: accounts (`Access.account`), each with the microseconds that were counted
-        before its requests. If there are several, the last item has the sum. This is not a part of the state."""
+        self.charged_work: list[tuple[int, int]] = []
+        """The accounts (`Access.account`) that pay for the last entry, each with the microseconds counted before its
+        requests. In `[(7, 0), (9, 40), (0, 100)]`, 7 has used 40 and 9 has used 60. This is not replicated."""
         self._stamped_index = position.index
         self._unflushed_requests = 0
         self._unflushed_bytes = 0
@@ -238,7 +241,7 @@ class Machine:
 
     @property
     def fingerprint(self) -> model.Fingerprint:
-        """That of the newest revision."""
+        """The newest revision, and the checksum of all writes up to it."""
         return self._position.revision, self._records.checksum
 
     def has_lost(self, fingerprint: model.Fingerprint) -> bool:
@@ -260,7 +263,7 @@ class Machine:
 
     @property
     def command_time(self) -> object:
-        """The time of commands (`extension.py`)."""
+        """The extension's own time (`extension.py`)."""
         return self._position.command_time
 
     @property
@@ -288,7 +291,7 @@ class Machine:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all records, and of the history that is kept."""
+        """The size of all records, and of their old MVCC versions."""
         return self._records.records_bytes + self._records.history_bytes
 
     # --- applying ---------------------------------------------------------------------------------------------------
@@ -304,7 +307,7 @@ class Machine:
         position = self._position
         if index != position.index + 1:
             raise InternalError(f"entry {index} cannot be applied after entry {position.index}")
-        self.is_applying, self.worked = True, []
+        self.is_applying, self.charged_work = True, []
         try:
             if kind == DATA:
                 return self._apply_batch(index, term, payload)
@@ -319,6 +322,7 @@ class Machine:
             self.is_applying = False
 
     def _apply_batch(self, index: int, term: int, payload: bytes | memoryview) -> list[bytes]:
+        """Execute the requests of a DATA entry in order, and commit their changes. Returns their responses."""
         entry = decode_entry(index, payload)
         log_time_ms = max(self._position.log_time_ms, entry.log_time_ms)
         view = Overlay(self._records, self._leases, self._access, self._version, is_entry=True)
@@ -331,38 +335,41 @@ class Machine:
         rights: Rights | None = None
         actor, access = -1, self._access  # of the request before
         results: list[bytes] = []
-        answered = results.append
-        size_bytes = sent_back = 0
+        respond = results.append
+        size_bytes = retries = 0
         changes = view.changes
         for item in paced(entry.items, _REQUEST_US):
             request = item.request
             kind = type(request)
             if size_bytes > RESPONSES_BYTES_PER_ENTRY_MAX:
-                answered(_OVERLOADED)  # not executed and not kept: the same request may succeed in a later entry
+                respond(_OVERLOADED)  # not executed and not kept: the same request may succeed in a later entry
                 continue
-            if sent_back >= SENT_BACK_PER_ENTRY_MAX or len(changes) > CHANGES_PER_ENTRY_MAX:
-                answered(SENT_BACK)
+            if retries >= RETRIES_PER_ENTRY_MAX or len(changes) > CHANGES_PER_ENTRY_MAX:
+                respond(RETRY_LATER)
                 continue
+            # Authenticate. Consecutive requests often have the same access key, so its rights are reused.
             if item.actor != actor or view.access is not access or kind is KeepLease:
                 actor, access = item.actor, view.access
                 rights = access.rights(actor)
-                if access.by_name:  # in an open cluster, nobody is charged
+                if access.by_name:  # without access keys, nobody is charged
                     account = access.account(actor)
                     if kind is KeepLease:
                         actor, account = -1, keep_alives_of(account)
-                    self.worked.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
+                    self.charged_work.append((account, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
             if rights is None:
-                answered(UNAUTHENTICATED)
+                respond(UNAUTHENTICATED)
                 continue
             view.leases.rights = rights
+            # Deduplicate: a retry gets the response that its session has kept, and is not executed again.
             session: Session | None = None
             if item.session and kind not in _SESSION_REQUESTS:
                 admitted = admit(item, rights.number, not rights.is_admin)
                 if isinstance(admitted, bytes):
                     size_bytes += len(admitted)
-                    answered(admitted)
+                    respond(admitted)
                     continue
                 session = admitted
+            # Authorize, and execute.
             if not rights.is_admin and (denied := _denied(rights, request) or self.extension.refusal(request, rights)):
                 response = denied
             elif kind in _OPERATIONS:
@@ -373,21 +380,21 @@ class Machine:
                 self._unflushed_requests += _as_requests(request, len(changes) - changed_before)  # type: ignore[arg-type]
             else:
                 response = self._administer(view, _number_in_entry(view, len(results)), item)
-            if response is SENT_BACK:
-                sent_back += 1
+            if response is RETRY_LATER:
+                retries += 1
                 if session is not None:
-                    sessions.send_back(session, item)
+                    sessions.note_not_executed(session, item)
             elif session is not None:
-                # A refusal is kept as well. Otherwise a copy of the request that comes late could take effect.
+                # A refusal is kept as well. Otherwise a delayed duplicate of the request could take effect.
                 settle(session, item, response)
             size_bytes += len(response)
-            answered(response)
-        if len(self.worked) > 1:
-            self.worked.append((0, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
+            respond(response)
+        if len(self.charged_work) > 1:
+            self.charged_work.append((0, view.budget.work.done_us + _WHOLE_REQUEST_US * len(results)))
         self._commit(index, term, log_time_ms, entry.clocks, view, None)
         self._stamped_index = index
         self._unflushed_requests += len(results)
-        self._unflushed_bytes += 2 * len(payload)  # a value is in its record, and in history when it is replaced
+        self._unflushed_bytes += 2 * len(payload)  # a value is written again when it becomes an old version
         return results
 
     def _apply_other(self, index: int, term: int, members: bytes | None) -> None:
@@ -450,7 +457,7 @@ class Machine:
         self._leases.committed(view.leases)
         self._feed.committed(view, replaced_bytes)
         if position.compacted_revision > self._position.compacted_revision:
-            self._storage.reclaim(self.size_bytes)  # a deleted record takes its space until its history is compacted
+            self._storage.reclaim(self.size_bytes)  # a deleted record takes its space until its versions are compacted
             self._unflushed_requests += FLUSH_REQUESTS // _FLUSH_COMPACTIONS
         self._position = position
         self._version = view.version
@@ -460,7 +467,7 @@ class Machine:
             self._members = members
 
     def _administer(self, view: Overlay, at: int, item: codec.BatchItem) -> bytes:
-        """Execute a request that is not an operation, and return its response. `at` is the end of a new id."""
+        """Execute a request on sessions, leases, access keys or the cluster. `at` is the low bits of a new id."""
         request = item.request
         sessions, owner = self._sessions, view.leases.rights.number
         if isinstance(request, KeepSession):
@@ -501,7 +508,7 @@ class Machine:
         except Refused as refusal:
             return txn.refused(refusal)
         except Unavailable:
-            return SENT_BACK
+            return RETRY_LATER
         except TooMuchWork:
             return txn.too_much_work(view)
 
@@ -540,7 +547,7 @@ class Machine:
                 break
         if not count:
             for lease_id in self._leases.abandoned(view.access.is_removed):
-                if lease_id not in view.leases.changed:  # otherwise this entry has ended it, or put a record under it
+                if lease_id not in view.leases.changed:  # otherwise this entry has revoked it, or put a record under it
                     view.leases.end(lease_id)
                     count += 1
         return DoneResult(view.revision, count)
@@ -590,7 +597,7 @@ class Machine:
     def read(self, request: model.Read, log_time_ms: int = 0) -> bytes:
         """Return the encoded result of a read on the applied state. Raises `StorageFailed`.
 
-        Ask `refusal` first whether the client may read this. `log_time_ms` is what log time would be now. It only
+        Call `refusal` first whether the client may read this. `log_time_ms` is what log time would be now. It only
         serves to say how long a lease has left.
         """
         if type(request) is Range:
@@ -701,20 +708,19 @@ class Machine:
         return self._feed.event(changed, prev)
 
     def lease_expiry_due(self, log_time_ms: int) -> bool:
-        """Return True if an ExpireLeases would end a lease at `log_time_ms`. Cheap enough to ask often."""
+        """Return True if an ExpireLeases would expire a lease at `log_time_ms`. Cheap enough to ask often."""
         return self._leases.expiry_due(log_time_ms) or bool(self._leases.abandoned(self._access.is_removed))
 
     def stamp_due(self, log_time_ms: int) -> bool:
-        """Return True if an entry should write down log time, because the last entry is long ago, and there are leases,
-        or programs that use commands.
+        """Return True if an idle leader should propose an entry, of any kind, only to record the log time.
 
-        Otherwise a restarted node would count the time of leases and of the keys of commands from too early a moment,
-        and they would last longer. Any entry will do.
+        That is needed while there are leases, or commands are in use. Otherwise a restarted node would resume from an
+        old log time, and leases and the keys of commands would expire late.
         """
         return log_time_ms - self._position.log_time_ms >= SILENCE_MS and bool(self._leases.by_id or self._reads)
 
     def expiry_due(self, log_time_ms: int) -> bool:
-        """Return True if an ExpireSessions would end a session at `log_time_ms`. Cheap enough to ask often."""
+        """Return True if an ExpireSessions would expire a session at `log_time_ms`. Cheap enough to ask often."""
         return self._sessions.expiry_due(log_time_ms) or bool(self._sessions.abandoned(self._access.is_removed))
 
     def compaction_due(self, log_time_ms: int) -> int | None:
@@ -748,8 +754,8 @@ class Machine:
         assert not self.is_applying, "the sessions have a part of an entry"
         state = hashlib.blake2b(digest_size=16)
         position = self._position
-        stands = (position.revision, position.compacted_revision, position.log_time_ms, self._members)
-        state.update(layout.encode((*stands, self._version)))
+        summary = (position.revision, position.compacted_revision, position.log_time_ms, self._members)
+        state.update(layout.encode((*summary, self._version)))
         state.update(layout.encode(self._sessions.observable()))
         state.update(layout.encode(self._leases.observable()))
         keys, last_number = self._access.observable(), self._access.last_number
@@ -768,7 +774,7 @@ class Machine:
     # --- durability -------------------------------------------------------------------------------------------------
 
     def flush_due(self, share: float = 1.0) -> bool:
-        # With a sum, two nodes keep the distance between their flushes, even if the size of requests changes.
+        # With a sum, the flushes of two nodes stay staggered, even if the size of requests changes.
         return self._unflushed_requests / FLUSH_REQUESTS + self._unflushed_bytes / FLUSH_BYTES >= share
 
     def flush(self) -> int:
@@ -807,12 +813,12 @@ class Machine:
 
         If it cannot be opened, the machine stays closed, and the error says why.
         """
-        self._end_exports()
+        self._close_readers()
         self._storage.close()
         self._open(path)
 
-    def _end_exports(self) -> None:
-        """Close all exports, and end the reads that are paused. The storage cannot be closed while a scan uses it."""
+    def _close_readers(self) -> None:
+        """Close all exports, and cancel the paused reads. The storage cannot be closed while a scan uses it."""
         self.paused_read.cancel()
         for reader in tuple(self._readers):
             reader.close()
@@ -823,7 +829,7 @@ class Machine:
     def close(self) -> None:
         """Flush if that is possible, then release everything. If the flush fails, the log still has all entries."""
         self._stopped = self._stopped or "the machine is closed"
-        self._end_exports()
+        self._close_readers()
         for step in (self._storage.flush, self._storage.close):
             try:
                 step()

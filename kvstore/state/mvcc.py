@@ -1,14 +1,17 @@
-"""Records and their history: reads of the present and of the past, and compaction.
+"""MVCC (multi-version concurrency control): records and their old versions, reads at any revision, and compaction.
+
+Example: a key is put at revision 5 and again at 9. A read at revision 7 gets the first version, until a compaction
+above 7 removes it. All old versions together are the *history*.
 
 There are two classes. `Records` is the committed state in the storage, with a cache of hot records in front of it.
 `Overlay` lies on top of it while an entry is applied: requests read and write there, one after the other. At the end,
-`Records.prepare` turns its changes into storage operations. `layout.py` explains how they are stored.
+`Records.prepare` turns its changes into storage operations. `storage/layout.py` explains how they are stored.
 
 Rules:
 - A packed record never changes; a write makes a new one. So the cache, the overlay and the storage share records.
 - `Records` changes only in `committed`, after the storage has taken the batch. If a write fails, reads are as before.
-- Revisions alone decide what is forgotten, and when. Epochs decide what a replica still has on its disk, but never what
-  it answers.
+- Revisions alone decide what is forgotten, and when. Epochs are the units in which a replica deletes history from its
+  disk. They never change a response.
 """
 
 from __future__ import annotations
@@ -91,7 +94,7 @@ _EPOCHS_KEPT = 16
 # After this many entries of one key, a scan of history seeks the next key. A seek costs about as much as eight entries.
 _STEPS_MAX = 8
 
-# The work to begin a scan, and to find an older record of a key.
+# The work to begin a scan, and to find an older version of a key.
 _SEEK_US, _PAST_RECORD_US = 20, 100
 # The work to search through a batch of history, and to pass in a scan the changes that it names.
 _EVENT_SLOTS_PER_US, _HISTORY_BYTES_PER_US = 8, 2
@@ -211,7 +214,7 @@ class Records:
             for key, packed in zip(together, self._get_many([CURRENT + key for key in together]), strict=True):
                 if packed is None:
                     self.absent.add(key)
-                elif packed[0] == FORMAT:  # `get` judges all others
+                elif packed[0] == FORMAT:  # `get` checks all others
                     hot[key] = packed
                     size_bytes += len(key) + len(packed) + _CACHE_ENTRY_BYTES
         self._hot_bytes += size_bytes
@@ -309,7 +312,7 @@ class Records:
         return 0
 
     def _epochs_ending_after(self, revision: int) -> list[Epoch]:
-        """Return the epochs that may have a record which ended after `revision`."""
+        """Return the epochs that may have a version that was replaced after `revision`."""
         return self.epochs[max(0, bisect_right(self._first_revisions, revision + 1) - 1) :]
 
     def _replaced_in(self, epoch: Epoch, key: bytes, revision: int, count: _Count = _uncounted) -> bytes | None:
@@ -330,8 +333,9 @@ class Records:
         prefix = replaced_prefix(epoch.id)
         low = prefix + escape(start)
         high = prefix + escape(end) if end else replaced_prefix(epoch.id + 1)
-        # The epoch of `revision` also has records that ended before it, such as all the done jobs of a queue. If there
-        # are more of them than revisions after it, it is cheaper to ask these revisions which keys they have changed.
+        # The epoch of `revision` also has versions that were replaced before it, such as all the done jobs of a queue.
+        # If there are more of them than revisions after it, it is cheaper to ask these revisions which keys they have
+        # changed.
         following = bisect_right(self._first_revisions, epoch.first_revision)
         last = self._first_revisions[following] - 1 if following < len(self.epochs) else self.revision
         older_max = last - revision + _STEPS_MAX
@@ -484,7 +488,7 @@ class Records:
         epochs = list(self.epochs)
         if epochs[-1].batches:
             epochs.append(Epoch(epochs[-1].id + 1, first_revision, log_time_ms))
-        # A closed epoch has only records that ended before the first revision of the next one.
+        # A closed epoch has only versions that were replaced before the first revision of the next one.
         while len(epochs) > 1 and epochs[1].first_revision - 1 <= compacted:
             del epochs[0]
         batch.delete_range(REPLACED, replaced_prefix(epochs[0].id))
@@ -705,7 +709,7 @@ class Overlay:
         if revision <= self._base_revision:
             if self.budget.is_entry:
                 # The scan passes what has changed since then. Replicas differ in how much of it they pass, so all
-                # changes count. A read is simply ended when it takes too long (`server/reads/reads.py`).
+                # changes count. A read is simply cancelled when it takes too long (`server/reads/reads.py`).
                 for size_bytes in self._base.changes_since(revision):
                     self.budget.work.spend(2 + size_bytes // _HISTORY_BYTES_PER_US)
             return self._base.scan_at(start, end, revision, reverse)

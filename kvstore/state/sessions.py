@@ -1,19 +1,22 @@
-"""Sessions: the store remembers what it answered, so a request that is sent again takes effect only once.
+"""Sessions make writes idempotent: the store keeps each response, so that a retried request takes effect only once.
 
-The id of a session is (log index << 16) | position of its request in the entry, so no id is used twice. A mutation
-carries (session, seq, acked_below). It is not executed in these cases:
+Example: a client sends a put as request 7 of its session, and the leader dies before it responds. The client retries
+request 7 at the next leader. If the first attempt was applied, the retry gets the response that was kept for it.
 
-- `seq` was answered before: it gets the same response again;
+A mutation carries (session, seq, acked_below). It is not executed in these cases:
+
+- `seq` has a response already: it gets the same one again;
 - `seq` is below an `acked_below` that the client has sent: `stale_sequence`;
-- the session is unknown, has ended, or belongs to another access key: `session_expired`;
+- the session is unknown, has expired, or belongs to another access key: `session_expired`;
 - the session keeps too many responses that the client has not acknowledged: `session_full`.
 
 Any other request is executed, in whatever order the `seq` arrive. Its response is kept until the client acknowledges
-it. A session may end when `TTL_MS` of log time have passed since its last request. It ends by an `ExpireSessions` or a
-`CloseSession` in the log, so at the same entry on every replica.
+it. A session may expire `TTL_MS` of log time after its last request. Only an `ExpireSessions` or a `CloseSession` in
+the log removes it, so that happens at the same entry on every replica. The id of a session is (log index << 16) | a
+number for its request in the entry, so no id is used twice.
 
-Each access key has a share of the sessions, and of the memory for their responses (`kvstore/shares.py`). The sessions
-of a key that was removed end with the next `ExpireSessions`.
+Each access key has a fair share of the sessions, and of the memory for their responses (`kvstore/shares.py`). The
+sessions of a removed key expire with the next `ExpireSessions`.
 
 **On the disk.** Sessions live in memory. Each log entry writes one `o` record, which says what its requests did to
 sessions. Each entry may also write a few whole sessions (`s`), beginning with those that changed longest ago. An `o`
@@ -55,7 +58,7 @@ ALL_RESPONSES_BYTES_MAX = 512 * 1024 * 1024
 _RESPONSE_OVERHEAD_BYTES = 100
 POSITION_BITS = 16
 
-# One ExpireSessions ends at most this many sessions, so that no entry takes long to apply.
+# One ExpireSessions removes at most this many sessions, so that no entry takes long to apply.
 EXPIRED_PER_ENTRY_MAX = 4096
 # A changed session is written whole after this many entries. So the session of a busy client is written once for
 # thousands of its requests, and a restart replays little more than this.
@@ -161,7 +164,7 @@ class Sessions:
 
     def admit(self, item: BatchItem, owner: int, has_share: bool) -> Session | bytes:
         """Return the session in which to execute a request, or the response if it must not be executed. `owner` is the
-        access key of the client. With `has_share`, it may use only its share."""
+        access key of the client. With `has_share`, it may use only its fair share."""
         session = self.by_id.get(item.session)
         if session is None or session.owner != owner:
             return _EXPIRED
@@ -190,12 +193,12 @@ class Sessions:
         self._response_bytes.add(session.owner, len(response) + _RESPONSE_OVERHEAD_BYTES)
         self._outcomes += (session.id, seq, item.acked_below, response)
 
-    def send_back(self, session: Session, item: BatchItem) -> None:
-        """Note that an admitted request was not executed. The client may send it again."""
+    def note_not_executed(self, session: Session, item: BatchItem) -> None:
+        """Note that an admitted request was not executed. The client may retry it."""
         self._outcomes += (session.id, item.seq, item.acked_below, None)
 
     def has_room(self, owner: int, has_share: bool) -> bool:
-        """Return whether this access key may open another session. With `has_share`, it may use only its share."""
+        """Return whether this access key may open another session. With `has_share`, it may use only its fair share."""
         return self._counts.allows(SESSIONS_MAX, owner if has_share else ADMINS)
 
     def open(self, position: int, owner: int) -> Session:
@@ -230,7 +233,7 @@ class Sessions:
         return list(islice((one for owner in owners for one in self._by_owner[owner]), EXPIRED_PER_ENTRY_MAX))
 
     def expire(self, abandoned: list[int]) -> int:
-        """End these sessions, and those whose time has passed, at most `EXPIRED_PER_ENTRY_MAX`. Returns how many."""
+        """Remove these sessions, and the expired ones, at most `EXPIRED_PER_ENTRY_MAX`. Returns how many."""
         for session_id in abandoned:
             self._end(session_id)
         self._ended += abandoned
@@ -270,7 +273,7 @@ class Sessions:
     # --- expiry -----------------------------------------------------------------------------------------------------
 
     def expiry_due(self, log_time_ms: int) -> bool:
-        """Return True if a session's time has passed."""
+        """Return True if a session is due to expire."""
         return self._deadlines.due(log_time_ms) is not None
 
     def _deadline_of(self, session_id: int) -> int | None:
@@ -278,7 +281,7 @@ class Sessions:
         return None if session is None else session.last_ms + TTL_MS
 
     def observable(self) -> list[tuple[int, int, int, list[tuple[int, bytes]]]]:
-        """Return all that a client could learn of the sessions: (id, last_ms, acked_below, answers), in order."""
+        """Return all that a client could learn of the sessions: (id, last_ms, acked_below, responses), in order."""
         return [
             (session.id, session.last_ms, session.acked_below, sorted(session.answers.items()))
             for _, session in sorted(self.by_id.items())
@@ -326,7 +329,8 @@ class Sessions:
         for at in range(0, len(outcomes), 4):
             session_id, seq, acked_below, response = outcomes[at : at + 4]
             session = self.by_id.get(session_id)
-            # If the session is missing, it ended later. If it is covered, its `s` record has this request already.
+            # If the session is missing, it was removed later. If it is covered, its `s` record has this request
+            # already.
             if session is None or covered.get(session_id, 0) >= index:
                 continue
             self._touch(session, now_ms)

@@ -13,8 +13,8 @@ Rules:
 - A result has at most `RESULT_BYTES_MAX` of records, or a single record of any size. A Range of its own leaves out the
   rest and says so (`more`). Any other request is refused.
 - All parts of a request share one budget of records to scan and to replace (`budget.py`).
-- Sessions store answers, so the words of a refusal are a part of the state. They must never change for entries of an
-  existing version (`versions.py`).
+- Sessions store responses, so the text of a refusal is a part of the state. To change it needs a new cluster version
+  (`versions.py`).
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from kvstore.protocol.model import (
     TxnResult,
     append_key,
 )
-from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, sent_back
+from kvstore.state.budget import BYTES_PER_US, LARGE_BYTES, Budget, Pairs, retry_later
 from kvstore.state.leases import SHARED_IDS, LeaseMoves, not_found
 from kvstore.state.mvcc import Overlay
 from kvstore.state.storage.layout import (
@@ -91,7 +91,7 @@ Pending = dict[bytes, bytes | None]
 def execute(view: Overlay, request: Operation) -> bytes:
     """Execute a request on the view, and return its encoded result. The changes are then in the view.
 
-    Returns the object `SENT_BACK` if the request was not executed, because its entry has no budget left.
+    Returns the object `RETRY_LATER` if the request was not executed, because its entry has no budget left.
     """
     kind = type(request)
     try:
@@ -111,7 +111,7 @@ def execute(view: Overlay, request: Operation) -> bytes:
     except Refused as refusal:
         return refused(refusal)
     except Unavailable:
-        return SENT_BACK
+        return RETRY_LATER
     except TooMuchWork:
         return too_much_work(view)
 
@@ -122,16 +122,16 @@ def _may_be_shared(lease: int) -> bool:
 
 
 def too_much_work(view: Overlay) -> bytes:
-    """Return the response to a request that has raised `TooMuchWork`. It may be `SENT_BACK`."""
+    """Return the response to a request that has raised `TooMuchWork`. It may be `RETRY_LATER`."""
     error = view.budget.too_much_work()
-    return refused(error) if isinstance(error, Refused) else SENT_BACK
+    return refused(error) if isinstance(error, Refused) else RETRY_LATER
 
 
 def refused(refusal: Refused | Unavailable) -> bytes:
     return _encode(ErrorResult(refusal.code, refusal.message, refusal.operation))
 
 
-SENT_BACK = refused(sent_back())
+RETRY_LATER = refused(retry_later())
 
 
 # --- writes ---------------------------------------------------------------------------------------------------------

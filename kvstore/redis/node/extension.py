@@ -22,7 +22,7 @@ from kvstore.state.access.rights import Rights
 from kvstore.state.extension import ReadContext
 from kvstore.state.mvcc import Overlay, ReadView, Records
 from kvstore.state.storage.layout import Position
-from kvstore.state.txn import SENT_BACK, refused
+from kvstore.state.txn import RETRY_LATER, refused
 
 # TIME counts as a write, because no two of its calls may get the same time.
 _WRITES = frozenset({b"TIME", EFFECTS, UPLOAD, UPLOADED, *(name for name in COMMANDS if COMMANDS[name].writes)})
@@ -48,7 +48,7 @@ class RedisExtension:
         elif before.command_time is None:
             now = time.of_log_time(log_time_ms)
         else:
-            return SENT_BACK  # a new leader did not know the time yet
+            return RETRY_LATER  # a new leader did not know the time yet
         return run_writes(view, request, Moment(now.now_ms, now, before.command_counts, writes=True))
 
     def read(self, view: ReadView, request: RunCommands, rights: Rights, at: Position, context: ReadContext) -> bytes:

@@ -65,7 +65,7 @@ class AdminKeys:
             return wanted
         except (OSError, ValueError, Refused) as error:
             if lacked_by(error):
-                return None  # the file is sound: look again when the shortage is over
+                return None  # the file is sound: check again when the shortage is over
             self._log.warning("admin_key_not_created", path=self._path, message=str(error))
             with suppress(OSError):
                 self._files.remove(self._path)  # otherwise there would be a warning each second

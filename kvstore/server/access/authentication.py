@@ -1,11 +1,11 @@
-"""Finds out who a client is, and ends its connection when its access key ends.
+"""Authenticates a client: finds out which access key its connection has.
 
 A client proves an access key by its secret, in the first frame of its connection (`Hello`), or by a certificate with
-the name of the key. From then on, the connection has a number, its *actor*. The state judges every request by that
+the name of the key. From then on, the connection has a number, its *actor*. The state authorizes every request by that
 number (`state/access/keys.py`). So nothing here decides what a client may do.
 
 If this node does not know the key or the secret, it may only lag. So it first waits until it has applied everything
-that was acknowledged before, and looks again. A key therefore works on every node as soon as `kvstore access add` has
+that was acknowledged before, and checks again. A key therefore works on every node as soon as `kvstore access add` has
 returned. A refusal comes late, so that a client that guesses, or tries again without a pause, costs little.
 """
 
@@ -89,10 +89,10 @@ class Admission:
                 "use its URL without a key"
             )
         else:
-            why = f"the access key {hello.name!r} does not exist, or its secret is wrong or has ended"
+            why = f"the access key {hello.name!r} does not exist, or its secret is wrong or has expired"
         return Refused(why, code="unauthenticated")
 
 
-def ended() -> Refused:
-    """Return the error that ends the connection of a client whose access key has ended."""
-    return Refused("the access key of this connection has ended, or one is needed now", code="unauthenticated")
+def key_revoked() -> Refused:
+    """Return the error that closes the connection of a client whose access key is revoked."""
+    return Refused("the access key of this connection is revoked, or one is needed now", code="unauthenticated")

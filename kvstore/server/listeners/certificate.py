@@ -1,4 +1,4 @@
-"""The certificate of a node: opened at its start, taken up again when it was renewed, and watched until it expires."""
+"""The certificate of a node: loaded at its start, reloaded after a renewal, and monitored for expiry."""
 
 from __future__ import annotations
 
@@ -56,8 +56,8 @@ class NodeCertificate:
         self._daily.start(left_s + 1 if 0 < left_s < _DAY_S else _DAY_S, self._look)
         early_s = self.tls.contexts.get().valid_from_s - self._env.clock.wall_ms() / 1000
         renew = (
-            "`kvstore certs show` says whether the certificate or a CA above it ends first. Make a new one, and put it "
-            "in the same place; a restart is not needed"
+            "`kvstore certs show` says whether the certificate or a CA above it expires first. Make a new one, and "
+            "put it in the same place; a restart is not needed"
         )
         if early_s > 0:
             self._log.error(

@@ -1,28 +1,28 @@
-"""The native listener: clients send msgpack frames over TCP, many at a time, and get the responses in any order.
+"""The native listener: clients send pipelined msgpack frames over TCP, and get the responses in any order.
 
 Rules
-- The first frame is `Hello`. A client of another protocol version or cluster, or without a valid access
-  key, is told so, and its connection is closed. The same happens later if its access key ends.
-- A frame that cannot be read closes its connection, after a `Failure` with id 0 that says why. It is counted by its
-  code, and logged now and then. Other connections notice nothing.
-- All responses for a connection in one turn of the loop are a single write to its socket.
-- Every buffer is bounded. A connection is not read while it has `IN_FLIGHT_MAX` requests or `IN_FLIGHT_BYTES_MAX`
-  without a response, while its responses pile up, or while the node is under pressure. It is closed if it leaves
-  `UNREAD_BYTES_MAX` unread, or reads nothing for `STUCK_S`.
+- The first frame is `Hello`. A client of another protocol version or cluster, or without a valid access key, is told
+  so, and its connection is closed. The same happens later if its access key is revoked.
+- A malformed frame closes its connection, after a `Failure` with id 0 that says why. It is counted by its code, and
+  logged now and then. Other connections are not affected.
+- All responses for a connection in one loop iteration are a single write to its socket.
+- Every buffer is bounded, by backpressure: a connection is not read while it has `IN_FLIGHT_MAX` requests or
+  `IN_FLIGHT_BYTES_MAX` in flight, while its responses pile up, or while the node is overloaded. It is closed if it
+  leaves `UNREAD_BYTES_MAX` unread, or reads nothing for `STUCK_S`.
 - The number of connections is bounded, so that some descriptors are left for the log and the peers. At the limit, an
   old connection without a `Hello` is closed for a new one. If all have sent it, the new one is refused.
-- Each access key has a share of the connections, and of the memory for their buffers (`kvstore/shares.py`). A
-  connection is refused if its key has too many. It is closed if its buffers grow beyond the share.
-- With a rate limit, requests beyond the rate are read and wait here (`Throttle`). So signs of life can overtake them,
-  and the client always hears something. A request that has waited too long is refused (`overloaded`).
-- One read from a socket may have thousands of frames. After `_TURN_US` of work, the rest waits for the next turn of the
-  loop. Waiting connections take turns.
-- The time for a connection's frames is charged to its access key. If the key has used too much time, its connections
-  are read only a little: enough for keep-alives (`TimeShares`).
+- Each access key has a fair share of the connections, and of the memory for their buffers (`kvstore/shares.py`). A
+  connection is refused if its key has too many. It is closed if its buffers grow beyond that share.
+- With a rate limit, requests beyond the rate are read and queued here (`Throttle`), so that keep-alives can overtake
+  them, and the client always hears something. A request that has waited too long is refused (`overloaded`).
+- One read from a socket may have thousands of frames. After `_ITERATION_US` of work, the rest waits for the next loop
+  iteration. Waiting connections are served round robin.
+- The time for a connection's frames is charged to its access key. If the key is over its fair share of time, its
+  connections are read only a little: enough for keep-alives (`TimeShares`).
 - There is no task and no future for each request.
 
-The listener translates and counts. The node decides what a request means, and who the client is (`Handler`). If the
-node has certificates, connections use TLS (`system/tls/transport.py`).
+The listener decodes, encodes and counts. The node decides what a request means, and who the client is (`Handler`). If
+the node has certificates, connections use TLS (`system/tls/transport.py`).
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from msgspec import Struct
 
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, Refused, Unavailable, error_for
-from kvstore.server.listeners.throttle import HOLD_S, Throttle, is_sign_of_life
+from kvstore.server.listeners.throttle import HOLD_S, Throttle, keeps_alive
 from kvstore.server.replies import ClientConnection, Reply, share_used, shutting_down
 from kvstore.shares import ADMINS, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
@@ -67,11 +67,11 @@ _HANDSHAKES_MIN = 16
 # At the limit, one of this many oldest connections without a Hello makes room. So a flood mostly pushes out its own.
 _CANDIDATES = 64
 _SWEEP_S = 1.0
-# How long a listener that closes waits until its clients have read their last answers.
+# How long a listener that closes waits until its clients have read their last responses.
 _LINGER_S = 1.0
-# The work of all connections between two looks of the loop at its other sockets and timers. A frame counts as the most
-# costly one of its size: a request for the status, or a request of nothing but the smallest parts.
-_TURN_US = 30_000
+# The work of all connections in one loop iteration, before other sockets and timers are served. A frame counts as the
+# most costly one of its size: a request for the status, or a request of nothing but the smallest parts.
+_ITERATION_US = 30_000
 _FRAME_US, _FRAME_BYTES_PER_US = 25, 16
 _MALFORMED = "malformed_frame"
 # How many late requests are refused at once. This takes a millisecond or two.
@@ -103,7 +103,7 @@ class NativeStats(Struct, frozen=True):
     """Counts since the start.
 
     - `junk`: closed connections, by the code of their error.
-    - `answered`: requests by kind and outcome, which is ok, refused, or the code of a failure.
+    - `responses`: requests by kind and outcome, which is ok, refused, or the code of a failure.
     - `plain`: how many of the open connections do not use TLS.
     - `throttled`: how often a connection began to send more than its rate.
     """
@@ -116,7 +116,7 @@ class NativeStats(Struct, frozen=True):
     throttled: int
     closed_slow: int
     junk: tuple[tuple[str, int], ...]
-    answered: tuple[tuple[str, str, int], ...]
+    responses: tuple[tuple[str, str, int], ...]
 
 
 class NativeListener:
@@ -137,9 +137,9 @@ class NativeListener:
         self._places = Usage()  # the connections that have sent it
         self.buffers = Usage()
         self._sweeping = Countdown(env.scheduler.call_later)
-        self.left_us = _TURN_US
-        self.waiting: dict[_Connection, None] = {}  # connections that have work for a later turn, in order
-        self._pressed = False
+        self.left_us = _ITERATION_US
+        self.waiting: dict[_Connection, None] = {}  # connections that have work for a later loop iteration, in order
+        self._backpressure = False
         self._closing = False
         self._on_empty: Callable[[], None] | None = None
         self.accepted = 0
@@ -148,7 +148,7 @@ class NativeListener:
         self.throttled = 0
         self.closed_slow = 0
         self.junk: Counter[str] = Counter()
-        self.answered: Counter[tuple[str, str]] = Counter()
+        self.responses: Counter[tuple[str, str]] = Counter()
 
     async def start(self, address: str) -> None:
         """Raises OSError if the address cannot be used."""
@@ -179,22 +179,22 @@ class NativeListener:
             throttled=self.throttled,
             closed_slow=self.closed_slow,
             junk=tuple(sorted(self.junk.items())),
-            answered=tuple((*key, count) for key, count in sorted(self.answered.items())),
+            responses=tuple((*key, count) for key, count in sorted(self.responses.items())),
         )
 
-    def press(self, pressed: bool) -> None:
+    def set_backpressure(self, is_on: bool) -> None:
         """Stop reading while the node is under pressure, and go on afterwards."""
-        self._pressed = pressed
+        self._backpressure = is_on
         for connection in tuple(self._connections):
             connection.update_reading()
 
     def dismiss(self, is_known: Callable[[int], bool], error: Refused) -> None:
-        """End the connections of all clients that are not known any more."""
+        """Close the connections of all clients that are not known any more."""
         for connection in tuple(self._connections):
             connection.dismiss(is_known, error)
 
     def stop_accepting(self) -> None:
-        """Take no new connections, and read nothing more. Answers still go out."""
+        """Take no new connections, and read nothing more. Responses still go out."""
         self._closing = True
         if self._socket is not None:
             self._socket.close()
@@ -216,7 +216,7 @@ class NativeListener:
 
     @property
     def reads_nothing(self) -> bool:
-        return self._pressed or self._closing
+        return self._backpressure or self._closing
 
     def now(self) -> float:
         return self._env.clock.monotonic()
@@ -225,14 +225,14 @@ class NativeListener:
         return self._env.scheduler.call_later(delay_s, callback)
 
     def spend(self, cost_us: int) -> None:
-        """Count work of a connection. When `left_us` is used up, all connections wait for the next turn of the loop."""
+        """Count work of a connection. When `left_us` is used up, all connections wait for the next loop iteration."""
         left_us = self.left_us
         self.left_us = left_us - cost_us
         if 0 < left_us <= cost_us:
-            self.call_soon(self._next_turn)
+            self.call_soon(self._next_iteration)
 
-    def _next_turn(self) -> None:
-        self.left_us = _TURN_US
+    def _next_iteration(self) -> None:
+        self.left_us = _ITERATION_US
         while self.waiting and self.left_us > 0:
             connection = next(iter(self.waiting))
             del self.waiting[connection]
@@ -264,7 +264,7 @@ class NativeListener:
         return None
 
     def greeted(self, connection: _Connection) -> bool:
-        """Give a connection a place in the share of its access key. Returns False if there is none."""
+        """Give a connection a place in the fair share of its access key. Returns False if there is none."""
         caller = self._handler.caller(connection)
         if connection not in self._strangers or not self._places.allows(self._most, caller):
             self.refused_full += connection in self._strangers
@@ -336,8 +336,8 @@ class _Connection(asyncio.Protocol):
         "_send_paused",
         "_sizes",
         "_throttle",
+        "_throttle_timer",
         "_transport",
-        "_turn",
         "_unread_bytes",
         "actor",
         "caller",
@@ -368,9 +368,9 @@ class _Connection(asyncio.Protocol):
         self._postponed: deque[Callable[[], object]] = deque()
         self._progress_at = listener.now()
         self._throttle = Throttle(listener.rate, self._progress_at) if listener.rate else None
-        self._turn: Timer | None = None  # set while requests wait for their turn
+        self._throttle_timer: Timer | None = None  # set while the rate limit holds requests back
         self.actor = NOBODY
-        self.caller: int | None = None  # whose share it uses, once it has a place
+        self.caller: int | None = None  # whose fair share it uses, once it has a place
         self._held_bytes = 0
         self._account = ADMINS  # who is charged for its time. Before the Hello, nobody is
         self._is_held = False  # true while it waits, because its key has used too much time
@@ -391,8 +391,8 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         self._closing = True
         self._transport = None
-        if self._turn is not None:
-            self._turn.cancel()
+        if self._throttle_timer is not None:
+            self._throttle_timer.cancel()
         self._out.clear()
         self._postponed.clear()
         self._count_buffers()
@@ -489,7 +489,7 @@ class _Connection(asyncio.Protocol):
             listener.time.charge_receiving(self._account, began)
             listener.spend(int((listener.now() - began) * 1e6))
 
-    # --- requests and answers -----------------------------------------------------------------------------------------
+    # --- requests and responses ---------------------------------------------------------------------------------------
 
     def _receive(self, body: bytes) -> bool:
         """Take one frame. Returns False if the connection ends with it. Raises `Refused` for a wrong frame."""
@@ -503,7 +503,7 @@ class _Connection(asyncio.Protocol):
                 raise Refused("Hello came twice", code=_MALFORMED)
             self._has_said_hello = True
             listener.handle(frame, self._welcome, self)
-            self.update_reading()  # not yet: the client may ask for a sign of life before the node knows who it is
+            self.update_reading()  # not yet: the client may send a keep-alive before the node knows who it is
             return not self._closing
         if isinstance(frame, codec.Hello):
             raise Refused("Hello came twice", code=_MALFORMED)
@@ -549,7 +549,7 @@ class _Connection(asyncio.Protocol):
         self.update_reading()
 
     def dismiss(self, is_known: Callable[[int], bool], error: Refused) -> None:
-        """End the connection if its client is not known any more."""
+        """Close the connection if its client is not known any more."""
         if self._greeted and not self._closing and not is_known(self.actor):
             self._refuse(error)
 
@@ -571,7 +571,7 @@ class _Connection(asyncio.Protocol):
             outcome = "refused" if codec.is_refusal(response.result) else "ok"
         else:
             outcome = response.code if type(response) is codec.Failure else "ok"
-        self._listener.answered[kind, outcome] += 1
+        self._listener.responses[kind, outcome] += 1
         self._in_flight -= 1
         if self._sizes:
             self._in_flight_bytes -= self._sizes.pop(response.id, 0)
@@ -588,7 +588,7 @@ class _Connection(asyncio.Protocol):
             self._listener.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Write all that was sent in this turn."""
+        """Write all that was sent in this loop iteration."""
         self._flush_due = False
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -615,13 +615,13 @@ class _Connection(asyncio.Protocol):
     # --- the rate limit -----------------------------------------------------------------------------------------------
 
     def _line_up(self, throttle: Throttle, data: bytes) -> None:
-        """Let requests wait for their turn, which may be now. The first frame, and wrong ones, do not wait."""
+        """Queue requests behind the rate limit. The first frame, and wrong ones, do not wait."""
         now = self._listener.now()
         try:
             for body in self._reader.feed(data):
                 frame = codec.decode_client_frame(body)
                 if self._greeted and frame.id > 0:
-                    throttle.add(body, is_sign_of_life(frame), now)
+                    throttle.add(body, keeps_alive(frame), now)
                     self._listener.spend(_FRAME_US)
                 elif not self._receive(body):
                     return
@@ -631,17 +631,17 @@ class _Connection(asyncio.Protocol):
         except Refused as error:
             self._refuse(error)
             return
-        if self._turn is None:
-            self._take_turn()
+        if self._throttle_timer is None:
+            self._serve_throttled()
             if throttle.waiting and self._has_room:
                 self._listener.throttled += 1
         elif throttle.full:
             self.update_reading()
 
-    def _take_turn(self) -> None:
-        """Handle the requests whose turn it is, refuse the late ones, and come back for the rest."""
+    def _serve_throttled(self) -> None:
+        """Handle the requests that the rate limit allows, refuse the late ones, and come back for the rest."""
         listener, throttle = self._listener, self._throttle
-        self._turn = None
+        self._throttle_timer = None
         if throttle is None or self._closing:
             return
         now = listener.now()
@@ -651,7 +651,9 @@ class _Connection(asyncio.Protocol):
             for _ in range(_LATE_AT_ONCE):
                 if (body := throttle.late(now)) is None:
                     break
-                message = f"waited {HOLD_S:g} s for its turn; a connection has {listener.rate} requests a second here"
+                message = (
+                    f"waited {HOLD_S:g} s for the rate limit; a connection has {listener.rate} requests a second here"
+                )
                 self._give_up(body, Unavailable(message, code="overloaded"))
         except Refused as error:
             self._refuse(error)
@@ -659,11 +661,11 @@ class _Connection(asyncio.Protocol):
         finally:
             listener.time.charge_receiving(self._account, now)
         if throttle.waiting:
-            self._turn = listener.later(throttle.turn_in_s(now), self._take_turn)
+            self._throttle_timer = listener.later(throttle.poll_in_s(now), self._serve_throttled)
         self.update_reading()
 
     def give_up_waiting(self, error: Unavailable) -> None:
-        """Refuse all requests that wait for their turn, because it will not come."""
+        """Refuse all requests that the rate limit still holds back."""
         if self._throttle is not None and not self._closing:
             for body in self._throttle.leave():
                 self._give_up(body, error)
@@ -674,12 +676,12 @@ class _Connection(asyncio.Protocol):
             self._receive(body)  # these have no response, so they cannot be refused, and the watch needs them
             return
         kind = {codec.Write: "write", codec.Read: "read", codec.Relayed: "relayed"}.get(type(frame), "other")
-        self._listener.answered[kind, error.code] += 1
+        self._listener.responses[kind, error.code] += 1
         self._send(codec.Failure(frame.id, error.code, error.message))
 
     @property
     def _has_room(self) -> bool:
-        """True if this connection may have one more request under way."""
+        """True if this connection may have one more request in flight."""
         return not (
             self._in_flight >= IN_FLIGHT_MAX
             or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX
@@ -701,15 +703,16 @@ class _Connection(asyncio.Protocol):
         if wanted and not self._reading:
             self._reading = True
             transport.resume_reading()
-            if self._turn is not None:  # requests that waited for room go on as well
-                self._turn.cancel()
-                self._turn = self._listener.later(0.0, self._take_turn)
+            if self._throttle_timer is not None:  # requests that waited for room go on as well
+                self._throttle_timer.cancel()
+                self._throttle_timer = self._listener.later(0.0, self._serve_throttled)
         elif not wanted and self._reading:
             self._reading = False
             transport.pause_reading()
 
     def _count_buffers(self) -> None:
-        """Note how much memory the connection holds. Close it if that has grown beyond the share of its access key."""
+        """Note how much memory the connection holds. Close it if that has grown beyond the fair share of its access
+        key."""
         if self.caller is None or self.caller == ADMINS:
             return
         held = 0
@@ -720,7 +723,9 @@ class _Connection(asyncio.Protocol):
         more, self._held_bytes = held - self._held_bytes, held
         buffers = self._listener.buffers
         if more > 0 and not self._closing and not buffers.allows(BUFFERS_BYTES_MAX, self.caller, more):
-            self._listener.closed_for_slowness(self.peer, "its access key has used its share of the memory for buffers")
+            self._listener.closed_for_slowness(
+                self.peer, "its access key has used its fair share of the memory for buffers"
+            )
             self._closing = True
             self._listener.call_soon(self.abort)
         buffers.add(self.caller, more)
@@ -732,7 +737,7 @@ class _Connection(asyncio.Protocol):
             return
         unread = transport.get_write_buffer_size()
         if self._closing:
-            if unread >= self._unread_bytes:  # since the last look it has read nothing, or there was nothing to read
+            if unread >= self._unread_bytes:  # since the last check it has read nothing, or there was nothing to read
                 transport.abort()
         elif self._greeted and (unread < self._unread_bytes or not self._send_paused):
             self._progress_at = now
@@ -745,7 +750,7 @@ class _Connection(asyncio.Protocol):
             self._refuse(Refused(f"no Hello within {HELLO_S:g} s", code=_MALFORMED))
 
     def finish(self) -> None:
-        """Close the connection when the client has read its last answers."""
+        """Close the connection when the client has read its last responses."""
         self._closing = True
         if not self._flush_due:
             self._flush_due = True

@@ -1,4 +1,4 @@
-"""Passes requests on to other nodes, for clients that cannot reach them. So the address of one node is enough.
+"""Forwards requests to other nodes, for clients that cannot reach them. The address of one node is then enough.
 
 A load balancer, an SSH tunnel or a published port of a container leads to some node. The addresses of the others may be
 out of the client's reach. The client then wraps a request for the leader into a `Relayed` frame. The node that it does
@@ -7,14 +7,14 @@ watches need no relay, because every node serves them.
 
 Rules
 - All clients of a node share one stream to each other node. It opens with the first request, and closes after
-  `IDLE_LOOKS` without one. Unanswered requests are bounded in number and in bytes, and each access key has a share.
-  Further ones are refused (`overloaded`).
+  `IDLE_CHECKS` without one. Requests in flight are bounded in number and in bytes, and each access key has a fair
+  share. Further ones are refused (`overloaded`).
 - If the stream never opened, its requests took no effect. If it broke, nobody knows (`outcome_unknown`). The client
-  then sends a write again under the same number, so it takes effect once.
-- If another node leads now, the old leader has `STALE_LOOKS` to answer. It may be dead.
-- The other node judges a request by the rights of the client who sent it. It believes this node about who that is if
-  this node is a member, and if its certificate proves that. Without TLS, the request must have the hash of the client's
-  secret instead. So nobody gets around the access keys at the port for nodes.
+  then retries a write with the same sequence number, so it takes effect once.
+- If another node leads now, the old leader has `STALE_CHECKS` to respond. It may be dead.
+- The other node authorizes a request by the rights of the client who sent it. It believes this node about who that is
+  if this node is a member, and if its certificate proves that. Without TLS, the request must have the hash of the
+  client's secret instead. So nobody gets around the access keys at the port for nodes.
 - The other node charges the client's key for the time. It cannot stop reading the stream for one key, so it refuses
   requests instead (`overloaded`).
 - A request also names the certificate of its client. This node may lag, and not know yet that it was revoked.
@@ -44,14 +44,14 @@ from kvstore.system.tls.trust import is_revoked
 from kvstore.system.tls.x509 import Certificate
 
 # Sixteen clients that send as fast as they can. The bytes fit into the queue of the stream.
-UNANSWERED_MAX = 16_384
-UNANSWERED_BYTES_MAX = 8 * 1024 * 1024
+IN_FLIGHT_MAX = 16_384
+IN_FLIGHT_BYTES_MAX = 8 * 1024 * 1024
 # As many bytes of responses as a client may leave unread.
 UNSENT_BYTES_MAX = 32 * 1024 * 1024
-LOOK_S = 0.5
-# In a hand-over, the old leader still answers, within milliseconds. One look may come right after the change.
-STALE_LOOKS = 2
-IDLE_LOOKS = 120
+CHECK_S = 0.5
+# In a leadership transfer, the old leader responds within milliseconds. One check may come right after the change.
+STALE_CHECKS = 2
+IDLE_CHECKS = 120
 # A node that could not be reached is not tried again for this time.
 RETRY_S = 1.0
 
@@ -94,7 +94,7 @@ class Relay:
         failure: Callable[[int, KvError], codec.Failure],
         time: TimeShares,
     ) -> None:
-        """`handle` answers a request at this node. `failure(id, error)` makes the response for an error."""
+        """`handle` serves a request at this node. `failure(id, error)` makes the response for an error."""
         self.scheduler = env.scheduler
         self.failure = failure
         self._time = time
@@ -112,7 +112,7 @@ class Relay:
     @property
     def waiting(self) -> int:
         """The number of requests that were passed on and have no response yet."""
-        return sum(len(upstream.unanswered) for upstream in self._upstreams.values())
+        return sum(len(upstream.in_flight) for upstream in self._upstreams.values())
 
     @property
     def is_ready(self) -> bool:
@@ -121,7 +121,7 @@ class Relay:
         return leader == self._name or (self._may_reach(leader) and self._raft.transport.connected(leader))
 
     def stop(self) -> None:
-        """Answer all requests that wait, and close the streams. Call nothing else afterwards."""
+        """Fail all requests that wait, and close the streams. Call nothing else afterwards."""
         self._looking.stop()
         for upstream in tuple(self._upstreams.values()):
             upstream.end(shutting_down())
@@ -129,7 +129,7 @@ class Relay:
     # --- for clients of this node -------------------------------------------------------------------------------------
 
     def pass_on(self, relayed: codec.Relayed, reply: Reply, connection: ClientConnection | None) -> None:
-        """Have the right node answer a frame. That may be this node."""
+        """Have the right node serve a frame. That may be this node."""
         frame, raft = relayed.frame, self._raft
         if relayed.to:
             peer = next((member.name for member in raft.members if member.client_address == relayed.to), "")
@@ -145,7 +145,7 @@ class Relay:
         else:
             actor = NOBODY if connection is None else connection.actor
             if (caller := self._access().caller(actor)) != ADMINS:
-                if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, _weight_bytes(frame)):
+                if not self._usage.allows(IN_FLIGHT_BYTES_MAX, caller, _weight_bytes(frame)):
                     reply(self.failure(frame.id, share_used("requests that are passed on")))
                     return
                 reply = holding(self._usage, caller, _weight_bytes(frame), reply)
@@ -154,7 +154,7 @@ class Relay:
                 upstream = self._upstreams[peer] = _Upstream(self, peer)
                 raft.transport.open_stream(peer, Purpose.RELAY, upstream)
             if not self._looking.runs:
-                self._looking.start(LOOK_S, self._look)
+                self._looking.start(CHECK_S, self._look)
             certificate = None if connection is None else connection.certificate
             upstream.ask(frame, actor, self._access().hash_of(actor), certificate, reply, is_for_leader=not relayed.to)
 
@@ -173,12 +173,12 @@ class Relay:
         for upstream in tuple(self._upstreams.values()):
             upstream.look(leader)
         if self._upstreams:
-            self._looking.start(LOOK_S, self._look)
+            self._looking.start(CHECK_S, self._look)
 
     # --- for other nodes ----------------------------------------------------------------------------------------------
 
-    def answer(self, request: _Request, stream: Connection, reply: Reply) -> None:
-        """Answer a request that another node has passed on."""
+    def serve(self, request: _Request, stream: Connection, reply: Reply) -> None:
+        """Serve a request that another node has forwarded."""
         revoked = self._access().revoked
         if revoked and is_revoked((request.certified_name,), request.made_s, revoked):
             # Not a refusal: an earlier attempt may have taken effect. The client's own node will soon refuse it.
@@ -205,11 +205,11 @@ class Relay:
 
 
 def _weight_bytes(frame: codec.RelayableFrame) -> int:
-    """Return how much of the stream a request takes. A read is rare here, and counts as the largest answer."""
+    """Return how much of the stream a request takes. A read is rare here, and counts as the largest response."""
     if isinstance(frame, codec.Read):
         return max(len(frame.request), RESULT_BYTES_MAX)
     size_bytes = len(frame.request) if isinstance(frame, (codec.Write, codec.Intent)) else len(_encoder.encode(frame))
-    return max(size_bytes, UNANSWERED_BYTES_MAX // UNANSWERED_MAX)
+    return max(size_bytes, IN_FLIGHT_BYTES_MAX // IN_FLIGHT_MAX)
 
 
 class _Client:
@@ -226,11 +226,12 @@ class _Client:
         self._relay.scheduler.call_soon(work)
 
     def push(self, frame: codec.SentFrame) -> None:
-        raise AssertionError(f"only answers are passed on, and not {type(frame).__name__}")
+        raise AssertionError(f"only responses are forwarded, and not {type(frame).__name__}")
 
 
 class _End:
-    """One end of a stream. All bodies of a turn are a single write. Bodies wait here until the stream has room."""
+    """One end of a stream. All bodies of a loop iteration are a single write. Bodies wait here until the stream has
+    room."""
 
     def __init__(self, relay: Relay) -> None:
         self._relay = relay
@@ -266,7 +267,7 @@ class _End:
         self._stream.close(Refused(f"this cannot be passed on: {error}", code="malformed_frame"), tell=True)
 
 
-class _Unanswered(NamedTuple):
+class _InFlight(NamedTuple):
     id: int
     reply: Reply
     size_bytes: int
@@ -274,15 +275,15 @@ class _Unanswered(NamedTuple):
 
 
 class _Upstream(_End):
-    """The stream to another node, with the requests that it has not answered yet. A `StreamHandler`."""
+    """The stream to another node, with the requests in flight. A `StreamHandler`."""
 
     def __init__(self, relay: Relay, peer: str) -> None:
         super().__init__(relay)
         self.peer = peer
-        self.unanswered: dict[int, _Unanswered] = {}
-        self._unanswered_bytes = 0
+        self.in_flight: dict[int, _InFlight] = {}
+        self._in_flight_bytes = 0
         self._last_number = 0
-        self._looks = 0  # since the stream was last of use
+        self._checks = 0  # since the stream was last of use
         self._has_ended = False
 
     def ask(
@@ -295,16 +296,18 @@ class _Upstream(_End):
         *,
         is_for_leader: bool,
     ) -> None:
-        if len(self.unanswered) >= UNANSWERED_MAX or self._unanswered_bytes >= UNANSWERED_BYTES_MAX:
-            message = f"{len(self.unanswered)} requests wait for answers of {self.peer} already; try again in a moment"
+        if len(self.in_flight) >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
+            message = (
+                f"{len(self.unanswered)} requests wait for responses of {self.peer} already; try again in a moment"
+            )
             reply(self._relay.failure(frame.id, Unavailable(message, code="overloaded")))
             return
-        self._looks = 0
+        self._checks = 0
         self._last_number = number = self._last_number + 1
         name, made_s = ("", 0) if certificate is None else (certificate.name, certificate.made_s)
         size_bytes = self._send(_Request(number, actor, secret, frame, name, made_s))
-        self._unanswered_bytes += size_bytes
-        self.unanswered[number] = _Unanswered(frame.id, reply, size_bytes, is_for_leader)
+        self._in_flight_bytes += size_bytes
+        self.in_flight[number] = _InFlight(frame.id, reply, size_bytes, is_for_leader)
 
     def received(self, _peer: str, body: bytes) -> None:
         try:
@@ -312,18 +315,18 @@ class _Upstream(_End):
         except _DECODE_ERRORS as error:
             self._malformed(error)
             return
-        asked = self.unanswered.pop(response.number, None)
+        asked = self.in_flight.pop(response.number, None)
         if asked is not None:
-            self._unanswered_bytes -= asked.size_bytes
+            self._in_flight_bytes -= asked.size_bytes
             asked.reply(response.frame)
 
     def look(self, leader: str) -> None:
-        """End the stream if nobody uses it any more, or if it leads to an old leader that does not answer."""
-        is_idle = not self.unanswered
-        is_stale = self.peer != leader and any(asked.is_for_leader for asked in self.unanswered.values())
-        self._looks = self._looks + 1 if is_idle or is_stale else 0
-        if self._looks >= (IDLE_LOOKS if is_idle else STALE_LOOKS):
-            self.end(Unavailable(f"{self.peer} does not lead any more, and has not answered", code="closed"))
+        """Close the stream if nobody uses it any more, or if it leads to an old leader that does not respond."""
+        is_idle = not self.in_flight
+        is_stale = self.peer != leader and any(asked.is_for_leader for asked in self.in_flight.values())
+        self._checks = self._checks + 1 if is_idle or is_stale else 0
+        if self._checks >= (IDLE_CHECKS if is_idle else STALE_CHECKS):
+            self.end(Unavailable(f"{self.peer} does not lead any more, and has not responded", code="closed"))
 
     def opened(self, stream: Connection) -> None:
         if self._has_ended:
@@ -343,8 +346,8 @@ class _Upstream(_End):
         self._relay.ended(self, was_open)
         why = f"the request was passed on to {self.peer}: {error.message}"
         reason: KvError = OutcomeUnknown(why) if was_open else Unavailable(why)
-        unanswered, self.unanswered = self.unanswered, {}
-        for asked in unanswered.values():
+        in_flight, self.in_flight = self.in_flight, {}
+        for asked in in_flight.values():
             asked.reply(self._relay.failure(asked.id, reason))
         if self._stream is not None:
             self._stream.abort(Unavailable(error.message, code="closed"))
@@ -361,14 +364,14 @@ class _Downstream(_End):
             return
         assert self._stream is not None
         number = request.number
-        self._relay.answer(request, self._stream, lambda frame: self._reply(number, frame))
+        self._relay.serve(request, self._stream, lambda frame: self._reply(number, frame))
 
     def _reply(self, number: int, frame: codec.ServerFrame) -> None:
         if self._stream is None:
             return
         self._send(_Response(number, frame))
         if self._unsent_bytes > UNSENT_BYTES_MAX:
-            message = f"{self._stream.peer} leaves more than {UNSENT_BYTES_MAX} bytes of answers unread"
+            message = f"{self._stream.peer} leaves more than {UNSENT_BYTES_MAX} bytes of responses unread"
             self._stream.abort(Unavailable(message, code="overloaded"))
 
     def closed(self, error: KvError) -> None:

@@ -1,14 +1,14 @@
-"""The rate limit of one connection: which requests have their turn, which wait, and which have waited too long.
+"""The rate limit of one connection, as a token bucket: which requests pass, which wait, and which have waited too long.
 
 The caller passes the time, so there is no clock here. Rules
-- A request costs a token. A connection gets `rate` tokens a second, and can save those of one second. So in `t`
-  seconds at most `rate * (t + 1)` requests have their turn.
-- A new connection begins with one token. So it does not pay to connect again and again.
-- Signs of life go first. A client that sends too much is slowed down, but it keeps its leases, and hears that its node
-  lives. `SIGNS_PER_S` signs of life have tokens of their own. So other requests also get a turn if `rate` is small.
-- A request that has waited for `HOLD_S` is refused, because clients give up after some time. Without this, the turns
-  of a busy connection would go to requests for which nobody waits any more.
-- The waiting requests are bounded in bytes. When they are full, the caller should stop reading for a while.
+- A request costs a token. A connection gets `rate` tokens a second, and can save those of one second. In `t` seconds,
+  at most `rate * (t + 1)` requests pass.
+- A new connection begins with one token, so reconnecting gains nothing.
+- Keep-alives go first. A client that sends too much is slowed down, but it keeps its leases, and hears that its node is
+  alive. `KEEP_ALIVES_PER_S` of them have their own tokens, so that other requests do not starve if `rate` is small.
+- A request that has waited for `HOLD_S` is refused, because clients time out. Otherwise the tokens of a busy connection
+  would go to requests for which nobody waits any more.
+- The queue is bounded in bytes. When it is full, the caller should stop reading for a while.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ from kvstore.protocol import codec
 HOLD_S = 2.0
 # Enough for three leases with the shortest time to live, and for a client that asks again and again whether a slow node
 # lives, about four times a second (`client/transport/frames.py`).
-SIGNS_PER_S = 10
+KEEP_ALIVES_PER_S = 10
 # As many bytes as a connection may have in flight. With the cost of keeping a request, this is room for about 30,000
-# small ones. Our client never has so much under way (`client/transport/call.py`, `client/transport/session.py`), so
+# small ones. Our client never has so much in flight (`client/transport/call.py`, `client/transport/session.py`), so
 # they are all read.
 HELD_BYTES_MAX = 8 * 1024 * 1024
 _HELD_OVERHEAD_BYTES = 256
-# The shortest time between two turns, so that thousands of requests a second go in groups. And the longest one: a
-# request that missed its turn because the node was busy is looked at again.
-TURN_MIN_S, TURN_MAX_S = 0.01, 0.05
+# The shortest time between two polls, so that thousands of requests a second go in groups. And the longest one: a
+# request that could not pass because the node was busy is tried again.
+POLL_MIN_S, POLL_MAX_S = 0.01, 0.05
 
 
 class _Bucket:
@@ -66,66 +66,66 @@ class _Held(NamedTuple):
 
 
 class Throttle:
-    """The requests of one connection that wait for their turn. All times are in seconds of one clock. Every method
+    """The requests of one connection that wait for a token. All times are in seconds of one clock. Every method
     costs O(1), except for `leave`."""
 
-    __slots__ = ("_for_all", "_for_signs", "_others", "_signs", "held_bytes")
+    __slots__ = ("_for_all", "_for_keep_alives", "_keep_alives", "_others", "held_bytes")
 
     def __init__(self, rate: int, now: float) -> None:
         """`rate` is in requests a second, and at least 1."""
         self._for_all = _Bucket(rate, now)
-        self._for_signs = _Bucket(SIGNS_PER_S, now)
-        self._signs: deque[_Held] = deque()
+        self._for_keep_alives = _Bucket(KEEP_ALIVES_PER_S, now)
+        self._keep_alives: deque[_Held] = deque()
         self._others: deque[_Held] = deque()
         self.held_bytes = 0
 
     @property
     def waiting(self) -> bool:
-        return bool(self._signs or self._others)
+        return bool(self._keep_alives or self._others)
 
     @property
     def full(self) -> bool:
         return self.held_bytes >= HELD_BYTES_MAX
 
-    def add(self, body: bytes, is_sign: bool, now: float) -> None:
-        """Put a request into the line. Its turn may be now."""
-        (self._signs if is_sign else self._others).append(_Held(body, now))
+    def add(self, body: bytes, is_keep_alive: bool, now: float) -> None:
+        """Queue a request. `next` may return it at once."""
+        (self._keep_alives if is_keep_alive else self._others).append(_Held(body, now))
         self.held_bytes += len(body) + _HELD_OVERHEAD_BYTES
 
     def next(self, now: float) -> bytes | None:
-        """Return the request whose turn it is, or None. It has paid its token."""
-        if self._signs:
-            has_paid = self._for_signs.pay(now) or self._for_all.pay(now)
-            return self._leaves(self._signs) if has_paid else None
+        """Return the next request that may pass, or None. It has paid its token."""
+        if self._keep_alives:
+            has_paid = self._for_keep_alives.pay(now) or self._for_all.pay(now)
+            return self._leaves(self._keep_alives) if has_paid else None
         return self._leaves(self._others) if self._others and self._for_all.pay(now) else None
 
     def late(self, now: float) -> bytes | None:
         """Return a request that has waited for `HOLD_S`, or None. It pays nothing."""
-        for line in (self._signs, self._others):
-            if line and now - line[0].since >= HOLD_S:
-                return self._leaves(line)
+        for queue in (self._keep_alives, self._others):
+            if queue and now - queue[0].since >= HOLD_S:
+                return self._leaves(queue)
         return None
 
     def leave(self) -> list[bytes]:
-        """Remove all requests and return them, in the order of their turns."""
-        bodies = [held.body for line in (self._signs, self._others) for held in line]
-        self._signs.clear()
+        """Remove all requests and return them, in the order in which they would pass."""
+        bodies = [held.body for queue in (self._keep_alives, self._others) for held in queue]
+        self._keep_alives.clear()
         self._others.clear()
         self.held_bytes = 0
         return bodies
 
-    def turn_in_s(self, now: float) -> float:
+    def poll_in_s(self, now: float) -> float:
         """Return in how many seconds to ask again, while requests wait."""
         missing_s = self._for_all.missing_s(now)
-        return TURN_MAX_S if missing_s == 0.0 else min(max(missing_s, TURN_MIN_S), TURN_MAX_S)
+        return POLL_MAX_S if missing_s == 0.0 else min(max(missing_s, POLL_MIN_S), POLL_MAX_S)
 
-    def _leaves(self, line: deque[_Held]) -> bytes:
-        body = line.popleft().body
+    def _leaves(self, queue: deque[_Held]) -> bytes:
+        body = queue.popleft().body
         self.held_bytes -= len(body) + _HELD_OVERHEAD_BYTES
         return body
 
 
-def is_sign_of_life(frame: codec.ClientFrame) -> bool:
+def keeps_alive(frame: codec.ClientFrame) -> bool:
     """Return True for a request that only keeps something alive: a session, a lease, or the connection.
 
     A status with a digest is not one, because the node has to hash its whole state for it.

@@ -1,6 +1,6 @@
 """The exports of this node. A backup reads all records of one moment through an export, page by page.
 
-If the response with a page is lost, the client asks for that page again. An export ends with its last page, after
+If the response with a page is lost, the client asks for that page again. An export is closed with its last page, after
 `IDLE_S` without a request, and when a snapshot replaces the state of this node. If the client then asks for another
 page, it gets `export_ended` and begins a new export.
 """
@@ -31,8 +31,8 @@ class _UnderWay(Struct):
     export: Export
     used_at: float
     caller: int
-    page: int = -1  # the number of the last page; `answer` is its encoded result
-    answer: bytes = b""
+    page: int = -1  # the number of the last page; `response` is its encoded result
+    response: bytes = b""
 
 
 class Exports:
@@ -70,23 +70,23 @@ class Exports:
         if request.page != found.page:
             export = found.export
             records, more = export.page(request.limit or PAGE_RECORDS)
-            found.answer = codec.encode_result(
+            found.response = codec.encode_result(
                 model.ExportPage(export.revision, name, export.size_bytes, records, more, export.checksum)
             )
             found.page = request.page
             if not more:
                 export.close()
-        return found.answer
+        return found.response
 
     def stop(self) -> None:
-        """End all exports."""
+        """Close all exports."""
         self._countdown.stop()
         for found in self._under_way.values():
             found.export.close()
         self._under_way.clear()
 
     def _look(self) -> None:
-        """End the exports that nobody has asked for lately."""
+        """Close the exports that nobody has asked for lately."""
         idle_since = self._env.clock.monotonic() - IDLE_S
         for name, found in list(self._under_way.items()):
             if found.used_at <= idle_since:

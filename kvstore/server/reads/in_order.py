@@ -39,7 +39,7 @@ class InOrder:
                 self._go_on(partial(self._slices.start, self._run_waiting))
 
     def stop(self) -> None:
-        """End the method that is paused, and run the waiting ones without a pause."""
+        """Cancel the method that is paused, and run the waiting ones without a pause."""
         self._slices.cancel()
         self._go_on(self._run_waiting)
 

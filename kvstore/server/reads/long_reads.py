@@ -1,8 +1,8 @@
 """Runs reads that need more than one slice (`kvstore/work.py`), beside all other requests.
 
-One long read runs at a time, so that only one takes memory. It gets one slice in each turn of the loop. Access keys
-take turns, and so do the connections of each. So a client that sends thousands of long reads mostly delays itself.
-No read begins while its key waits for time (`TimeShares`).
+One long read runs at a time, so that only one takes memory. It gets one slice in each loop iteration. Access keys are
+served round robin, and so are the connections of each. A client that sends thousands of long reads mostly delays
+itself. No read begins while its key is over its fair share of time (`TimeShares`).
 
 A read changes nothing. So if it turns out to be long while another one runs, it is dropped, and begins again later.
 """
@@ -22,7 +22,7 @@ from kvstore.work import Slices, TooMuchWork
 
 
 class Job(NamedTuple):
-    """A read. `run` answers it, and `fail` answers it with an error.
+    """A read. `run` serves it, and `fail` responds with an error.
 
     With `is_scan`, it is a single scan. That sees one moment by itself, so it needs no history, and may take any time.
     """
@@ -39,7 +39,7 @@ class LongReads:
         self._time = time
         self._machine = machine
         self._trying, self._running = Slices(), Slices()
-        self._lines: dict[object, deque[Job]] = {}  # by connection. The first job of the first line may have begun
+        self._queues: dict[object, deque[Job]] = {}  # by connection. The first job of the first queue may have begun
         self._has_begun = self._is_due = False
         self._slices = self._compacted = 0  # of the job that has begun: its slices, and the compacted revision
         self.waiting = 0
@@ -47,25 +47,25 @@ class LongReads:
     def run(self, connection: object, job: Job) -> None:
         """Run the first slice of a read now, unless its connection has a long read already, or its key waits. The
         time of this slice is not charged here."""
-        if connection not in self._lines and job.caller not in self._time.waiting:
+        if connection not in self._queues and job.caller not in self._time.waiting:
             self._trying.start(job.run)
             if not self._trying.is_paused:
                 return
-            if self._lines:
+            if self._queues:
                 self._trying.cancel()
             else:
                 self._trying, self._running = self._running, self._trying
                 self._begun()
-        self._lines.setdefault(connection, deque()).append(job)
+        self._queues.setdefault(connection, deque()).append(job)
         self.waiting += 1
         self._schedule()
 
     def stop(self, error: KvError) -> None:
-        """Answer all reads with an error."""
+        """Fail all reads."""
         self._running.cancel()
-        lines, self._lines, self.waiting = self._lines, {}, 0
-        for line in lines.values():
-            for job in line:
+        queues, self._queues, self.waiting = self._queues, {}, 0
+        for queue in queues.values():
+            for job in queue:
                 job.fail(error)
 
     def _begun(self) -> None:
@@ -74,32 +74,32 @@ class LongReads:
         machine.paused_read = self._running
 
     def _schedule(self) -> None:
-        if self._lines and not self._is_due:
+        if self._queues and not self._is_due:
             self._is_due = True
-            self._env.scheduler.call_soon(self._turn)
+            self._env.scheduler.call_soon(self._run_slice)
 
     def _may_go_on(self) -> bool:
-        """Return whether the first line may have a slice. If no read has begun, put a line first that may."""
-        lines, time = self._lines, self._time
+        """Return whether the first queue may have a slice. If no read has begun, put a queue first that may."""
+        queues, time = self._queues, self._time
         if self._has_begun:  # if it paused for each debt, it would outlast the timeout of its client
-            if not all(time.is_at_limit(line[0].caller) for line in lines.values()):
+            if not all(time.is_at_limit(queue[0].caller) for queue in queues.values()):
                 return True
             self._is_due = True
-            self._env.scheduler.call_later(LOOK_S, self._turn)
+            self._env.scheduler.call_later(LOOK_S, self._run_slice)
             return False
-        for connection, line in lines.items():
-            if not time.waits(line[0].caller, self._schedule):
-                if connection is not next(iter(lines)):
-                    self._lines = {connection: line} | lines
+        for connection, queue in queues.items():
+            if not time.waits(queue[0].caller, self._schedule):
+                if connection is not next(iter(queues)):
+                    self._queues = {connection: queue} | queues
                 return True
         return False
 
-    def _turn(self) -> None:
+    def _run_slice(self) -> None:
         self._is_due = False
-        if not self._lines or not self._may_go_on():
+        if not self._queues or not self._may_go_on():
             return
-        connection, line = next(iter(self._lines.items()))
-        job, began = line[0], self._time.now()
+        connection, queue = next(iter(self._queues.items()))
+        job, began = queue[0], self._time.now()
         try:
             self._step(job)
         finally:
@@ -107,12 +107,12 @@ class LongReads:
             if not self._running.is_paused:
                 self._has_begun = False
                 self.waiting -= 1
-                caller = line.popleft().caller
-                del self._lines[connection]
-                if line:
-                    self._lines[connection] = line
-                if caller != ADMINS:  # a key with many connections gets no more turns than others
-                    self._lines = dict(sorted(self._lines.items(), key=lambda item: item[1][0].caller == caller))
+                caller = queue.popleft().caller
+                del self._queues[connection]
+                if queue:
+                    self._queues[connection] = queue
+                if caller != ADMINS:  # a key with many connections gets no more slices than others
+                    self._queues = dict(sorted(self._queues.items(), key=lambda item: item[1][0].caller == caller))
             self._schedule()
 
     def _step(self, job: Job) -> None:
@@ -123,7 +123,7 @@ class LongReads:
             running.start(job.run)
         elif not running.is_paused or (not job.is_scan and self._machine().compacted_revision != self._compacted):
             running.cancel()
-            job.fail(Unavailable("a snapshot or a compaction has ended this read; send it again", code="overloaded"))
+            job.fail(Unavailable("a snapshot or a compaction has cancelled this read; retry", code="overloaded"))
         elif not job.is_scan and self._slices * work.SLICE_US > 2 * work.WORK_US_MAX:
             running.cancel()  # a scan of history is not in the budget, because it differs between replicas
             job.fail(Refused(TooMuchWork.message, code="range_too_large"))

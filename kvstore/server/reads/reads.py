@@ -1,23 +1,22 @@
 """Serves reads. Linearizable reads share barriers, and local reads wait for a revision.
 
-- A **linearizable** read must see every write that was acknowledged before it. For this, the node asks the leader
-  through a barrier (`read_index`). All reads of one turn share a barrier. While `ROUNDS_MAX` barriers are under way,
-  further reads wait for the next one. A read never uses a barrier that began before the read came.
-- A **local** read is answered at once from this replica. If the client has already seen a later revision, the read
+- A **linearizable** read must see every write that was acknowledged before it. For this, the node passes a *barrier*:
+  Raft's ReadIndex (`read_index`). All reads of one loop iteration share a barrier. While `ROUNDS_MAX` barriers are in
+  flight, further reads wait for the next one. A read never uses a barrier that began before the read arrived.
+- A **local** read is served at once from this replica. If the client has already seen a later revision, the read
   waits up to `CATCH_UP_S` until the replica has it. If the leader itself lacks it, the disks may have been rolled back.
   The read then becomes linearizable, so it gets the newest state that there is.
 
-A read is judged when it is answered, by the access keys of the same state. So a right that was taken away is gone for
-every linearizable read that begins later.
+A read is authorized by the access keys of the state that it reads. A revoked right is therefore gone for every
+linearizable read that begins later.
 
 Reads that are ready together are served together, so that their records can be read from the disk at once. After
-`SLICE_READS` reads, `SLICE_BYTES` of results or `SLICE_S`, the loop does other work. So many reads cannot delay a
-heartbeat. If a client reads its responses slowly, its next read waits until the connection has room. The number of
-waiting reads is bounded, and each access key has a share of it; further ones are refused (`overloaded`). The keys take
-turns, so that the many reads of one do not hold up the others. The reads of a key that has used too much time wait
-(`TimeShares`).
+`SLICE_READS` reads, `SLICE_BYTES` of results or `SLICE_S`, they yield to the event loop, so that heartbeats are not
+delayed. If a client reads its responses slowly, its next read waits until the connection has room. The number of
+waiting reads is bounded, and each access key has a fair share of it; further ones are refused (`overloaded`). Access
+keys are served round robin, and one that is over its fair share of time waits (`TimeShares`).
 
-A single read that takes longer than a slice goes on in `long_reads.py`.
+A single read that takes longer than a slice continues in `long_reads.py`.
 """
 
 from __future__ import annotations
@@ -45,7 +44,7 @@ from kvstore.state.txn import is_few_keys
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
 
-# With two, the next barrier can begin while one is under way. With more, each would serve fewer reads.
+# With two, the next barrier can begin while one is in flight. With more, each would serve fewer reads.
 ROUNDS_MAX = 2
 # As many requests as 16 connections may have in flight. They take about 10 MiB.
 WAITING_MAX = 65_536
@@ -143,7 +142,7 @@ class Reads:
         if self._full(read):
             return
         if self._machine().revision >= min_revision:
-            # It is served at the end of the turn, together with all others that come in this turn.
+            # It is served at the end of the loop iteration, together with all others that arrive in it.
             self._ready.append(read)
             self._serve_soon()
             return
@@ -211,7 +210,7 @@ class Reads:
             self._serve()
 
     def _serve(self) -> None:
-        """Answer one slice of the reads that are ready, in order."""
+        """Serve one slice of the reads that are ready, in order."""
         self._serve_due = False
         ready, time = self._ready, self._time
         account, began = next(iter(ready)).account if ready else ADMINS, time.now()
@@ -255,14 +254,14 @@ class Reads:
             self._machine().prefetch([read.request for read in islice(self._ready, count)])
 
     def _respond_late(self, read: Waiting) -> None:
-        """Answer a read whose connection was congested. After `stop`, the state could be too old for it."""
+        """Serve a read whose connection was congested. After `stop`, the state could be too old for it."""
         if self._is_stopped:
             self._refuse([read], shutting_down())
         else:
             self._begin(read)
 
     def _begin(self, read: Waiting) -> int:
-        """Answer a read, now or in slices. Returns the size of the result, if the read is one that is always short."""
+        """Serve a read, now or in slices. Returns the size of the result, if the read is one that is always short."""
         request = read.request
         if (type(request) is model.Range and request.end is None) or type(request) in _SHORT or is_few_keys(request):
             return self._respond(read)
@@ -292,7 +291,7 @@ class Reads:
             self._slow.read(seconds, read.request, actor, together)
 
     def _respond(self, read: Waiting) -> int:
-        """Answer one read. Returns the size of its result."""
+        """Serve one read. Returns the size of its result."""
         request = read.request
         actor = NOBODY if read.connection is None else read.connection.actor
         is_commands = type(request) is model.RunCommands  # each block of them is allowed or refused by itself

@@ -1,13 +1,14 @@
 """The watch hub: it sends to each watch every event of its keys, once and in order, as fast as the client reads.
 
-A watch is only a position in the history of the store. No event is kept for it. A watch is in one of three states:
+A watch is only a position in the MVCC history of the store. No event is kept for it. A watch is in one of three states:
 
 - **live**: it has all events so far. The changes of each new entry are matched against all live watches at once.
 - **behind**: it has room for events, and must read them from history. The hub reads one slice of history at a time,
   for the watch that has waited longest. All watches whose position is within the slice get their events as well. A
   watch that then has everything becomes live.
-- **parked**: it has no room, because its window is used up, its connection is full, or its access key waits for time
-  (`TimeShares`). No change is matched against it. It waits for a credit, or in line. Then it is behind.
+- **paused**: it has no room, because its window is used up, its connection is full, or its access key is over its fair
+  share of time (`TimeShares`). No change is matched against it. It waits for a credit, or in its connection's queue.
+  Then it is behind.
 
 One revision may have tens of thousands of changes. Live watches that match it fall behind, and the others pass over it.
 A slice of history may end within a revision. So no watch reads a change twice, and the node never does this work for
@@ -22,12 +23,12 @@ A slow watch costs almost nothing. It ends when the history that it needs next i
 listener closes its connection if the client reads nothing at all.
 
 Before a watch opens, this node must have every write that was acknowledged before. It asks the leader for this
-(`read_index`), once for all watches that wait. A watch that begins in the past needs no such question. A watch ends
+(`read_index`), once for all watches that wait. A watch that begins in the past needs no such barrier. A watch ends
 with a `Failure` that says why: its history is gone, this node stops, or it has known no leader for `LEADERLESS_S`.
 Without a leader, a watch would only look as if nothing happened.
 
-A watch needs the right to read its range. It is judged when it opens, and again whenever access keys change, before the
-changes of the same entry or a later one are sent.
+A watch needs the right to read its range. It is authorized when it opens, and again whenever access keys change, before
+the changes of the same entry or a later one are sent.
 
 Each frame has the fingerprint of the node's history. A watch that continues shows its last one. If the disks were
 rolled back meanwhile, the history does not have it, and the watch is refused: its client has seen undone changes.
@@ -51,7 +52,7 @@ from kvstore.protocol import codec, limits, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.raft.node import RaftNode
-from kvstore.server.access.authentication import ended
+from kvstore.server.access.authentication import key_revoked
 from kvstore.server.reads.in_order import InOrder, in_order
 from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
 from kvstore.shares import ADMINS, STEP_S_MAX, TimeShares, Usage
@@ -64,14 +65,14 @@ from kvstore.work import pace, paced, paced_sorted
 # Each watch takes about 1 KiB. A client that needs more should watch a prefix, or use several connections or nodes.
 WATCHES_PER_CONNECTION_MAX = 10_000
 WATCHES_MAX = 100_000
-# A frame is closed at this size. It is large enough to cost little for each event, and small enough to let watches take
-# turns.
+# A frame is closed at this size. It is large enough to cost little for each event, and small enough to serve watches
+# round robin.
 FRAME_BYTES = 64 * 1024
-# How many bytes of events a connection gets in one turn. The window only bounds a single watch. Thousands of watches
-# that match one large event would together leave more unread than a listener allows. The native listener counts a
-# connection as congested at the same size.
+# How many bytes of events a connection gets in one loop iteration. The window only bounds a single watch. Thousands of
+# watches that match one large event would together leave more unread than a listener allows. The native listener counts
+# a connection as congested at the same size.
 GATHERED_BYTES_MAX = 1024 * 1024
-# How many of the watches in line for a connection go on first: it has room for this many full frames. If thousands went
+# How many of the queued watches of a connection go on first: it has room for this many full frames. If thousands went
 # on at once, most would find the connection full again. While there is room left, twice as many follow each time.
 ADMITTED_FIRST = GATHERED_BYTES_MAX // FRAME_BYTES
 # A slice of history ends after this many changes, which take 1 ms if no watch matches them. It also ends after this
@@ -83,7 +84,7 @@ _FEW_WATCHES, _FEW_KEYS = 32, 4096
 # The work to open or end a watch, or to search the ranges, and to send events (`kvstore/work.py`).
 _WATCH_US, _SENT_BYTES_PER_US = 50, 512
 # How often a connection is told the position of its watches. So a watch whose keys never change can resume from a
-# revision that is not compacted. The hub also looks this often for watches that must end.
+# revision that is not compacted. The hub also checks this often for watches that must end.
 PROGRESS_S = 1.0
 # Time for several elections: the first ones may fail.
 LEADERLESS_S = 3.0
@@ -95,7 +96,7 @@ _serial_of = attrgetter("serial")
 class _State(IntEnum):
     LIVE = 0
     BEHIND = 1
-    PARKED = 2
+    PAUSED = 2
 
 
 class _Watcher:
@@ -107,8 +108,8 @@ class _Watcher:
         "caller",
         "connection",
         "gathered_bytes",
-        "line",
         "machine",
+        "queue",
         "told_revision",
         "waits_for_room",
         "watches",
@@ -121,8 +122,8 @@ class _Watcher:
         self.connection = connection
         self.watches: dict[int, _Watch] = {}
         self.gathered_bytes = 0  # events for its watches that are not sent yet
-        self.line: dict[_Watch, None] = {}  # parked watches with credit left: they wait for room, in this order
-        self.waits_for_room = False  # true if a callback will let the line go on
+        self.queue: dict[_Watch, None] = {}  # paused watches with credit left: they wait for room, in this order
+        self.waits_for_room = False  # true if a callback will resume the queue
         self.admits = ADMITTED_FIRST
         self.told_revision = -1
 
@@ -299,12 +300,12 @@ class WatchHub:
         self._behind: dict[_Watch, None] = {}  # in the order in which history is read for them
         self._catch_up_due = False
         self._arriving: _Arrivals = {}  # these wait for the next barrier
-        self._opening: _Arrivals = {}  # these wait for the barrier that is under way
+        self._opening: _Arrivals = {}  # these wait for the barrier that is in flight
         self._barrier_under_way = False
         self._serials = itertools.count()
         self._leaderless_since: float | None = None
         self._leaderless = False
-        self._stopped = self._must_judge = False
+        self._stopped = self._must_authorize = False
         self.order = InOrder(env.scheduler)
         self._sweeping = Countdown(env.scheduler.call_later)
 
@@ -322,7 +323,7 @@ class WatchHub:
         self._sweeping.start(PROGRESS_S, self._sweep)
 
     def stop(self) -> None:
-        """End every watch. None can be opened afterwards."""
+        """Close every watch. None can be opened afterwards."""
         self._stopped = True
         self._sweeping.stop()
         self.order.stop()
@@ -365,7 +366,7 @@ class WatchHub:
         watch = self._find(frame.id, connection)
         if watch is not None and frame.size_bytes > 0:
             watch.credit = min(watch.credit + frame.size_bytes, model.WATCH_WINDOW_BYTES_MAX)
-            if watch.state is _State.PARKED:
+            if watch.state is _State.PAUSED:
                 self._resume(watch)
 
     def cancel(self, frame: codec.WatchCancel, connection: ClientConnection) -> None:
@@ -414,7 +415,7 @@ class WatchHub:
         """Raise `Refused` if the client may not watch this range: `access_denied`, `unauthenticated`."""
         rights = self._machine().access.rights(connection.actor)
         if rights is None:
-            raise ended()
+            raise key_revoked()
         rights.check_read(start, end)
 
     def _barrier(self) -> None:
@@ -486,7 +487,7 @@ class WatchHub:
         watcher = self._watchers.get(connection)
         return None if watcher is None else watcher.watches.get(watch_id)
 
-    # --- ending -------------------------------------------------------------------------------------------------------
+    # --- closing ------------------------------------------------------------------------------------------------------
 
     def _remove(self, watch: _Watch) -> None:
         pace(_WATCH_US)
@@ -496,10 +497,10 @@ class WatchHub:
             del self._watchers[watcher.connection]
         self._count -= 1
         self._usage.add(watcher.caller, -1)
-        if watch.state is not _State.PARKED:
+        if watch.state is not _State.PAUSED:
             self._index.remove(watch)
         self._behind.pop(watch, None)
-        watcher.line.pop(watch, None)
+        watcher.queue.pop(watch, None)
 
     def _end(self, watch: _Watch, error: KvError) -> None:
         self._remove(watch)
@@ -510,18 +511,18 @@ class WatchHub:
             self._end(watch, error)
 
     def _all(self) -> Iterable[_Watch]:
-        """Return all watches, for a loop that may pause, and may end them."""
+        """Return all watches, for a loop that may pause, and may close them."""
         return paced([watch for watcher in self._watchers.values() for watch in watcher.watches.values()], 2)
 
     def access_changed(self) -> None:
-        """End the watches whose clients have lost the right to them."""
-        self._must_judge = True  # at once, because an `applied` may be waiting already
-        self._judge()
+        """Close the watches whose clients have lost the right to them."""
+        self._must_authorize = True  # at once, because an `applied` may be waiting already
+        self._authorize()
 
     @in_order
-    def _judge(self) -> None:
-        while self._must_judge:
-            self._must_judge = False
+    def _authorize(self) -> None:
+        while self._must_authorize:
+            self._must_authorize = False
             for watch in self._all():
                 try:
                     self._check_rights(watch.start, watch.end, watch.watcher.connection)
@@ -539,7 +540,7 @@ class WatchHub:
 
     @in_order
     def _send_applied(self) -> None:
-        self._judge()
+        self._authorize()
         machine = self._machine()
         revision = machine.revision
         first = self._revision + 1
@@ -610,13 +611,13 @@ class WatchHub:
                 pace(2)
                 matched.append(account := watch.watcher.account)
                 if account in waiting and watch.state is state and watch.place >= first:
-                    self._park(watch, max(watch.place, here))
+                    self._pause_watch(watch, max(watch.place, here))
                 if watch.state is not state or not first <= watch.place <= here:
                     continue
                 if not (watch.wants_deletes if changed.deleted else watch.wants_puts):
                     continue
                 if not watch.has_room or (state is _State.BEHIND and changed.revision <= machine.compacted_revision):
-                    self._park(watch, here)
+                    self._pause_watch(watch, here)
                     continue
                 event = encoded.get(watch.prev)
                 if event is None:
@@ -644,19 +645,19 @@ class WatchHub:
 
     # --- room ---------------------------------------------------------------------------------------------------------
 
-    def _park(self, watch: _Watch, place: Place) -> None:
+    def _pause_watch(self, watch: _Watch, place: Place) -> None:
         """Let a watch wait, because its next event, at `place`, has no room. Send the events before."""
-        watch.state = _State.PARKED
+        watch.state = _State.PAUSED
         watch.place = place
         self._index.remove(watch)
         self._behind.pop(watch, None)
         watch.flush(place)
         if watch.credit > 0:
-            watch.watcher.line[watch] = None
+            watch.watcher.queue[watch] = None
             self._wait_for_room(watch.watcher)
 
     def _wait_for_room(self, watcher: _Watcher) -> None:
-        # Either the key waits for time, or the connection is full or will be after this turn. Both call back.
+        # Either the key waits for time, or the connection is full or will be after this iteration. Both call back.
         if not watcher.waits_for_room:
             watcher.waits_for_room = True
             watcher.admits = ADMITTED_FIRST
@@ -667,13 +668,13 @@ class WatchHub:
     def _resume(self, watch: _Watch) -> None:
         """Let a watch go on that has got credit."""
         watcher = watch.watcher
-        if watch.state is _State.PARKED and watch.credit > 0 and watcher.watches.get(watch.id) is watch:
-            watcher.line[watch] = None
+        if watch.state is _State.PAUSED and watch.credit > 0 and watcher.watches.get(watch.id) is watch:
+            watcher.queue[watch] = None
             if not watcher.waits_for_room:
                 self._admit_or_wait(watcher)
 
     def _admit_or_wait(self, watcher: _Watcher) -> None:
-        """Let the line go on if there is room. Otherwise wait for room."""
+        """Resume the queue if there is room. Otherwise wait for room."""
         if watcher.has_room and watcher.account not in self._time.waiting:
             self._admit(watcher)
         else:
@@ -681,24 +682,24 @@ class WatchHub:
 
     @in_order
     def _admit(self, watcher: _Watcher) -> None:
-        """Let the first watches in line read on, and the others after them."""
+        """Let the first queued watches read on, and the others after them."""
         began = self._time.now()
-        for watch in paced(tuple(islice(watcher.line, watcher.admits)), 1):
-            del watcher.line[watch]
+        for watch in paced(tuple(islice(watcher.queue, watcher.admits)), 1):
+            del watcher.queue[watch]
             self._index.add(watch)
             watch.state = _State.BEHIND
             self._behind[watch] = None
         self._time.charge_step(watcher.account, began)
         self._schedule()
-        watcher.waits_for_room = bool(watcher.line)
-        watcher.admits = 2 * watcher.admits if watcher.line else ADMITTED_FIRST
-        if watcher.line:
+        watcher.waits_for_room = bool(watcher.queue)
+        watcher.admits = 2 * watcher.admits if watcher.queue else ADMITTED_FIRST
+        if watcher.queue:
             self._env.scheduler.call_soon(self._admit_more, watcher)
 
     @in_order
     def _admit_more(self, watcher: _Watcher) -> None:
         watcher.waits_for_room = False
-        if watcher.line:
+        if watcher.queue:
             self._admit_or_wait(watcher)
 
     # --- catching up --------------------------------------------------------------------------------------------------
@@ -715,7 +716,7 @@ class WatchHub:
         time = self._time
         if time.waiting:
             for watch in paced([one for one in self._behind if one.watcher.account in time.waiting], 2):
-                self._park(watch, watch.place)
+                self._pause_watch(watch, watch.place)
         if not self._behind:
             return
         machine, began = self._machine(), time.now()
@@ -751,7 +752,7 @@ class WatchHub:
     def _advance(self, first: Place, place: Place) -> None:
         """Note that the watches within a slice have read it, from `first` to `place`.
 
-        A watch that now has everything becomes live. The others go to the end of the line.
+        A watch that now has everything becomes live. The others go to the end of the queue.
         """
         for watch in paced(tuple(self._behind), 2):
             if watch.place < first:

@@ -1,1 +1,1 @@
-"""What a node reports to operators: the HTTP port (`http.py`), its metrics, and its recent log lines."""
+"""A node's telemetry: health checks and metrics over HTTP (begin with `http.py`), and its recent log lines."""

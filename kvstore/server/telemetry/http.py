@@ -1,6 +1,6 @@
 """The http listener of a node: health and metrics.
 
-- `/livez`: 200 while this process answers. If there is no response, restart it.
+- `/livez`: 200 while this process responds. If there is no response, restart it.
 - `/readyz`: 200 while this node can serve requests. It must run, be a member, know a leader, have a working disk and
   no expired certificate, and not lag behind its leader (`raft/lag.py`). Otherwise 503 with the reason.
 - `/health`: the same, in the form that etcd uses: `{"health": "true", "reason": ""}`. It is also false above the quota.
@@ -40,7 +40,7 @@ CONNECTIONS_MAX = 100
 # The time from the beginning of a connection to the end of the first headers, which usually come in one packet. Later
 # requests have the rest of `KEEP_ALIVE_S`.
 HEADERS_S = 10.0
-# How long the client may leave a response unread. The largest answer, that of `/metrics`, fits into the system's
+# How long the client may leave a response unread. The largest response, that of `/metrics`, fits into the system's
 # buffers. So a response waits only if the client has asked for many and reads none.
 STUCK_S = 30.0
 _CLOSE_S = 1.0

@@ -72,9 +72,9 @@ STATISTICS = {
     "backup_revision": "Revision of the newest backup.",
 }
 _TIMES = {
-    "commit": "From the proposal of a log entry on this leader to its answers.",
+    "commit": "From the proposal of a log entry on this leader to its responses.",
     "fsync": "Time of a sync of the log.",
-    "apply": "Time to apply committed entries, in one turn of the loop.",
+    "apply": "Time to apply committed entries, in one loop iteration.",
 }
 
 
@@ -89,7 +89,7 @@ class NodeCollector:
         node = self._node
         knows_leader = node.has_started() and bool(node.status().leader)
         yield _gauge("kvstore_has_leader", "1 if this node knows a leader.", knows_leader)
-        if not node.has_started():  # it waits for the birth of its cluster
+        if not node.has_started():  # it waits for the bootstrap of its cluster
             return
         status = node.status()
         yield _labelled("kvstore_node", "The name, cluster and version of this node.", ("name", "cluster", "version"),
@@ -165,8 +165,8 @@ def _listener(stats: NativeStats) -> Iterator[Any]:
                    stats.throttled)  # fmt: skip
     yield _counter("kvstore_connections_closed_slow", "Connections closed because they read too little.",
                    stats.closed_slow)  # fmt: skip
-    answered = [((kind, outcome), count) for kind, outcome, count in stats.answered]
-    yield _labelled("kvstore_requests", "Requests answered, by kind and outcome.", ("kind", "outcome"), answered,
+    responses = [((kind, outcome), count) for kind, outcome, count in stats.responses]
+    yield _labelled("kvstore_requests", "Completed requests, by kind and outcome.", ("kind", "outcome"), responses,
                     CounterMetricFamily)  # fmt: skip
     yield _labelled("kvstore_refused_input", "Connections closed for what they sent, by reason.", ("reason",),
                     [((reason,), count) for reason, count in stats.junk], CounterMetricFamily)  # fmt: skip

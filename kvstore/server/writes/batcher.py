@@ -1,23 +1,24 @@
-"""Packs concurrent writes into log entries, and hands each client its response.
+"""Group commit: packs concurrent writes into log entries, and sends each client its response.
 
-All writes that arrive while an entry is under way travel together in the next one. They share one encoding, one sync of
-the log, and one round trip. A single write on an idle node waits only for the end of the loop's turn.
+All writes that arrive while an entry is in flight go into the next one. They share one encoding, one fsync of the log,
+and one round trip. A single write on an idle node waits only for the end of the loop iteration.
 
 Rules
-- An entry is closed when it has `ENTRY_BYTES_MAX` or `ENTRY_OPERATIONS_MAX`. A larger request travels alone. At most
-  `IN_FLIGHT_MAX` entries are under way at a time.
-- Each access key has a line of its own, and another one for its keep-alives. The line that has not been first in an
-  entry for the longest time is first in the next one. Only the first request of an entry is never sent back for lack of
-  budget (`state/budget.py`). So the costly requests of one key cannot keep those of others out.
-- A line waits while its key has used too much time (`TimeShares`). After a costly entry, it has one entry under way.
-- The state machine returns one encoded result for each request, in order. So the place in the entry says whose it is.
+- An entry is closed when it has `ENTRY_BYTES_MAX` or `ENTRY_OPERATIONS_MAX`. A larger request gets an entry of its own.
+  At most `IN_FLIGHT_MAX` entries are in flight.
+- Each access key has its own queue, and another one for its keep-alives. The queues get the first place in an entry
+  round robin, because only the first request is sure to get its budget (`state/budget.py`). The costly requests of one
+  access key therefore cannot starve the others.
+- A queue waits while its access key is over its fair share of time (`TimeShares`). After a costly entry, it may have
+  only one entry in flight.
+- The state machine returns one encoded result for each request, in order, so the position identifies the client.
 - Every request gets exactly one response: its result, or a `Failure`. A `Failure` says that the request surely took no
   effect, unless its code is `outcome_unknown`.
-- The queue is bounded. When it is long, the listeners are asked to stop reading (`on_pressure`). They may still hold
-  requests. When the queue is full, these are refused (`overloaded`).
+- The queues are bounded. When they are long, backpressure stops the listeners from reading (`on_pressure`). When they
+  are full, further requests are refused (`overloaded`).
 
 There is no task and no future for each request: only a list of requests, a list of waiting clients, and one callback
-for each entry. The batcher does not check requests (the node has done it), and it sends no request twice.
+for each entry. The batcher does not validate requests (the node has done it), and it never retries one.
 """
 
 from __future__ import annotations
@@ -45,8 +46,8 @@ from kvstore.system.meters import Meter
 # Large enough that framing and syncing cost almost nothing for each request. Small enough to send and sync an entry in
 # a few milliseconds, so that no follower waits long for it.
 ENTRY_BYTES_MAX = 1024 * 1024
-# An operation takes about 20 us to apply, so an entry takes about 10 ms. Its first request is answered only after its
-# last one is applied, and some steps cannot pause: to decode it, to read its keys, to write it, and to answer.
+# An operation takes about 20 us to apply, so an entry takes about 10 ms. Its first response is sent only after its last
+# request is applied, and some steps cannot pause: to decode it, to read its keys, to write it, and to respond.
 ENTRY_OPERATIONS_MAX = 512
 # One entry is synced, one is sent, one is applied, and one is next. With more, each would only be smaller.
 IN_FLIGHT_MAX = 4
@@ -59,12 +60,13 @@ WAITING_BYTES_HIGH, WAITING_BYTES_LOW = 16 * ENTRY_BYTES_MAX, 8 * ENTRY_BYTES_MA
 # After they were told to stop, the connections may still pass on what they have read: up to 256 KiB each.
 WAITING_REQUESTS_MAX = 4 * WAITING_REQUESTS_HIGH
 WAITING_BYTES_MAX = 64 * ENTRY_BYTES_MAX
-# From this part of the high marks on, the longest line of a key gets no further entry, even that of an admin key. While
-# the key waits for time, the node must read from the others. The rest has room for two of the largest requests.
+# From this part of the high marks on, the longest queue of a key gets no further entry, even that of an admin key.
+# While the key waits for time, the node must read from the others. The rest has room for two of the largest requests.
 _CROWDED = 3 / 4
 
-# A leader may be unable to take proposals for a moment: during a hand-over, or until its first entry is committed.
-# Requests wait for this time. It is longer than a hand-over may take, and shorter than the default timeout of a client.
+# A leader may be unable to take proposals for a moment: during a leadership transfer, or until its first entry is
+# committed. Requests wait for this time. It is longer than a transfer may take, and shorter than the default timeout of
+# a client.
 _HOLD_S = 3.0
 _HOLD_POLL_S = 0.01
 
@@ -81,8 +83,8 @@ def operations_in(request: model.Mutation) -> int:
     return 1
 
 
-def line_of(request: model.Mutation, account: int) -> int:
-    """Return the line for a write of a key (`Access.account`)."""
+def queue_of(request: model.Mutation, account: int) -> int:
+    """Return the queue for a write of a key (`Access.account`)."""
     kind = type(request)
     return keep_alives_of(account) if kind is model.KeepLease or kind is model.KeepSession else account
 
@@ -100,7 +102,7 @@ class _Entry:
 
 
 class Batcher:
-    """Each node has one. `submit` takes a checked write. The response comes later on the loop, through `reply`."""
+    """Each node has one. `submit` takes a validated write. The response comes later on the loop, through `reply`."""
 
     def __init__(
         self,
@@ -121,17 +123,17 @@ class Batcher:
         self._failure = failure
         self._on_pressure = on_pressure
         self._slow = slow
-        self._lines: dict[int, deque[_Entry]] = {}  # by caller. None is empty, and its last entry is open
+        self._queues: dict[int, deque[_Entry]] = {}  # by caller. None is empty, and its last entry is open
         self._first_in: dict[int, int] = {}  # by caller: the number of the last entry in which it was first
         self._time = time
         self._under_way = time.under_way  # entries by caller
         self._in_flight = 0
         self._waiting_requests = 0
         self._waiting_bytes = 0
-        self._proposed_open = self._answered = 0  # requests
-        self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # each with the `_answered` that it waits for
-        self._pressed = False
-        self._turn_due = False
+        self._proposed_open = self._completed = 0  # requests
+        self._barriers: deque[tuple[int, Callable[[], None]]] = deque()  # each with the `_completed` that it waits for
+        self._backpressure = False
+        self._is_scheduled = False
         self._held_since: float | None = None
         self._holding = Countdown(env.scheduler.call_later)
         self._stopping: Unavailable | None = None
@@ -149,14 +151,14 @@ class Batcher:
 
     @property
     def in_flight(self) -> int:
-        """The number of entries that are proposed but not answered."""
+        """The number of entries that are proposed but not applied."""
         return self._in_flight
 
     def submit(
         self, write: codec.Write, reply: Reply, actor: int = NOBODY, caller: int = ADMINS, operations: int = 1
     ) -> None:
-        """Take a write that was checked before. `actor` is who sent it (`state/access/keys.py`), and `caller` is whose
-        line it joins (`Access.account`). `operations` is from `operations_in`. O(1)."""
+        """Take a write that was validated before. `actor` is who sent it (`state/access/keys.py`), and `caller` is
+        whose queue it joins (`Access.account`). `operations` is from `operations_in`. O(1)."""
         if self._stopping is not None:
             reply(self._failure(write.id, self._stopping))
             return
@@ -165,17 +167,17 @@ class Batcher:
             waiting = f"{self._waiting_requests} writes of {self._waiting_bytes} bytes wait already"
             reply(self._failure(write.id, Unavailable(f"{waiting}; try again in a moment", code="overloaded")))
             return
-        line = self._lines.get(caller)
-        if line is None:
-            line = self._lines[caller] = deque([_Entry(self._env.clock.monotonic())])
-        entry = line[-1]
+        queue = self._queues.get(caller)
+        if queue is None:
+            queue = self._queues[caller] = deque([_Entry(self._env.clock.monotonic())])
+        entry = queue[-1]
         if entry.items and (
             entry.size_bytes + size > ENTRY_BYTES_MAX or entry.operations + operations > ENTRY_OPERATIONS_MAX
         ):
-            if caller != ADMINS and self._is_crowding(line):
-                reply(self._failure(write.id, share_used("unanswered writes")))
+            if caller != ADMINS and self._is_crowding(queue):
+                reply(self._failure(write.id, share_used("pending writes")))
                 return
-            line.append(entry := _Entry(self._env.clock.monotonic()))
+            queue.append(entry := _Entry(self._env.clock.monotonic()))
         session, seq, acked_below, request = write.session, write.seq, write.acked_below, write.request
         if actor:
             entry.items.append(codec.RawActorItem(session, seq, acked_below, request, actor))
@@ -186,33 +188,33 @@ class Batcher:
         entry.operations += operations
         self._waiting_requests += 1
         self._waiting_bytes += size
-        if not self._turn_due and self._in_flight < IN_FLIGHT_MAX:
-            self._turn_due = True
-            self._env.scheduler.call_soon(self._turn)
-        if not self._pressed:
-            self._press()
+        if not self._is_scheduled and self._in_flight < IN_FLIGHT_MAX:
+            self._is_scheduled = True
+            self._env.scheduler.call_soon(self._propose_waiting)
+        if not self._backpressure:
+            self._update_backpressure()
 
     def after_earlier_writes(self, work: Callable[[], None]) -> None:
-        """Call `work` when as many writes have been answered as are unanswered now. That may be at once. If only the
+        """Call `work` when as many writes have completed as are pending now. That may be at once. If only the
         writes of keys that wait for time are left, call it without them."""
-        self._barriers.append((self._answered + self._proposed_open + self._waiting_requests, work))
-        self._note_answered(0)
+        self._barriers.append((self._completed + self._proposed_open + self._waiting_requests, work))
+        self._note_completed(0)
         self._schedule()
 
-    def _note_answered(self, requests: int) -> None:
-        self._answered += requests
-        while self._barriers and self._barriers[0][0] <= self._answered:
+    def _note_completed(self, requests: int) -> None:
+        self._completed += requests
+        while self._barriers and self._barriers[0][0] <= self._completed:
             self._barriers.popleft()[1]()
 
     def leadership_changed(self, leading: bool) -> None:
-        """Refuse all waiting requests if this node no longer leads. Consensus answers those that were proposed."""
+        """Refuse all waiting requests if this node no longer leads. Consensus completes those that were proposed."""
         if leading:
             self._schedule()
         else:
             self._refuse_waiting(not_leading(self._raft))
 
     def stop(self, on_idle: Callable[[], None]) -> None:
-        """Refuse waiting and later requests. Calls `on_idle()` when no entry is under way."""
+        """Refuse waiting and later requests. Calls `on_idle()` when no entry is in flight."""
         self._stopping = shutting_down()
         self._refuse_waiting(self._stopping)
         if self._in_flight:
@@ -220,31 +222,31 @@ class Batcher:
         else:
             on_idle()
 
-    # --- the turn -----------------------------------------------------------------------------------------------------
+    # --- proposing ----------------------------------------------------------------------------------------------------
 
     def _schedule(self) -> None:
-        if not self._turn_due and self._waiting_requests:
-            self._turn_due = True
-            self._env.scheduler.call_soon(self._turn)
+        if not self._is_scheduled and self._waiting_requests:
+            self._is_scheduled = True
+            self._env.scheduler.call_soon(self._propose_waiting)
 
-    def _turn(self) -> None:
-        """Propose the waiting requests, as far as more entries may be under way."""
-        self._turn_due = False
+    def _propose_waiting(self) -> None:
+        """Propose the waiting requests, as far as more entries may be in flight."""
+        self._is_scheduled = False
         if not self._waiting_requests:
             return
         if not self._raft.accepting or not self._log_clock.is_known:
             self._hold()
             return
         self._held_since = None
-        while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (callers := self._in_turn()):
+        while self._in_flight < IN_FLIGHT_MAX and self._raft.accepting and (callers := self._next_callers()):
             self._propose(*self._take(callers))
-        while self._barriers and not self._in_flight and self._lines.keys() <= self._time.waiting.keys():
+        while self._barriers and not self._in_flight and self._queues.keys() <= self._time.waiting.keys():
             self._barriers.popleft()[1]()
-        self._press()
+        self._update_backpressure()
 
-    def _in_turn(self) -> list[int]:
+    def _next_callers(self) -> list[int]:
         """Return the callers whose requests may go into the next entry, in order."""
-        callers = list(self._lines)
+        callers = list(self._queues)
         if callers and (self._in_flight or self._time.waiting):
             callers = list(filter(self._may_go, callers))
         if len(callers) > 1:
@@ -256,14 +258,14 @@ class Batcher:
         return not (time.waits(caller, self._schedule) or (caller in self._under_way and time.is_costly(caller)))
 
     def _take(self, callers: list[int]) -> tuple[_Entry, list[int]]:
-        """Join the first entries of these lines, as far as they fit. Returns the entry, and the callers in it."""
+        """Join the first entries of these queues, as far as they fit. Returns the entry, and the callers in it."""
         if len(self._first_in) > 4 * model.ACCESS_KEYS_MAX:  # most of these keys were removed
             self._first_in.clear()
         self._first_in[callers[0]] = self.proposed_entries
         entry, taken = _Entry(math.inf), list[int]()
         for caller in callers:
-            line = self._lines[caller]
-            part = line[0]
+            queue = self._queues[caller]
+            part = queue[0]
             size_bytes, operations = entry.size_bytes + part.size_bytes, entry.operations + part.operations
             if taken and (size_bytes > ENTRY_BYTES_MAX or operations > ENTRY_OPERATIONS_MAX):
                 continue
@@ -272,9 +274,9 @@ class Batcher:
             entry.waiters += part.waiters
             entry.size_bytes, entry.operations = size_bytes, operations
             taken.append(caller)
-            line.popleft()
-            if not line:
-                del self._lines[caller]
+            queue.popleft()
+            if not queue:
+                del self._queues[caller]
         self._forget_waiting(entry)
         return entry, taken
 
@@ -308,7 +310,7 @@ class Batcher:
                 for (request_id, reply), result in zip(waiters, results, strict=True):
                     reply(codec.Answer(request_id, Raw(result)))
             self._proposed_open -= len(waiters)
-            self._note_answered(len(waiters))
+            self._note_completed(len(waiters))
             if self._on_idle is not None and not self._in_flight:
                 on_idle, self._on_idle = self._on_idle, None
                 on_idle()
@@ -329,10 +331,10 @@ class Batcher:
 
     # --- the queue ----------------------------------------------------------------------------------------------------
 
-    def _is_crowding(self, line: deque[_Entry]) -> bool:
-        """Return whether this is the longest line, and the node would soon stop reading from all clients."""
+    def _is_crowding(self, queue: deque[_Entry]) -> bool:
+        """Return whether this is the longest queue, and the node would soon stop reading from all clients."""
         filled = max(self._waiting_requests / WAITING_REQUESTS_HIGH, self._waiting_bytes / WAITING_BYTES_HIGH)
-        return filled >= _CROWDED and len(line) == max(map(len, self._lines.values()))
+        return filled >= _CROWDED and len(queue) == max(map(len, self._queues.values()))
 
     def _forget_waiting(self, entry: _Entry) -> None:
         self._waiting_requests -= len(entry.waiters)
@@ -341,21 +343,21 @@ class Batcher:
 
     def _refuse_waiting(self, error: KvError) -> None:
         self._held_since = None
-        entries = [entry for line in self._lines.values() for entry in line]
-        self._lines = {}
+        entries = [entry for queue in self._queues.values() for entry in queue]
+        self._queues = {}
         for entry in entries:
             self._forget_waiting(entry)
-        self._press()
+        self._update_backpressure()
         for entry in entries:
             for request_id, reply in entry.waiters:
                 reply(self._failure(request_id, error))
-        self._note_answered(sum(len(entry.waiters) for entry in entries))
+        self._note_completed(sum(len(entry.waiters) for entry in entries))
 
-    def _press(self) -> None:
-        if self._pressed:
+    def _update_backpressure(self) -> None:
+        if self._backpressure:
             if self._waiting_requests <= WAITING_REQUESTS_LOW and self._waiting_bytes <= WAITING_BYTES_LOW:
-                self._pressed = False
+                self._backpressure = False
                 self._on_pressure(False)
         elif self._waiting_requests >= WAITING_REQUESTS_HIGH or self._waiting_bytes >= WAITING_BYTES_HIGH:
-            self._pressed = True
+            self._backpressure = True
             self._on_pressure(True)

@@ -1,7 +1,7 @@
-"""Log time: the stamps that a leader gives to its log entries. Leases and sessions end by log time.
+"""Log time: the timestamps that a leader gives to its log entries. Leases and sessions expire by log time.
 
 The rule: log time never runs ahead of real time by more than 1 %, whoever leads. So a new leader whose clock is ahead
-cannot end a lease early, and a clock that jumps forward does no harm. Log time may fall behind real time, if a clock
+cannot expire a lease early, and a clock that jumps forward does no harm. Log time may fall behind real time, if a clock
 jumps back or the whole cluster is down. Then leases last longer.
 
     stamp = max(last own stamp, min(wall clock, base + 1.01 x monotonic time since base))

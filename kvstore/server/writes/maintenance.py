@@ -1,9 +1,9 @@
-"""Work that the leader does by itself: it ends sessions, leases and secrets whose time has passed, compacts history,
+"""Work that the leader does by itself: it expires sessions, leases and secrets, compacts MVCC history,
 raises the cluster's version when all members understand a newer one, and creates an admin key if the operator of a node
 has asked for one.
 
 Each of these is a log entry, so all nodes do the same at the same place. This module only decides when to propose it.
-The leader looks once a second, and proposes a task only after the last one of its kind is done.
+The leader checks once a second, and proposes a task only after the last one of its kind is done.
 Once a second, every node also asks the voters for their clocks (`raft/clocks.py`).
 """
 
@@ -24,9 +24,9 @@ from kvstore.state.machine import Machine
 from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Log
 
-# A session or lease may live longer by this time. A look takes microseconds.
+# A session or lease may live longer by this time. A check takes microseconds.
 _INTERVAL_S = 1.0
-# A new leader looks sooner, because a new cluster may serve nobody until it has its first admin key.
+# A new leader checks sooner, because a new cluster may serve nobody until it has its first admin key.
 _FIRST_LOOK_S = 0.1
 
 _RAISING = "raising the cluster's version"
@@ -69,7 +69,7 @@ class Maintenance:
 
     @property
     def raises_version(self) -> bool:
-        """True while an entry of this leader that raises the cluster's version is under way."""
+        """True while an entry of this leader that raises the cluster's version is in flight."""
         return _RAISING in self._under_way
 
     def _look(self) -> None:
@@ -93,17 +93,17 @@ class Maintenance:
             self._begin(_RAISING, Raw(codec.encode_request(model.RaiseVersion(common))))
 
     def _care_for_access(self) -> None:
-        """Create an admin key that is wanted, and end secrets whose time has passed."""
+        """Create an admin key that is wanted, and expire old secrets."""
         access = self._machine().access
         wanted = self._admin_keys.wanted(access)
         if wanted is not None:
             self._begin("creating an admin key", Raw(codec.encode_request(wanted)))
         due = access.due_secret(self._log_clock.now_ms())
         if due is not None:
-            self._begin("ending a secret", Raw(codec.encode_request(due)))
+            self._begin("expiring a secret", Raw(codec.encode_request(due)))
 
     def _expire_leases(self) -> None:
-        """End leases whose time has passed. If more are due than one entry can end, the next follows at once."""
+        """Expire the leases that are due. If one entry cannot expire them all, the next follows at once."""
         if self._raft.accepting and self._machine().lease_expiry_due(self._log_clock.now_ms()):
             self._begin("expiring leases", _EXPIRE_LEASES, self._expire_leases)
 

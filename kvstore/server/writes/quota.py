@@ -9,8 +9,8 @@ quota for requests that do not only add lasting records:
 
 | during the alarm, a request that | passes |
 |---|---|
-| only reads, deletes, ends a lease or keeps one alive | always |
-| grants a lease, or puts records under one: they end by themselves | until the reserve is used up |
+| only reads, deletes, revokes a lease or keeps one alive | always |
+| grants a lease, or puts records under one: they expire | until the reserve is used up |
 | deletes something, and also writes | until the reserve is used up |
 | has commands that add, and also delete (`Extension.growth`) | until the reserve is used up |
 | replaces a record, and has compared that it exists (`present` or `unchanged`) | until the reserve is used up |
@@ -27,7 +27,7 @@ from kvstore.protocol.errors import Refused
 from kvstore.state.machine import Machine
 from kvstore.system.env import Log
 
-# The alarm ends when the size is this far below the quota. So it does not come and go with every write.
+# The alarm clears when the size is this far below the quota. So it does not flap with every write.
 _CLEAR_AT = 0.95
 # The reserve is a sixteenth of the quota. With the default quota, this is 1 GiB: as much as the history that the
 # deletes of an hour may leave behind (`Retention`).
@@ -50,7 +50,7 @@ class Quota:
         self.exceeded = False
 
     def look(self) -> None:
-        """Check the size, and begin or end the alarm. Costs a microsecond."""
+        """Check the size, and raise or clear the alarm. Costs a microsecond."""
         if not self._quota_bytes:
             return
         size_bytes = self._machine().size_bytes

@@ -6,7 +6,7 @@ That does no harm: a session takes its numbers in any order, and a read may run 
 - For commands, the extension decides whether they only read (`state/extension.py`).
 - A request without blocks goes into the log, because it has to use up a number of its session (`FollowedCall`).
 - Some commands need a time that the log has (`Extension.needs_log`), for example to see a key as expired. Then the
-  leader writes an empty request, which only carries the time, and reads again. One such request is under way at a time,
+  leader writes an empty request, which only carries the time, and reads again. One such request is in flight at a time,
   for all reads that came before it. So readers cannot fill the log.
 """
 
@@ -44,9 +44,9 @@ class ReadOnlyWrites:
         return bool(request.blocks) and machine.extension.only_reads(request, machine.access.rights(actor))
 
     def serve(self, write: codec.Write, actor: int, read: Waiting) -> None:
-        """Answer a write for which `only_reads` is true. `read` is the same request."""
+        """Serve a write for which `only_reads` is true. `read` is the same request."""
 
-        def answered(response: codec.ServerFrame) -> None:
+        def respond(response: codec.ServerFrame) -> None:
             if (kept := self._machine().kept_response(write, actor)) is not None:
                 read.reply(codec.Answer(read.id, Raw(kept)))  # an earlier attempt came while the key could write
             elif not self.only_reads(read.request, actor):
@@ -57,7 +57,7 @@ class ReadOnlyWrites:
             else:
                 read.reply(response)
 
-        self._reads.linearizable(read._replace(reply=answered) if type(read.request) is model.RunCommands else read)
+        self._reads.linearizable(read._replace(reply=respond) if type(read.request) is model.RunCommands else read)
 
     def _write_time(self) -> None:
         if self._need_time and not self._is_writing_time:
@@ -76,9 +76,9 @@ class ReadOnlyWrites:
 
 
 def _again(read: Waiting) -> codec.Failure:
-    return codec.Failure(read.id, "overloaded", "the leader could not serve this as a read; send it again")
+    return codec.Failure(read.id, "overloaded", "the leader could not serve this as a read; retry")
 
 
-def _has(answer: codec.Answer, response: bytes) -> bool:
-    result = codec.decode_result(answer.result)
+def _has(frame: codec.Answer, response: bytes) -> bool:
+    result = codec.decode_result(frame.result)
     return type(result) is model.CommandsResult and response in result.answers

@@ -1,15 +1,15 @@
-"""Decides which writes of clients without an admin key reach the log. The log is on the disks of all nodes.
+"""Admission control for the writes of clients without an admin key: what reaches the log costs disk space on all nodes.
 
-- The unanswered writes of each access key have a share of the batcher (`kvstore/shares.py`). Further ones are refused
-  (`overloaded`). So they do not make the node stop reading from other clients.
-- A write that the state would refuse for lack of rights is refused here. The state of this node may be old, so it first
-  waits until it has everything that was acknowledged before (`read_index`), and then looks again.
-- If an earlier attempt of that write was answered, the client gets this response. If the earlier attempt is still on
-  its way, only the client knows of it, and tells its program that the outcome is unknown
+- Each access key has a fair share of the batcher's queues (`kvstore/shares.py`). Further writes are refused
+  (`overloaded`), so that one key cannot make the node stop reading from other clients.
+- An unauthorized write is refused here already. This node's state may be stale, so it first waits until it has applied
+  everything that was acknowledged before (`read_index`), and then checks again.
+- If an earlier attempt of that write has completed, the client gets its response. If the earlier attempt is still in
+  flight, only the client knows of it, and tells its program that the outcome is unknown
   (`client/transport/session.py`).
 - A key that may write nothing still needs the log: for its sessions. It gets `_READER_BYTES_PER_S`.
 
-Nothing here allows a write. The state judges each one at its place in the log.
+Nothing here authorizes a write. The state machine does that, at the write's position in the log.
 """
 
 from __future__ import annotations
@@ -29,18 +29,18 @@ from kvstore.shares import Usage
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
 
-# The share of one key is 10.5 MiB. This is more than a connection may have in flight, and less than the size at which
-# the batcher makes the node stop reading. A small request counts as much as it does there.
+# The fair share of one key is 10.5 MiB. This is more than a connection may have in flight, and less than the size at
+# which the batcher makes the node stop reading. A small request counts as much as it does there.
 UNANSWERED_BYTES_MAX = 24 * 1024 * 1024
 _REQUEST_BYTES_MIN = 512
 # Some hundred small requests a second. After a pause, the largest request passes at once.
 _READER_BYTES_PER_S = 32 * 1024
 _READER_BURST_S = 64.0
 _ENTRY_OVERHEAD_BYTES = 64
-# To judge 1,024 small writes takes about 10 ms.
+# To check 1,024 small writes takes about 10 ms.
 _SLICE_BYTES = 512 * 1024
 
-_Doubted = tuple[codec.Write, Reply, int]
+_Suspected = tuple[codec.Write, Reply, int]
 
 
 class Screening:
@@ -61,12 +61,12 @@ class Screening:
         self._batcher = batcher
         self._failure = failure
         self._usage = Usage()
-        self._doubted: deque[_Doubted] = deque()  # these wait for the next barrier
+        self._suspected: deque[_Suspected] = deque()  # these wait for the next barrier
         self._barrier_under_way = False
         self._paid_until: dict[int, float] = {}  # by key that may write nothing: when its rate has covered its requests
 
     def submit(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
-        """Pass a checked write on to the batcher, or answer it."""
+        """Pass a checked write on to the batcher, or refuse it."""
         machine = self._machine()
         caller, size_bytes = machine.access.caller(actor), max(len(write.request), _REQUEST_BYTES_MIN)
         if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, size_bytes):
@@ -76,7 +76,7 @@ class Screening:
         if machine.refusal_of_write(mutation, actor) is None:
             self._pass_on(write, mutation, reply, actor)
         else:
-            self._doubted.append((write, reply, actor))
+            self._suspected.append((write, reply, actor))
             self._barrier()
 
     def _pass_on(self, write: codec.Write, mutation: model.Mutation, reply: Reply, actor: int) -> None:
@@ -93,29 +93,29 @@ class Screening:
         self._batcher.submit(write, reply, actor, line_of(mutation, access.account(actor)), operations_in(mutation))
 
     def _barrier(self) -> None:
-        if self._barrier_under_way or not self._doubted:
+        if self._barrier_under_way or not self._suspected:
             return
         self._barrier_under_way = True
-        doubted, self._doubted = self._doubted, deque()
-        self._raft.read_index(partial(self._passed, doubted))
+        suspected, self._suspected = self._suspected, deque()
+        self._raft.read_index(partial(self._passed, suspected))
 
-    def _passed(self, doubted: deque[_Doubted], error: KvError | None) -> None:
-        """Answer a slice of the writes that have waited for a barrier, and come back for the rest."""
+    def _passed(self, suspected: deque[_Suspected], error: KvError | None) -> None:
+        """Decide a slice of the writes that have waited for a barrier, and come back for the rest."""
         size_bytes = 0
-        while doubted and (error is not None or size_bytes < _SLICE_BYTES):
-            write, reply, actor = doubted.popleft()
+        while suspected and (error is not None or size_bytes < _SLICE_BYTES):
+            write, reply, actor = suspected.popleft()
             size_bytes += max(len(write.request), _REQUEST_BYTES_MIN)
             if error is None:
-                self._judge(write, reply, actor)
+                self._decide(write, reply, actor)
             else:
                 reply(self._failure(write.id, error))
-        if doubted:  # they get a barrier of their own, which also notices if the node has stopped by then
-            self._call_soon(lambda: self._raft.read_index(partial(self._passed, doubted)))
+        if suspected:  # they get a barrier of their own, which also notices if the node has stopped by then
+            self._call_soon(lambda: self._raft.read_index(partial(self._passed, suspected)))
         else:
             self._barrier_under_way = False
             self._barrier()
 
-    def _judge(self, write: codec.Write, reply: Reply, actor: int) -> None:
+    def _decide(self, write: codec.Write, reply: Reply, actor: int) -> None:
         machine, mutation = self._machine(), codec.decode_mutation(write.request)
         refused = machine.refusal_of_write(mutation, actor)
         if refused is None:

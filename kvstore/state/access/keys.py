@@ -8,11 +8,11 @@ Each request of a log entry carries a number, its **actor**:
 | actor | is |
 |---|---|
 | 0 | a client that has shown no key. It has the rights of the key `model.ANYBODY`, if there is one |
-| 1 | the node itself (`NODE`): the end of leases and sessions, new versions, and the program of an embedded store |
+| 1 | the node itself (`NODE`): the expiry of leases and sessions, new versions, and the program of an embedded store |
 | 2 and above | a secret, or a key that was proved by other means |
 
-Numbers are never used again. So a request that was sent with a secret is refused as soon as an earlier entry has ended
-this secret, even if the leader that accepted it did not know that yet.
+Numbers are never used again. So a request that was sent with a secret is refused as soon as an earlier entry has
+revoked this secret, even if the leader that accepted it did not know that yet.
 
 `Access` also has the revoked certificates. The ports of a node refuse them (`system/tls/trust.py`).
 
@@ -108,11 +108,11 @@ class Access:
         return not self.by_name
 
     def rights(self, actor: int) -> Rights | None:
-        """Return the rights of an actor, or None if it is unknown: its secret or key has ended."""
+        """Return the rights of an actor, or None if it is unknown: its secret has expired, or its key was removed."""
         return self._rights.get(actor, self._without)
 
     def caller(self, actor: int) -> int:
-        """Return whose share of a pool an actor uses (`kvstore/shares.py`). All secrets of a key use the same."""
+        """Return whose fair share of a pool an actor uses (`kvstore/shares.py`). All secrets of a key use the same."""
         rights = self._rights.get(actor, self._without)
         return NOBODY if rights is None else ADMINS if rights.is_admin else rights.number
 
@@ -158,7 +158,7 @@ class Access:
         return self._digest
 
     def due_secret(self, log_time_ms: int) -> EndSecret | None:
-        """Return the request that ends a secret whose time has passed, or None if there is none."""
+        """Return the request that removes an expired secret, or None if there is none."""
         for key in self.by_name.values():
             for secret in key.secrets:
                 if 0 < secret.until_ms <= log_time_ms:

@@ -5,12 +5,12 @@
 | reads, counts, compares, hashes or watches records | to read all keys of its range |
 | puts a record | to write the key, or to append there |
 | is an `Append` | the same, for all keys with its prefix |
-| adds to a number, deletes, or returns the old record | to write and to read: the response says what was there |
+| adds to a number, deletes, or returns the previous record | to write and to read: the response says what was there |
 | is a transaction | for everything in it: the conditions, and both branches, whichever runs |
 | grants a lease | to write or append anywhere |
 | lists leases, access keys or revoked certificates, or makes or notes a backup | to read all keys |
 | runs commands | for each block: to read the keys of its commands, and to write those of commands that write |
-| changes members, access keys or versions, revokes certificates, compacts, or hands over the leadership | admin |
+| changes members, access keys or versions, revokes certificates, compacts, or transfers leadership | admin |
 
 Below a prefix where a key may **append**, it has no right to write, even if a wider prefix gives it one. Two things
 about its puts there depend on the state, and `LeaseChanges.check_append` decides them: the record must be new, and a
@@ -200,7 +200,7 @@ class Rights:
 
     def _check_txn(self, txn: Txn) -> None:
         pace(len(txn.compare) + len(txn.success) + len(txn.failure))
-        # Every node checks every part. So the usual parts are allowed here, without a call. `check` judges all others.
+        # Every node checks every part. So the usual parts are allowed here, without a call. `check` decides all others.
         reads, owned, appends = self.reads.prefixes, self._owned, self.appends.prefixes
         for compare in txn.compare:
             if compare.end is not None or not compare.key.startswith(reads):

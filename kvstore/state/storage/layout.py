@@ -3,9 +3,9 @@
 | key | holds |
 |---|---|
 | `k` + user key | the current record in packed form (`kvstore/protocol/packing.py`) |
-| `i` + epoch + escaped user key + mod revision | a replaced record, and the revision that replaced it |
+| `i` + epoch + escaped user key + mod revision | an old MVCC version, and the revision that replaced it |
 | `h` + first revision | the changes of one log entry: log time, the events in order, and the checksum of history |
-| `o` + log index | what this entry did to sessions: requests with their responses, opened and ended sessions |
+| `o` + log index | what this entry did to sessions: requests with their responses, opened and closed sessions |
 | `s` + session | a session as it was after some log index |
 | `l` + lease | its time to live and its deadline, in log time |
 | `a` + lease + user key | nothing: the key says that this record is under this lease |
@@ -14,16 +14,16 @@
 | `w` + number | the checksum of the log entry that made this change of access keys or revocations |
 | `m` + name | the format, the position (applied index, revisions, log time …), the members, the epochs of `i` |
 
-**Old records.** A record that is replaced or deleted moves to `i`, together with the revision that ended it. To read a
-key at revision R, take the current record if it is not newer than R. Otherwise take the newest `i` entry that is not
-newer than R, if it ended after R. A key that is created and never changed again costs nothing in history.
+**MVCC versions.** A record that is replaced or deleted moves to `i`, together with the revision that replaced it. To
+read a key at revision R, take the current record if it is not newer than R. Otherwise take the newest `i` entry that is
+not newer than R, if it was replaced after R. A key that is created and never changed again costs nothing in history.
 
 **A key that one log entry writes several times**, such as a hot counter, gets a single `i` entry for all its records
 within the log entry, except for the last. This `i` entry is of the kind `WITHIN_BATCH`: it says that the records are in
 `h`. Only for such keys does `h` have records.
 
-**Epochs** group the `i` entries by the time when they ended. So all records that ended before some revision lie
-together, and compaction can delete them as a range.
+**Epochs** group the `i` entries by the time when they were replaced. So all versions that were replaced before some
+revision lie together, and compaction can delete them as a range.
 
 **Escaping** keeps the order of keys and ends each key with a terminator that sorts before any other continuation. So
 the entries of one key never mix with those of a longer key.
@@ -67,7 +67,7 @@ MOD_REVISION = slice(9, 17)
 RECORD_LEASE = slice(25, 33)
 NO_LEASE = bytes(8)
 
-# The beginning of an `i` entry: the format, the kind, and the revision that ended the record.
+# The beginning of an `i` entry: the format, the kind, and the revision that replaced the record.
 _ENDED = struct.Struct(">BBQ")
 ENDED_BYTES = _ENDED.size
 pack_ended = _ENDED.pack
@@ -178,8 +178,8 @@ class BatchChecksum(msgspec.Struct, array_like=True, frozen=True):
     checksum: int = 0
 
 
-# The requests of one log entry, in order: session, seq, acked_below, answer, and so on. `answer` is None if there is no
-# new answer to keep.
+# The requests of one log entry, in order: session, seq, acked_below, response, and so on. `response` is None if there
+# is no new response to keep.
 Outcomes = list[int | bytes | None]
 
 

@@ -130,7 +130,7 @@ _OPEN_FILES_MAX = 512
 # asks the filters of more files; a measurement showed no difference. Writes are slowed down from 20 files on.
 _FLUSHED_FILES_MERGED = 8
 # Flushes and merges write to the disk a little at a time, because the log is on the same disk and every response waits
-# for it. Their rate has no limit. With a limit of 128 MiB a second, and 40 MiB a second of values of 16 KiB, all
+# for it. Their throughput has no limit. With a limit of 128 MiB a second, and 40 MiB a second of values of 16 KiB, all
 # replicas waited for over a second at the same entry. RocksDB's limit that tunes itself also stops writes.
 _BYTES_PER_SYNC = 1024 * 1024
 # The manifest grows with each flush. To open a checkpoint reads all of it, and holds the interpreter meanwhile.
@@ -197,7 +197,7 @@ def _options(open_files_max: int) -> Options:
     table.set_block_cache(Cache(_BLOCK_CACHE_BYTES))
     # In a large store, most reads miss our caches. They search the index of a file, then copy a block from the system's
     # cache. So blocks are small, not compressed, and searched by hash. The index only stores the difference between
-    # neighbouring keys, so more of it fits into the processor's cache. With 5,000,000 records, a read takes two thirds
+    # neighbouring keys, so more of it fits into the CPU cache. With 5,000,000 records, a read takes two thirds
     # of the time that it took before.
     table.set_block_size(_BLOCK_BYTES)
     table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())

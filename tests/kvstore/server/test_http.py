@@ -127,7 +127,7 @@ async def test_beyond_the_limit_the_quietest_connection_is_closed(
     assert len(listener._connections) == 3
 
 
-async def test_a_connection_that_reads_no_answers_is_closed(
+async def test_a_connection_that_reads_no_responses_is_closed(
     listener: Listener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_module, "STUCK_S", 0.3)

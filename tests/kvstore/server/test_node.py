@@ -214,7 +214,7 @@ async def test_the_greeting_checks_protocol_and_cluster(served: tuple[ServerNode
 # --- start and stop ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_stopping_leader_hands_over_and_answers_pending_requests(tmp_path: Path) -> None:
+async def test_a_stopping_leader_hands_over_and_responses_pending_requests(tmp_path: Path) -> None:
     raft = FakeRaft()
     node = node_of(tmp_path, raft)
     await node.start()
@@ -270,7 +270,7 @@ async def test_a_node_that_stops_is_not_ready_while_its_listener_refuses(tmp_pat
     await asyncio.wait_for(stopping, PATIENCE_S)
 
 
-async def test_a_stopped_node_answers_that_it_stopped(tmp_path: Path) -> None:
+async def test_a_stopped_node_responses_that_it_stopped(tmp_path: Path) -> None:
     node = node_of(tmp_path, FakeRaft())
     await node.start()
     await node.stop()
@@ -539,7 +539,7 @@ def test_reads_of_a_turn_share_a_barrier_and_later_ones_wait_for_the_next() -> N
     assert setup.reads.waiting == 0
 
 
-def test_a_failed_barrier_answers_its_reads() -> None:
+def test_a_failed_barrier_responses_its_reads() -> None:
     setup = ReadSetup()
     setup.reads.linearizable(setup.waiting(1))
     setup.world.turn()
@@ -566,7 +566,7 @@ def test_a_local_read_waits_for_its_minimum_revision_for_a_limited_time() -> Non
     assert setup.reads.waiting == 0
 
 
-def test_a_leader_that_lacks_the_minimum_revision_answers_only_after_a_barrier() -> None:
+def test_a_leader_that_lacks_the_minimum_revision_responses_only_after_a_barrier() -> None:
     setup = ReadSetup()
     setup.reads.local(setup.waiting(1), 2)
     setup.world.advance(2 * reads_module.CATCH_UP_S)
@@ -670,7 +670,7 @@ def test_too_many_waiting_reads_are_refused(monkeypatch: pytest.MonkeyPatch) -> 
     assert setup.answers.failure().code == "overloaded"
 
 
-def test_stopping_answers_every_read_that_waits() -> None:
+def test_stopping_responses_every_read_that_waits() -> None:
     setup = ReadSetup()
     setup.reads.linearizable(setup.waiting(1))
     setup.world.turn()

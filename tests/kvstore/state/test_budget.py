@@ -28,7 +28,7 @@ from kvstore.protocol.model import (
 )
 from kvstore.state import feed, txn
 from kvstore.state.budget import LARGE_BYTES
-from kvstore.state.machine import SENT_BACK_PER_ENTRY_MAX
+from kvstore.state.machine import RETRIES_PER_ENTRY_MAX
 from kvstore.state.storage.layout import HEADER_BYTES
 from tests.kvstore.state.model import Call, aspect, code_of
 from tests.kvstore.state.node import StateNode
@@ -252,11 +252,11 @@ def test_a_request_beyond_the_budget_changes_nothing(store: Store, limits: Any, 
 
 def test_after_many_refusals_an_entry_refuses_all_further_requests(store: Store, limits: Any) -> None:
     limits(SCANNED_MAX=10)
-    calls = [COUNT] * (SENT_BACK_PER_ENTRY_MAX + 1)
+    calls = [COUNT] * (RETRIES_PER_ENTRY_MAX + 1)
     responses = store.apply(*calls, Put(b"a", b""))
-    assert [code_of(response) for response in responses] == ["", *["overloaded"] * (SENT_BACK_PER_ENTRY_MAX + 1)]
+    assert [code_of(response) for response in responses] == ["", *["overloaded"] * (RETRIES_PER_ENTRY_MAX + 1)]
     responses = store.apply(*calls[1:], Put(b"a", b""))
-    assert [code_of(response) for response in responses] == ["", *["overloaded"] * (SENT_BACK_PER_ENTRY_MAX - 1), ""]
+    assert [code_of(response) for response in responses] == ["", *["overloaded"] * (RETRIES_PER_ENTRY_MAX - 1), ""]
 
 
 def test_a_refused_expiry_forgets_no_lease(store: Store, limits: Any) -> None:

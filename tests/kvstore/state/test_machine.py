@@ -105,7 +105,7 @@ def test_results_keep_the_order_of_requests(node: Node) -> None:
     assert node.machine.revision == 3
 
 
-def test_answers_to_one_entry_are_bounded(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_responses_to_one_entry_are_bounded(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine, "RESPONSES_BYTES_PER_ENTRY_MAX", 3000)
     [session] = [response.session for response in node.apply(OpenSession())]
     node.apply(Put(b"big", bytes(1000)))

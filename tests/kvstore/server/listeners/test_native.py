@@ -118,7 +118,7 @@ def write(request_id: int, value: bytes = b"v") -> codec.Write:
     return codec.Write(request_id, 1, request_id, 1, Raw(codec.encode_request(model.Put(b"k", value))))
 
 
-def test_many_requests_are_in_flight_and_answers_come_in_any_order() -> None:
+def test_many_requests_are_in_flight_and_responses_come_in_any_order() -> None:
     setup = Setup()
     caller = setup.connect()
     caller.send(write(1), write(2), write(3))
@@ -245,14 +245,14 @@ def test_with_too_many_requests_in_flight_the_socket_is_not_read() -> None:
     setup.world.advance(1.0)
     asked = len(setup.node.asked)
     assert native.IN_FLIGHT_MAX <= asked < total
-    answered = 0
+    responses = 0
     while setup.node.asked:
         setup.node.answer()
-        answered += 1
+        responses += 1
         if not setup.node.asked:
             setup.world.advance(0.1)
     setup.world.advance(1.0)
-    assert answered == total
+    assert responses == total
     assert [frame.id for frame in caller.frames] == list(range(1, total + 1))
 
 
@@ -323,7 +323,7 @@ def test_a_new_connection_does_not_get_around_the_rate() -> None:
     assert 0.7 * 20 * passed_s < len(setup.ids) <= 20 * passed_s + connections
 
 
-def test_signs_of_life_overtake_throttled_requests() -> None:
+def test_keep_alives_overtake_throttled_requests() -> None:
     setup = Throttled(20)
     caller = setup.connect()
     keep = codec.Write(5002, 1, 9, 1, Raw(codec.encode_request(model.KeepLease(7))))
@@ -350,7 +350,7 @@ def test_a_request_that_waited_too_long_is_refused_and_uses_no_turn() -> None:
     assert {frame.id for frame in failures} | set(setup.ids) == set(range(1, 202))
     assert {frame.code for frame in failures} == {"overloaded"}
     assert "20 requests a second" in failures[0].message
-    outcomes = {(kind, outcome): count for kind, outcome, count in setup.listener.stats().answered}
+    outcomes = {(kind, outcome): count for kind, outcome, count in setup.listener.stats().responses}
     assert outcomes["write", "overloaded"] == 200 - served
     assert outcomes["read", "overloaded"] == 1
     caller.send(write(999))
@@ -400,12 +400,12 @@ def test_throttled_requests_also_wait_while_the_node_is_under_pressure(monkeypat
     setup.world.advance(0.5)
     assert len(setup.node.asked) == 5
     assert setup.listener.stats().throttled == 0, "the rate is not what delays it"
-    setup.listener.press(True)
+    setup.listener.set_backpressure(True)
     for _ in range(5):
         setup.node.answer()
     setup.world.advance(0.5)
     assert setup.node.asked == []
-    setup.listener.press(False)
+    setup.listener.set_backpressure(False)
     setup.world.advance(0.001)
     assert len(setup.node.asked) == 5, "at once"
     setup.node.answer()
@@ -467,12 +467,12 @@ def test_with_too_many_bytes_in_flight_the_socket_is_not_read() -> None:
 def test_under_pressure_no_socket_is_read() -> None:
     setup = Setup()
     first, second = setup.connect(), setup.connect()
-    setup.listener.press(True)
+    setup.listener.set_backpressure(True)
     first.send(write(1))
     second.send(write(2))
     setup.world.advance(1.0)
     assert setup.node.asked == []
-    setup.listener.press(False)
+    setup.listener.set_backpressure(False)
     setup.world.advance(1.0)
     assert [frame.id for frame, _, _ in setup.node.asked] == [1, 2]
 
@@ -593,7 +593,7 @@ def test_connections_without_a_greeting_make_room_for_clients(monkeypatch: pytes
     assert setup.listener.stats().connections == 3
 
 
-def test_closing_sends_all_answers_and_then_ends_every_connection() -> None:
+def test_closing_sends_all_responses_and_then_ends_every_connection() -> None:
     setup = Setup()
     caller, idle = setup.connect(), setup.connect()
     caller.send(write(1))
@@ -644,16 +644,18 @@ def test_a_client_may_ask_for_a_sign_of_life_while_the_node_finds_out_who_it_is(
     assert (len(replies), caller.lost) == (2, False)
 
 
-def test_thousands_of_frames_in_one_read_take_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_thousands_of_frames_in_one_read_take_several_iterations(monkeypatch: pytest.MonkeyPatch) -> None:
     setup = Setup()
     callers = [setup.connect() for _ in range(3)]
-    before_turns: list[int] = []
-    next_turn = setup.listener._next_turn
-    monkeypatch.setattr(setup.listener, "_next_turn", lambda: (before_turns.append(len(setup.node.asked)), next_turn()))
+    before_iterations: list[int] = []
+    next_iteration = setup.listener._next_iteration
+    monkeypatch.setattr(
+        setup.listener, "_next_iteration", lambda: (before_iterations.append(len(setup.node.asked)), next_iteration())
+    )
     for caller in callers:
         caller.send(*[codec.StatusRequest(number) for number in range(1, 3001)])
     setup.world.advance(1.0)
     assert len(setup.node.asked) == 9000
-    assert max(after - before for before, after in itertools.pairwise([0, *before_turns, 9000])) <= 1200
+    assert max(after - before for before, after in itertools.pairwise([0, *before_iterations, 9000])) <= 1200
     for connection in {connection for _, _, connection in setup.node.asked}:
         assert [frame.id for frame, _, of in setup.node.asked if of is connection] == list(range(1, 3001))

@@ -110,7 +110,7 @@ class Cluster:
         """Return how many writes this node has answered to its own clients."""
         listener = self.nodes[name].listener
         assert listener is not None
-        return sum(count for (kind, _), count in listener.answered.items() if kind == "write")
+        return sum(count for (kind, _), count in listener.responses.items() if kind == "write")
 
 
 @contextmanager
@@ -362,7 +362,7 @@ def test_a_leader_of_an_older_version_is_asked_seldom(cluster: Cluster) -> None:
         cluster.do(kv.put(b"a", b"1", timeout=5.0))
     assert 0 < leader.refused["unknown_request"] <= 6
     assert node.listener is not None
-    assert node.listener.answered["relayed", "unavailable"] <= 12
+    assert node.listener.responses["relayed", "unavailable"] <= 12
     leader._stream_acceptors[Purpose.RELAY] = accept
     cluster.do(kv.put(b"a", b"1"))
 
@@ -394,10 +394,10 @@ def test_unanswered_requests_are_bounded_and_idle_streams_close(
     writing.result()
     assert most == 3
     assert node.listener is not None
-    assert node.listener.answered["relayed", "overloaded"] > 0
+    assert node.listener.responses["relayed", "overloaded"] > 0
     assert node._relay._upstreams
     cluster.do(kv.close())  # otherwise it renews its session now and then
-    cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_LOOKS * relay_module.LOOK_S)
+    cluster.until(lambda: not node._relay._upstreams, 2 * relay_module.IDLE_CHECKS * relay_module.CHECK_S)
 
 
 def test_an_access_key_has_a_share_of_the_stream(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,11 +12,11 @@ from kvstore.server.listeners import throttle as throttle_module
 from kvstore.server.listeners.throttle import (
     HELD_BYTES_MAX,
     HOLD_S,
-    SIGNS_PER_S,
-    TURN_MAX_S,
-    TURN_MIN_S,
+    KEEP_ALIVES_PER_S,
+    POLL_MAX_S,
+    POLL_MIN_S,
     Throttle,
-    is_sign_of_life,
+    keeps_alive,
 )
 
 
@@ -42,7 +42,7 @@ def test_no_period_has_more_requests_than_the_rate_allows(rate: int) -> None:
             (signs if body == b"s" else others).append(now)
         now += chance.choice([0.0, 0.0001, 0.5 / rate, 2.0 / rate, 0.3, 4.0 * (chance.random() < 0.01)])
     assert len(others) > 100
-    for times, most in ((others, rate), (sorted(others + signs), rate + SIGNS_PER_S)):
+    for times, most in ((others, rate), (sorted(others + signs), rate + KEEP_ALIVES_PER_S)):
         for first in range(0, len(times), 7):
             for last in range(first, len(times), 5):
                 assert last - first + 1 <= most * (times[last] - times[first] + 1) + 1e-6
@@ -53,12 +53,12 @@ def test_a_new_connection_has_one_token_and_an_idle_one_those_of_a_second() -> N
     for number in range(100):
         throttle.add(b"%d" % number, False, 100.0)
     assert all_now(throttle, 100.0) == [b"0"]
-    assert throttle.turn_in_s(100.0) == pytest.approx(0.05)
+    assert throttle.poll_in_s(100.0) == pytest.approx(0.05)
     assert all_now(throttle, 100.0501) == [b"1"]
     assert all_now(throttle, 3600.0) == [b"%d" % number for number in range(2, 22)]
 
 
-def test_signs_of_life_go_first_but_other_requests_also_get_turns() -> None:
+def test_keep_alives_go_first_but_other_requests_also_get_turns() -> None:
     throttle = Throttle(1, 0.0)
     assert all_now(throttle, 0.0) == []
     throttle.add(b"first", False, 0.0)
@@ -76,7 +76,7 @@ def test_signs_of_life_go_first_but_other_requests_also_get_turns() -> None:
     # Beyond their own tokens, they use those of the other requests.
     for _ in range(100):
         throttle.add(b"sign", True, 20.0)
-    assert all_now(throttle, 20.0) == [b"sign"] * (SIGNS_PER_S + 1)
+    assert all_now(throttle, 20.0) == [b"sign"] * (KEEP_ALIVES_PER_S + 1)
 
 
 def test_a_request_that_waited_too_long_uses_no_token() -> None:
@@ -114,27 +114,27 @@ def test_waiting_requests_are_counted_in_bytes() -> None:
 
 
 def test_the_time_until_the_next_turn_is_bounded() -> None:
-    assert Throttle(1_000_000, 0.0).turn_in_s(0.0) == TURN_MAX_S, "it has a turn, but something else delays it"
-    for rate, turn_s in ((1, TURN_MAX_S), (40, 0.025), (1_000_000, TURN_MIN_S)):
+    assert Throttle(1_000_000, 0.0).poll_in_s(0.0) == POLL_MAX_S, "it has a turn, but something else delays it"
+    for rate, turn_s in ((1, POLL_MAX_S), (40, 0.025), (1_000_000, POLL_MIN_S)):
         throttle = Throttle(rate, 0.0)
         throttle.add(b"", False, 0.0)
         throttle.next(0.0)
-        assert throttle.turn_in_s(0.0) == pytest.approx(turn_s)
+        assert throttle.poll_in_s(0.0) == pytest.approx(turn_s)
 
 
-def test_the_requests_that_count_as_signs_of_life() -> None:
+def test_the_requests_that_count_as_keep_alives() -> None:
     keeps = (model.KeepLease(7), model.KeepLease(2**62), model.KeepSession())
-    assert all(is_sign_of_life(write(request)) for request in keeps)
-    assert all(is_sign_of_life(codec.Relayed(write(request))) for request in keeps)
-    assert is_sign_of_life(codec.StatusRequest(1))
+    assert all(keeps_alive(write(request)) for request in keeps)
+    assert all(keeps_alive(codec.Relayed(write(request))) for request in keeps)
+    assert keeps_alive(codec.StatusRequest(1))
     others = (model.Put(b"k", b""), model.GrantLease(1000), model.RevokeLease(7), model.OpenSession(), model.Txn())
-    assert not any(is_sign_of_life(write(request)) for request in others)
-    assert not any(is_sign_of_life(codec.Relayed(write(request))) for request in others)
+    assert not any(keeps_alive(write(request)) for request in others)
+    assert not any(keeps_alive(codec.Relayed(write(request))) for request in others)
     odd = (b"", b"\xc0", b"\x92", b"\x00\x17")
-    assert [is_sign_of_life(codec.Write(1, 1, 1, 1, Raw(data))) for data in odd] == [False, False, False, True]
-    assert not is_sign_of_life(codec.StatusRequest(1, digest=True))
-    assert not is_sign_of_life(codec.WatchCredit(1, 5))
-    assert not is_sign_of_life(codec.Read(1, 0, 0, Raw(codec.encode_request(model.Range(b"k")))))
+    assert [keeps_alive(codec.Write(1, 1, 1, 1, Raw(data))) for data in odd] == [False, False, False, True]
+    assert not keeps_alive(codec.StatusRequest(1, digest=True))
+    assert not keeps_alive(codec.WatchCredit(1, 5))
+    assert not keeps_alive(codec.Read(1, 0, 0, Raw(codec.encode_request(model.Range(b"k")))))
 
 
 def test_the_limits_fit_those_of_our_client() -> None:
@@ -148,4 +148,4 @@ def test_the_limits_fit_those_of_our_client() -> None:
     overhead = throttle_module._HELD_OVERHEAD_BYTES
     assert (READS_MAX + WINDOW + KEEPS) * (overhead + 200) < HELD_BYTES_MAX
     assert Client(["127.0.0.1:1"])._timeout_s > 2 * HOLD_S
-    assert 1.0 + TURN_MAX_S < SILENCE_S, "even at one request a second it answers in time"
+    assert 1.0 + POLL_MAX_S < SILENCE_S, "even at one request a second it answers in time"

@@ -235,7 +235,7 @@ def test_many_waiting_watches_are_served_by_few_reads(setup: Setup, monkeypatch:
     assert [frame.id for frame in frames] == list(range(1, 5001)), "first come, first served"
 
 
-def test_a_watch_can_be_parked_in_the_middle_of_a_transaction(setup: Setup) -> None:
+def test_a_watch_can_be_paused_in_the_middle_of_a_transaction(setup: Setup) -> None:
     keys = [b"k%02d" % number for number in range(12)]
     big = bytes(WINDOW // 4)
     setup.watch(1, b"k", b"l")

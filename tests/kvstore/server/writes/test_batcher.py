@@ -242,7 +242,7 @@ def test_a_leader_that_cannot_propose_for_long_refuses_waiting_requests() -> Non
     assert setup.batcher.waiting == 0
 
 
-def test_a_refused_proposal_answers_each_of_its_requests() -> None:
+def test_a_refused_proposal_responses_each_of_its_requests() -> None:
     setup = Setup()
     setup.submit(1, 2, 3)
     setup.world.turn()

@@ -1,4 +1,4 @@
-"""Transactions that take turns: real nodes and real clients, on a simulated network in virtual time."""
+"""Transactions that take intents: real nodes and real clients, on a simulated network in virtual time."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ A, B = b"bank/a", b"bank/b"
 def cluster() -> Iterator[Cluster]:
     with running(Cluster()) as cluster:
         yield cluster
-        turns = [node._turns for node in cluster.nodes.values()]
-        cluster.until(lambda: not any(each._turns or each._held or each._readers or each.begun for each in turns))
+        intents = [node._intents for node in cluster.nodes.values()]
+        cluster.until(lambda: not any(each._intents or each._held or each._readers or each.granted for each in intents))
 
 
 async def cancel(*tasks: asyncio.Future[None]) -> None:
@@ -53,12 +53,12 @@ async def transfer(kv: Client, pause: Callable[[int], Awaitable[object]] | None 
     return attempts
 
 
-async def hang_in_turn(kv: Client, other: Client, has_turn: asyncio.Event) -> None:
+async def hang_in_intent(kv: Client, other: Client, has_intent: asyncio.Event) -> None:
     async def pause(attempt: int) -> None:
         if attempt == 1:
             await other.txn(success=[Add(A, 0)])
         else:
-            has_turn.set()
+            has_intent.set()
             await asyncio.sleep(3600)
 
     await transfer(kv, pause)
@@ -108,11 +108,11 @@ def test_a_slow_transaction_wins_against_a_writer_that_never_has_a_conflict(
 
 
 @pytest.mark.parametrize("silently", [False, True])
-def test_a_client_that_dies_with_many_turns_delays_the_others_by_one_turn(cluster: Cluster, silently: bool) -> None:
+def test_a_client_that_dies_with_many_intents_delays_the_others_by_one_intent(cluster: Cluster, silently: bool) -> None:
     async def use(dying: Client, other: Client) -> None:
-        has_turn = asyncio.Event()
-        tasks = [asyncio.ensure_future(hang_in_turn(dying, other, has_turn)) for _ in range(20)]
-        await has_turn.wait()
+        has_intent = asyncio.Event()
+        tasks = [asyncio.ensure_future(hang_in_intent(dying, other, has_intent)) for _ in range(20)]
+        await has_intent.wait()
         await asyncio.sleep(0.1)
         cluster.network.kill("c1", silently=silently)
         began = cluster.time.monotonic()
@@ -124,12 +124,12 @@ def test_a_client_that_dies_with_many_turns_delays_the_others_by_one_turn(cluste
     cluster.do(use(cluster.client(*NAMES), cluster.client(*NAMES)))
 
 
-def test_a_transaction_that_gets_no_turn_in_time_names_its_key(cluster: Cluster) -> None:
+def test_a_transaction_that_gets_no_intent_in_time_names_its_key(cluster: Cluster) -> None:
     async def use(kv: Client) -> None:
-        has_turn = asyncio.Event()
-        holder = asyncio.ensure_future(hang_in_turn(kv, kv, has_turn))
-        await has_turn.wait()
-        with pytest.raises(Conflict, match=r"no turn within 0\.1 s.*key: bank/a") as caught:
+        has_intent = asyncio.Event()
+        holder = asyncio.ensure_future(hang_in_intent(kv, kv, has_intent))
+        await has_intent.wait()
+        with pytest.raises(Conflict, match=r"no intent within 0\.1 s.*key: bank/a") as caught:
             await kv.run_transaction(loses, timeout=0.1)
         assert caught.value.key == A
         await cancel(holder)
@@ -137,7 +137,7 @@ def test_a_transaction_that_gets_no_turn_in_time_names_its_key(cluster: Cluster)
     async def loses(txn: Transaction) -> None:
         await txn.get("other")
         await txn.get(A)
-        await kv.txn(success=[Delete(A, B)])  # does not wait for a turn
+        await kv.txn(success=[Delete(A, B)])  # does not wait for an intent
         txn.put("other", "")  # the holder does not read this, but writes A
 
     kv = cluster.client(*NAMES)
@@ -148,7 +148,7 @@ def test_a_change_of_leader_loses_no_transfer(cluster: Cluster) -> None:
     async def use(kv: Client) -> None:
         all_done = asyncio.gather(*(transfer(kv, lambda _: asyncio.sleep(0.01)) for _ in range(30)))
         await asyncio.sleep(0.15)
-        assert cluster.nodes["n1"]._turns.begun
+        assert cluster.nodes["n1"]._intents.granted
         await kv.transfer_leader("n2")
         await all_done
         assert [record.value async for record in kv.scan()] == [b"-30", b"30"]
@@ -161,16 +161,16 @@ def test_a_key_that_may_only_read_delays_no_write(cluster: Cluster) -> None:
         await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
         admin, reader = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="reader")
         await admin.access_add("reader", read=[""], write=["own/"], secret=SECRET)
-        await reader._answer(_send(reader, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
+        await reader._respond(_send(reader, IntentBegin(1, 1, (A,), ((b"", b""),), (A,), 1000, 2000), 5))
         began = cluster.time.monotonic()
         await admin.put(A, "1")
         assert cluster.time.monotonic() - began < 0.1
-        await reader._answer(_send(reader, IntentEnd(1, 1), 5))
+        await reader._respond(_send(reader, IntentEnd(1, 1), 5))
 
     cluster.do(use())
 
 
-def test_a_key_that_hoards_turns_delays_no_transaction_outside_its_rights(cluster: Cluster) -> None:
+def test_a_key_that_hoards_intents_delays_no_transaction_outside_its_rights(cluster: Cluster) -> None:
     async def use() -> None:
         await cluster.client(*NAMES).access_add("admin", admin=True, secret=SECRET)
         admin, eve = cluster.client(*NAMES, name="admin"), cluster.client(*NAMES, name="eve")
@@ -178,7 +178,7 @@ def test_a_key_that_hoards_turns_delays_no_transaction_outside_its_rights(cluste
 
         def ask(kv: Client, session: int, *keys: bytes) -> asyncio.Future[object]:
             call = _send(kv, IntentBegin(session, 1, keys, (), keys, 60_000, 2000), 60)
-            return asyncio.ensure_future(kv._answer(call))
+            return asyncio.ensure_future(kv._respond(call))
 
         hoarded = [ask(eve, session, b"eve") for session in range(4)]
         await asyncio.sleep(0.1)
@@ -189,7 +189,7 @@ def test_a_key_that_hoards_turns_delays_no_transaction_outside_its_rights(cluste
         assert cluster.time.monotonic() - began < 1
         await asyncio.gather(*hoarded[:-1])
         await asyncio.sleep(3)
-        await ask(admin, 2, A)  # passes as well, and still has its turn when those of eve are over
+        await ask(admin, 2, A)  # passes as well, and still has its intent when those of eve are over
         await asyncio.sleep(1.5)
         assert not with_eve.done()
         await asyncio.gather(with_eve, *hoarded)
@@ -197,7 +197,7 @@ def test_a_key_that_hoards_turns_delays_no_transaction_outside_its_rights(cluste
     cluster.do(use())
 
 
-def test_the_reads_of_a_gateway_that_is_told_early_see_the_writes_before_its_turn(cluster: Cluster) -> None:
+def test_the_reads_of_a_gateway_that_is_told_early_see_the_writes_before_its_intent(cluster: Cluster) -> None:
     def request(*command: bytes) -> RunCommands:
         return RunCommands(b"redis/", (Block(0, 2, (command,)),))
 

@@ -93,8 +93,8 @@ def world() -> Iterator[World]:
         world = World(cluster)
         yield world
         cluster.do(world.close())
-        turns = [node._turns for node in cluster.nodes.values()]
-        cluster.until(lambda: not any(each._turns or each._held or each._readers for each in turns))
+        turns = [node._intents for node in cluster.nodes.values()]
+        cluster.until(lambda: not any(each._intents or each._held or each._readers for each in turns))
 
 
 @pytest.mark.parametrize(
@@ -271,7 +271,7 @@ def test_an_endless_script_delays_only_the_keys_that_it_may_write_and_not_for_lo
     world.seconds_for("hostile", 3)
     world.stop("push")
     hangs.set()
-    turns = world.cluster.nodes["n1"]._turns
+    turns = world.cluster.nodes["n1"]._intents
     world.cluster.time.advance(0.05)
     assert turns.begun
     assert world.timed(world.ask(own, (b"INCR", b"other"), OTHER)) < 0.1
@@ -288,7 +288,7 @@ def test_nothing_is_lost_or_done_twice_when_the_leader_changes(world: World) -> 
     work = asyncio.gather(
         *[often(gateway, command) for gateway in (own, other) for command in (OTHER, (b"INCR", b"other"))]
     )
-    world.cluster.until(lambda: world.cluster.nodes["n1"]._turns._held)
+    world.cluster.until(lambda: world.cluster.nodes["n1"]._intents._held)
     for name in ("n2", "n3"):
         world.cluster.network.cut("n1", name)
     world.cluster.until(work.done)
