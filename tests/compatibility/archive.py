@@ -29,8 +29,8 @@ class Facts(Struct, frozen=True):
     - `secrets`: the master keys, by the names of their variables.
     - `admin`, `customer`, `erased`: emails. All these accounts have the `password`.
     - `orders`: ids, by what has happened to the order.
-    - `answers`: what the order service has responded to the admin, by path. None of them changes with time.
-    - `own_answers`: what the user service has responded to the customer.
+    - `answers`: what the order service has answered the admin, by path. None of them changes with time.
+    - `own_responses`: what the user service has answered the customer.
     - `redis`: commands, each with its reply.
     - `second_factors`: the secret of the authenticator app, by the email of staff who have one.
     """
@@ -42,7 +42,7 @@ class Facts(Struct, frozen=True):
     erased: str
     orders: dict[str, int]
     answers: dict[str, Any]
-    own_answers: dict[str, Any]
+    own_responses: dict[str, Any] = msgspec.field(name="own_answers")
     redis: dict[str, str]
     second_factors: dict[str, str] = {}
 

@@ -44,7 +44,7 @@ from tests.support.stores import embedded_store
 _LONG_AGO: Final = datetime(2025, 2, 1, tzinfo=UTC)
 _IMAGE: Final = (ROOT / "docs" / "cup.webp").read_bytes()
 _SHIRTS: Final = ("SHIRT S/blue", "衬衫 M")
-# Each write, and a read that shows it. No key expires within a thousand years.
+# Each write, and a read that shows it. No key ends within a thousand years.
 _REDIS: Final = {
     "SET text hello PXAT 40000000000000": "PEXPIRETIME text",
     "APPEND text !": "GET text",
@@ -95,7 +95,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         paths.append(f"/v1/orders/{orders['returned']}")
         responses = {path: await paid.get(path, paid.staff) for path in paths}
         own = ("/v1/users/me", "/v1/users/me/addresses", "/v1/users/me/credit")
-        own_answers = {path: await _at_users(paid, paid.buyer, "GET", path) for path in own}
+        own_responses = {path: await _at_users(paid, paid.buyer, "GET", path) for path in own}
         with OwnGateway(store, Random(1)).connected() as redis:
             await redis.run(*(write.encode().split() for write in _REDIS))
             replies = {read: repr(*await redis.run(read.encode().split())) for read in _REDIS.values()}
@@ -103,7 +103,7 @@ async def _make(directory: Path, keys: dict[str, str]) -> Facts:
         assert report.is_clean, report.violations
         await store.backup(directory / "shop.backup")
         emails = (paid.staff.email, paid.buyer.email, erased)
-        return Facts(keys, PASSWORD, *emails, orders, responses, own_answers, replies, factors)
+        return Facts(keys, PASSWORD, *emails, orders, responses, own_responses, replies, factors)
 
 
 async def _set_up(paid: PaidShop) -> list[str]:

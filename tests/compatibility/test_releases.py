@@ -1,7 +1,7 @@
 """This version goes on with the shop of each release, from its data directory and from its backup.
 
 The shop in an archive has been closed for long. Its unpaid orders expire when a worker starts, and its sessions and the
-entries of its audit logs may expire. So nothing here looks at those.
+entries of its audit logs may end. So nothing here looks at those.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ async def _has_all_data(paid: PaidShop, facts: Facts) -> None:
     paid.staff, paid.buyer = [await shop.sign_in(email, facts.password) for email in (facts.admin, facts.customer)]
     for path, then in facts.answers.items():
         assert _as_then(await paid.get(path, paid.staff), then) == then, path
-    for path, then in facts.own_answers.items():
+    for path, then in facts.own_responses.items():
         assert _as_then(await (await shop.users.get(path, headers=paid.buyer.at_users)).json(), then) == then, path
     for email, secret in facts.second_factors.items():
         body = {"email": email, "password": facts.password}

@@ -70,7 +70,7 @@ class Screening:
         machine = self._machine()
         caller, size_bytes = machine.access.caller(actor), max(len(write.request), _REQUEST_BYTES_MIN)
         if not self._usage.allows(UNANSWERED_BYTES_MAX, caller, size_bytes):
-            reply(self._failure(write.id, share_used("unanswered writes")))
+            reply(self._failure(write.id, share_used("pending writes")))
             return
         reply = holding(self._usage, caller, size_bytes, reply)
         if machine.refusal_of_write(mutation, actor) is None:

@@ -1,4 +1,4 @@
-"""Transactions that take intents: real nodes and real clients, on a simulated network in virtual time."""
+"""Transactions with write intents: real nodes and real clients, on a simulated network in virtual time."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_a_transaction_that_gets_no_intent_in_time_names_its_key(cluster: Cluste
         has_intent = asyncio.Event()
         holder = asyncio.ensure_future(hang_in_intent(kv, kv, has_intent))
         await has_intent.wait()
-        with pytest.raises(Conflict, match=r"no intent within 0\.1 s.*key: bank/a") as caught:
+        with pytest.raises(Conflict, match=r"no turn within 0\.1 s.*key: bank/a") as caught:
             await kv.run_transaction(loses, timeout=0.1)
         assert caught.value.key == A
         await cancel(holder)
