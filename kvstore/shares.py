@@ -97,7 +97,7 @@ _Item = TypeVar("_Item", bound=_OfCaller)
 class FairQueue(Generic[_Item]):
     """A queue that serves its callers round robin. The items of each caller keep their order."""
 
-    __slots__ = ("_count", "_lines")
+    __slots__ = ("_count", "_queues")
 
     def __init__(self) -> None:
         self._queues: dict[Caller, deque[_Item]] = {}  # the first one is next

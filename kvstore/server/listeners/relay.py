@@ -297,9 +297,7 @@ class _Upstream(_End):
         is_for_leader: bool,
     ) -> None:
         if len(self.in_flight) >= IN_FLIGHT_MAX or self._in_flight_bytes >= IN_FLIGHT_BYTES_MAX:
-            message = (
-                f"{len(self.unanswered)} requests wait for responses of {self.peer} already; try again in a moment"
-            )
+            message = f"{len(self.in_flight)} requests wait for responses of {self.peer} already; try again in a moment"
             reply(self._relay.failure(frame.id, Unavailable(message, code="overloaded")))
             return
         self._checks = 0

@@ -24,7 +24,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
 from kvstore.raft.node import RaftNode
 from kvstore.server.replies import Reply, holding, share_used
-from kvstore.server.writes.batcher import Batcher, line_of, operations_in
+from kvstore.server.writes.batcher import Batcher, operations_in, queue_of
 from kvstore.shares import Usage
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment
@@ -90,7 +90,7 @@ class Screening:
                 reply(self._failure(write.id, share_used("the log, as a key that may write nothing")))
                 return
             self._paid_until[rights.number] = until
-        self._batcher.submit(write, reply, actor, line_of(mutation, access.account(actor)), operations_in(mutation))
+        self._batcher.submit(write, reply, actor, queue_of(mutation, access.account(actor)), operations_in(mutation))
 
     def _barrier(self) -> None:
         if self._barrier_under_way or not self._suspected:
