@@ -380,7 +380,7 @@ def test_junk_from_another_node_ends_only_its_stream(cluster: Cluster) -> None:
 def test_unanswered_requests_are_bounded_and_idle_streams_close(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(relay_module, "UNANSWERED_MAX", 3)
+    monkeypatch.setattr(relay_module, "IN_FLIGHT_MAX", 3)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
     most = 0
 
@@ -405,7 +405,7 @@ def test_an_access_key_has_a_share_of_the_stream(cluster: Cluster, monkeypatch: 
     cluster.do(ops.access_add(model.ANYBODY, admin=True))
     cluster.do(ops.access_add("ops", admin=True))
     cluster.do(ops.access_change(model.ANYBODY, write=[b""], admin=False))
-    monkeypatch.setattr(relay_module, "UNANSWERED_BYTES_MAX", 16_500)
+    monkeypatch.setattr(relay_module, "IN_FLIGHT_BYTES_MAX", 16_500)
     kv, node = cluster.client("n2"), cluster.nodes["n2"]
     most = 0
 

@@ -273,7 +273,7 @@ def test_an_endless_script_delays_only_the_keys_that_it_may_write_and_not_for_lo
     hangs.set()
     turns = world.cluster.nodes["n1"]._intents
     world.cluster.time.advance(0.05)
-    assert turns.begun
+    assert turns.granted
     assert world.timed(world.ask(own, (b"INCR", b"other"), OTHER)) < 0.1
     for command in (PUSH, POP):
         assert world.timed(world.ask(own, command)) < 2 * HOLD_S_MIN + 0.1
