@@ -15,9 +15,9 @@ This module has all public names. The other modules of the package may change wi
 
 from __future__ import annotations
 
-from kvstore.client.arguments import lease_for
+from kvstore.client.checks.arguments import lease_for
 from kvstore.client.client import Client
-from kvstore.client.collection import (
+from kvstore.client.collections.collection import (
     Change,
     Collection,
     CollectionWatch,
@@ -25,9 +25,10 @@ from kvstore.client.collection import (
     ItemKey,
     TransactionCollection,
 )
-from kvstore.client.lease import Lease
-from kvstore.client.lock import Election, Lock
-from kvstore.client.pages import Page
+from kvstore.client.collections.pages import Page
+from kvstore.client.coordination.lease import Lease
+from kvstore.client.coordination.lock import Election, Lock
+from kvstore.client.coordination.watch import Watch
 from kvstore.client.queue.attempts import Again, Ending, JobLost, JobRun, Park
 from kvstore.client.queue.jobs import Job, ParkedJob, Queue
 from kvstore.client.queue.typed import DeadLetter, JobCounts, QueueInTransaction, TypedJob, TypedQueue
@@ -46,7 +47,6 @@ from kvstore.client.sync import (
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.transport.tls import tls_of
 from kvstore.client.transport.url import parse_cluster
-from kvstore.client.watch import Watch
 from kvstore.embedded import open_embedded, open_embedded_sync
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import (

@@ -22,19 +22,19 @@ import threading
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
 
-from kvstore.client.forks import tell_of_forks
-from kvstore.client.loop_state import LoopState, at_end_of_loop
+from kvstore.client.checks.forks import tell_of_forks
 from kvstore.client.loop_thread import dropped_are_closed
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.client.transport.connection import ConnectionEvents
+from kvstore.client.transport.loop_state import LoopState, at_end_of_loop
 from kvstore.client.transport.receivers import Receiver, Receivers
 from kvstore.protocol import defaults
 from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
 from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import Member
+from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import not_installed
-from kvstore.system.paths import absolute_path
 
 if TYPE_CHECKING:
     from kvstore.server.node import ServerNode

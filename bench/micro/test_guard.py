@@ -10,10 +10,10 @@ from pytest_benchmark.fixture import BenchmarkFixture
 from kvstore.protocol.model import Member
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.guard import Guard
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import AppendEntries, AppendReply
 
 

@@ -16,8 +16,8 @@ from kvstore.protocol.model import (
     SCANNED_BYTES_MAX,
     VALUE_BYTES_MAX,
 )
-from kvstore.redis.gateway.requests import ARGUMENT_BYTES_MAX
-from kvstore.redis.reply import REPLY_BYTES_MAX
+from kvstore.redis.gateway.resp.requests import ARGUMENT_BYTES_MAX
+from kvstore.redis.protocol.reply import REPLY_BYTES_MAX
 from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, STRING_BYTES_MAX
 from kvstore.work import WORK_US_MAX
 from tests.kvstore.redis.page import listed, names, there

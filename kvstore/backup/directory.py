@@ -39,9 +39,9 @@ from kvstore.backup.format import End, Header, Records, read_backup
 from kvstore.backup.take import new_file, sync_directory_of
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import BackupResult, Commit, Fingerprint
-from kvstore.system import disk
 from kvstore.system.env import SystemFiles
-from kvstore.system.private import make_private_directories, private
+from kvstore.system.files import disk
+from kvstore.system.files.private import make_private_directories, private
 
 _Step = TypeVar("_Step", Step, AccessStep)
 

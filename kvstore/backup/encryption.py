@@ -14,8 +14,8 @@ from io import BufferedReader
 from typing import Any, BinaryIO, Literal
 
 from kvstore.protocol.errors import Refused, StartupError
+from kvstore.system.files.private import check_private
 from kvstore.system.installed import not_installed
-from kvstore.system.private import check_private
 
 MAGIC = b"age-encryption.org/"
 _PIECE_BYTES = 64 * 1024

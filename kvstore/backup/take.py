@@ -28,11 +28,11 @@ from kvstore.protocol.model import (
     Record,
 )
 from kvstore.protocol.packing import HEADER_BYTES
-from kvstore.system import disk
 from kvstore.system.env import SystemClock, SystemFiles
+from kvstore.system.files import disk
+from kvstore.system.files.paths import absolute_path
+from kvstore.system.files.private import private
 from kvstore.system.installed import version
-from kvstore.system.paths import absolute_path
-from kvstore.system.private import private
 
 # Requests for the status of leases at one time. They keep a node busy between two round trips.
 _LEASES_AT_ONCE = 64

@@ -12,7 +12,7 @@ import click
 from msgspec.structs import replace
 
 import kvstore
-from kvstore.cli.options import (
+from kvstore.cli.shared.options import (
     BYTES,
     AbsolutePath,
     Connection,
@@ -22,7 +22,7 @@ from kvstore.cli.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.text import (
+from kvstore.cli.shared.text import (
     as_json,
     check_output,
     key_for_people,

@@ -24,17 +24,17 @@ from kvstore.backup.directory import DirectoryReader, DirectoryWriter, KeyNeeded
 from kvstore.backup.encryption import Identity
 from kvstore.backup.follow import Follower
 from kvstore.backup.take import back_up_into, back_up_to, noted
-from kvstore.cli.logs import server_log
 from kvstore.cli.nodes.commands import parse_peers, token_option
-from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
-from kvstore.cli.text import as_json, binary_output, print_json, print_result, print_table, progress, say
+from kvstore.cli.shared.logs import server_log
+from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
+from kvstore.cli.shared.text import as_json, binary_output, print_json, print_result, print_table, progress, say
 from kvstore.client.admin.verify import ReplicaDigest
 from kvstore.client.admin.verify import verify as compare
 from kvstore.client.client import Client
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import BackupResult, Member
-from kvstore.system.private import check_private
+from kvstore.system.files.private import check_private
 
 DIFFERS, NOT_COMPARED = 1, 3
 # Clocks of two machines may differ by this much without a warning.

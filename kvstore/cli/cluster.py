@@ -8,8 +8,8 @@ from contextlib import nullcontext, suppress
 import click
 import msgspec
 
-from kvstore.cli.options import Connection, NodeName, connection_options, output_option
-from kvstore.cli.text import UNAVAILABLE, as_json, print_json, print_result, print_table, progress, say
+from kvstore.cli.shared.options import Connection, NodeName, connection_options, output_option
+from kvstore.cli.shared.text import UNAVAILABLE, as_json, print_json, print_result, print_table, progress, say
 from kvstore.client.admin.members import member_status, newest_status, probe_quorum
 from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused

@@ -8,8 +8,8 @@ from contextlib import AbstractAsyncContextManager
 
 import click
 
-from kvstore.cli.options import AbsolutePath, endpoints_option
-from kvstore.cli.text import say
+from kvstore.cli.shared.options import AbsolutePath, endpoints_option
+from kvstore.cli.shared.text import say
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import is_loopback, split_address

@@ -29,8 +29,8 @@ from typing import NoReturn
 import click
 
 from kvstore.cli import GC_THRESHOLDS
-from kvstore.cli.options import refuse_broken_text
-from kvstore.cli.text import (
+from kvstore.cli.shared.options import refuse_broken_text
+from kvstore.cli.shared.text import (
     INTERNAL,
     INTERRUPTED,
     OUTCOME_UNKNOWN,

@@ -13,9 +13,9 @@ import click
 from click.core import ParameterSource
 
 from kvstore import accept_tls
-from kvstore.cli.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
 from kvstore.cli.redis_import import import_
-from kvstore.cli.text import say
+from kvstore.cli.shared.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
+from kvstore.cli.shared.text import say
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
 from kvstore.protocol.errors import StartupError

@@ -12,8 +12,8 @@ from urllib.parse import parse_qs, urlsplit
 import click
 from msgspec import Struct
 
-from kvstore.cli.options import BYTES, REDIS_ADDRESS, output_option
-from kvstore.cli.text import as_json, for_people, print_json, print_table, progress, say
+from kvstore.cli.shared.options import BYTES, REDIS_ADDRESS, output_option
+from kvstore.cli.shared.text import as_json, for_people, print_json, print_table, progress, say
 from kvstore.protocol.model import DATABASES
 
 if TYPE_CHECKING:

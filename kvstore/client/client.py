@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from msgspec.structs import replace
 
-from kvstore.client.arguments import (
+from kvstore.client.checks.arguments import (
     Level,
     bounds,
     check_int,
@@ -42,12 +42,12 @@ from kvstore.client.arguments import (
     lease_of,
     ttl_ms,
 )
-from kvstore.client.collection import Collection, ItemKey, Layout
-from kvstore.client.forks import tell_of_forks
-from kvstore.client.lease import Lease
-from kvstore.client.lock import LOCK_TTL_S, Election, Lock
-from kvstore.client.loop_state import CLOSE_TIMEOUT_S, LoopState
-from kvstore.client.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
+from kvstore.client.checks.forks import tell_of_forks
+from kvstore.client.collections.collection import Collection, ItemKey, Layout
+from kvstore.client.collections.pages import PAGE_RECORDS, Page, cursor_after, page_bounds
+from kvstore.client.coordination.lease import Lease
+from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
+from kvstore.client.coordination.watch import Stream, Watch, What
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.typed import QueueLayout, TypedQueue
 from kvstore.client.sizes import RECORDS_MAX, count_sizes
@@ -57,11 +57,11 @@ from kvstore.client.transactions.transaction import Transaction, check_not_in_fu
 from kvstore.client.transport.call import AdminCall, Call, ReadCall
 from kvstore.client.transport.cluster_file import ClusterFile
 from kvstore.client.transport.connection import Connector
+from kvstore.client.transport.loop_state import CLOSE_TIMEOUT_S, LoopState
 from kvstore.client.transport.pool import Route
 from kvstore.client.transport.session import FollowedCall, WriteCall
 from kvstore.client.transport.tls import ClientTls
 from kvstore.client.transport.url import Credentials
-from kvstore.client.watch import Stream, Watch, What
 from kvstore.protocol import codec, defaults, limits, model
 from kvstore.protocol.errors import InternalError, Refused, Unavailable
 from kvstore.protocol.keys import Key, Value, key_bytes
@@ -116,9 +116,9 @@ from kvstore.protocol.model import (
     prefix_end,
 )
 from kvstore.protocol.secret import check_secret, hash_of, new_secret
-from kvstore.system.backoff import backoff_s
+from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import not_installed
-from kvstore.system.paths import absolute_path
+from kvstore.system.timing.backoff import backoff_s
 
 if TYPE_CHECKING:  # type checkers bring this module with them
     from typing_extensions import TypeForm

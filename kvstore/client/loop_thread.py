@@ -14,7 +14,7 @@ import os
 import threading
 from collections.abc import Callable
 
-from kvstore.client.forks import tell_of_forks
+from kvstore.client.checks.forks import tell_of_forks
 from kvstore.protocol.errors import Unavailable
 
 # How long the end of a program, or the opening of a store, waits for dropped clients. Closing usually takes

@@ -27,11 +27,19 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
+from kvstore.client.checks.forks import tell_of_forks
 from kvstore.client.client import TRANSACTION_ATTEMPTS, Client, client_closed
-from kvstore.client.collection import Change, Collection, CollectionParts, ItemKey, Layout, TransactionCollection
-from kvstore.client.forks import tell_of_forks
-from kvstore.client.lease import Lease
-from kvstore.client.lock import LOCK_TTL_S, Election, Lock
+from kvstore.client.collections.collection import (
+    Change,
+    Collection,
+    CollectionParts,
+    ItemKey,
+    Layout,
+    TransactionCollection,
+)
+from kvstore.client.coordination.lease import Lease
+from kvstore.client.coordination.lock import LOCK_TTL_S, Election, Lock
+from kvstore.client.coordination.watch import Watch
 from kvstore.client.loop_thread import LoopThread, cancel_tasks
 from kvstore.client.queue.jobs import ATTEMPTS_MAX, PAUSE_MAX_S, PAUSE_MIN_S
 from kvstore.client.queue.sigterm import handling_sigterm
@@ -48,7 +56,6 @@ from kvstore.client.queue.typed import (
 from kvstore.client.queue.worker import LEASE_S, STOP_S
 from kvstore.client.transactions.intents import Attempts
 from kvstore.client.transactions.transaction import Transaction, check_not_in_function, in_function
-from kvstore.client.watch import Watch
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.keys import Key, Value
 from kvstore.protocol.model import Event, Fingerprint, Put, TxnResult

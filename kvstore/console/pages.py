@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from aiohttp import web
 
-from kvstore.client.arguments import Level
+from kvstore.client.checks.arguments import Level
 from kvstore.client.client import Client
 from kvstore.console.monitor import ClusterView, NodeView
 from kvstore.protocol.errors import KvError, Refused

@@ -46,8 +46,8 @@ from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
+from kvstore.raft.model.fsm import EntryKind
 from kvstore.system.env import Clock
 
 PYSYNCOBJ_VERSION = "0.3.17"

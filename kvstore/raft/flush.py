@@ -13,9 +13,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from kvstore.raft.config import RaftConfig
-from kvstore.raft.fsm import StateMachine
 from kvstore.raft.log.wal import Wal
+from kvstore.raft.model.config import RaftConfig
+from kvstore.raft.model.fsm import StateMachine
 from kvstore.system.env import Environment, Log
 
 # Kept in the log behind the last flush, so that a peer that was unavailable for a moment needs no snapshot.

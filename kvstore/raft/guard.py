@@ -30,10 +30,10 @@ from msgspec import Struct
 
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.lag import Lag
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration, MalformedConfiguration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration, MalformedConfiguration
 from kvstore.raft.wire.messages import (
     AppendEntries,
     AppendReply,

@@ -29,20 +29,20 @@ from kvstore.protocol.errors import InternalError, KvError, Refused, StartupErro
 from kvstore.protocol.model import Member, PeerStatus
 from kvstore.raft import guard as actions
 from kvstore.raft.clocks import Bounds, Clocks
-from kvstore.raft.config import RaftConfig, RaftStatus, role_of
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.flush import StateFlush, remover
-from kvstore.raft.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.guard import Guard
 from kvstore.raft.lag import Lag
 from kvstore.raft.log.storage_failure import StorageFailure
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
 from kvstore.raft.membership import proofs
 from kvstore.raft.membership.changes import Changes
 from kvstore.raft.membership.roster import Roster, own_identity
+from kvstore.raft.model.config import RaftConfig, RaftStatus, role_of
+from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
+from kvstore.raft.model.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
 from kvstore.raft.proposals import Proposals, Proposed
 from kvstore.raft.reads import ReadIndex
 from kvstore.raft.replicas import Replicas
@@ -63,8 +63,8 @@ from kvstore.raft.wire.outbox import Outbox
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.shares import STEP_S_MAX
 from kvstore.system.env import Environment, Log
-from kvstore.system.meters import Meter
 from kvstore.system.rate_limited_log import RateLimitedLog
+from kvstore.system.timing.meters import Meter
 from kvstore.work import Slices
 
 # After this long, applying pauses for heartbeats and acknowledgements. A node that catches up has much to apply.

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.engine import Engine
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, ReadAck, ReadProbe, ReadReply, ReadRequest
 from kvstore.system.env import Chance
 

@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from kvstore.protocol.errors import KvError
 from kvstore.raft.engine import Engine
-from kvstore.raft.fsm import Checkpoint
+from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.snapshot.snapshots import Snapshots
 from kvstore.raft.wire.messages import Message, ReadProbe
 from kvstore.raft.wire.transport import Transport

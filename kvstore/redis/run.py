@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from kvstore.redis.arguments.registry import ARG_US, COMMANDS, FEW_ARGS, SHORT_ARGS_MAX, Args, Command, counted
 from kvstore.redis.commands import (  # noqa: F401  # they add commands
     bits,
     geo,
@@ -19,10 +20,9 @@ from kvstore.redis.commands import (  # noqa: F401  # they add commands
     strings,
 )
 from kvstore.redis.commands.streams import entries, stream_groups, stream_info, stream_reads  # noqa: F401  # as above
-from kvstore.redis.errors import CommandError, RequestRefused, wrong_count
 from kvstore.redis.internal import copies, expiry, waiting  # noqa: F401  # they add commands
-from kvstore.redis.registry import ARG_US, COMMANDS, FEW_ARGS, SHORT_ARGS_MAX, Args, Command, counted
-from kvstore.redis.reply import Reply
+from kvstore.redis.protocol.errors import CommandError, RequestRefused, wrong_count
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Shared
 
 _SHOWN_BYTES_MAX = 128

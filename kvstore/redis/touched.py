@@ -8,9 +8,9 @@ from contextlib import suppress
 from msgspec import Struct
 
 from kvstore.protocol.model import DATABASES, EFFECTS, Block, prefix_end
-from kvstore.redis.errors import RequestRefused
+from kvstore.redis.arguments.registry import COMMANDS, ONE, Args
 from kvstore.redis.internal import effects
-from kvstore.redis.registry import COMMANDS, ONE, Args
+from kvstore.redis.protocol.errors import RequestRefused
 from kvstore.redis.storage.database import MESSAGES
 
 

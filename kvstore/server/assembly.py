@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 
 from kvstore.protocol import versions
-from kvstore.raft.config import RaftConfig
+from kvstore.raft.model.config import RaftConfig
 from kvstore.raft.node import RaftNode
 from kvstore.redis.node.extension import RedisExtension
 from kvstore.server.node import ServerNode, ServerOptions

@@ -57,8 +57,8 @@ from kvstore.server.reads.long_reads import Job
 from kvstore.server.reads.reads import Reads, Waiting
 from kvstore.server.reads.watch import WatchHub
 from kvstore.server.recovery import Recovery
-from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
-from kvstore.server.slow_requests import SlowRequests
+from kvstore.server.requests.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
+from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
 from kvstore.server.upgrade import upgrade
 from kvstore.server.writes.batcher import Batcher, line_of, operations_in
@@ -76,7 +76,7 @@ from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
 from kvstore.state.storage.storage import OpenStorage, RocksStorage
 from kvstore.system.env import Environment, Log
-from kvstore.system.meters import Meter
+from kvstore.system.timing.meters import Meter
 from kvstore.system.tls.certificates import CertificateFiles
 from kvstore.work import pause
 

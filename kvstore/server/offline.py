@@ -18,10 +18,10 @@ from kvstore.backup.restore import FIRST_TERM, Restoring, first_index
 from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import AccessKey, Member, SkipRevisions
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration, newest_configuration
 from kvstore.raft.membership.bootstrap import bootstrapped_id, founding_id, from_backup
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration, newest_configuration
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.assembly import EXTENSION, open_machine

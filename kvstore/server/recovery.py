@@ -12,10 +12,10 @@ import math
 from collections.abc import Awaitable, Callable
 
 from kvstore.protocol.errors import InternalError, KvError, StartupError
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Log
 from kvstore.system.rate_limited_log import RateLimitedLog
 from kvstore.system.shortage import lacked_by
+from kvstore.system.timing.countdown import Countdown
 
 # A check costs a few file operations. To come back costs the node a replay of its log, and perhaps the others an
 # election. So if the node soon stops again, it waits twice as long each time.

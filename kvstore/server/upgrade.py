@@ -23,8 +23,8 @@ import msgspec
 
 from kvstore.protocol import versions
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
+from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.server.identity import DATA_FORMAT, DataDirectory, Meta
 from kvstore.state.storage import layout

@@ -1,4 +1,4 @@
-"""The state machine: it takes log entries and returns results. Consensus calls it by `kvstore/raft/fsm.py`.
+"""The state machine: it takes log entries and returns results. Consensus calls it by `kvstore/raft/model/fsm.py`.
 
 Rules:
 - `apply` depends only on the state and the entry, not on a clock, on chance or on settings of this node. So all
@@ -92,7 +92,7 @@ from kvstore.state.storage.storage import OpenStorage, Storage, StorageFailed
 from kvstore.state.txn import SENT_BACK
 from kvstore.work import Slices, TooMuchWork, pace, paced
 
-# The kinds of log entries, as in `raft/fsm.py`. A test compares the two, because `state` does not import `raft`.
+# The kinds of log entries, as in `raft/model/fsm.py`. A test compares the two, because `state` does not import `raft`.
 NOOP = 1
 DATA = 16
 MEMBERS = 17

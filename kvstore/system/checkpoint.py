@@ -15,9 +15,9 @@ import os
 import shutil
 from collections.abc import Callable
 
-from kvstore.system import disk
 from kvstore.system.env import SystemFiles
-from kvstore.system.private import private
+from kvstore.system.files import disk
+from kvstore.system.files.private import private
 
 # A compaction may remove a table between the copy of the manifest and the link. That happens once in many seconds, and
 # this takes milliseconds.

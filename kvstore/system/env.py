@@ -26,10 +26,10 @@ from msgspec import Struct
 
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.system import disk
 from kvstore.system.descriptors import ALL_SHARES, Shares, current_limit, shares_of
 from kvstore.system.dialling import Dialler
-from kvstore.system.private import make_private_directories
+from kvstore.system.files import disk
+from kvstore.system.files.private import make_private_directories
 from kvstore.system.sockets import keep_alive
 from kvstore.system.tls.transport import Acceptor, Check, Refusal, Room, Tls, TlsStream
 from kvstore.system.tls.x509 import Purpose

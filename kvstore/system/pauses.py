@@ -12,9 +12,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Clock, Scheduler
-from kvstore.system.meters import Meter
+from kvstore.system.timing.countdown import Countdown
+from kvstore.system.timing.meters import Meter
 
 # A tick takes some 50 us, so this costs a quarter of a percent of a core.
 TICK_S = 0.02

@@ -1,7 +1,7 @@
 """Files that only their owner can use, and the secrets in them.
 
 Emails, payments and logs are private from the moment at which their files are made, whatever the umask is.
-(kvstore/system/private.py does the same for the store. Services may not import it.)
+(kvstore/system/files/private.py does the same for the store. Services may not import it.)
 
 A secret never comes from the command line, because everybody on the machine can read that. It comes from an environment
 variable, or from the file in `data/secrets` that has the name of the variable. If there is neither, the first process

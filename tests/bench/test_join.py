@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from bench import join
-from kvstore.cli.logs import server_log
+from kvstore.cli.shared.logs import server_log
 
 
 def test_the_time_of_a_snapshot_is_read_from_a_node_s_log(capsys: pytest.CaptureFixture[str]) -> None:

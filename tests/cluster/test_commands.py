@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
-from kvstore.client.lock import lock_prefix
+from kvstore.client.coordination.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import COMMAND, ROOT, Cluster, run_command, until
 

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from kvstore import Lock
-from kvstore.client.lock import lock_prefix
+from kvstore.client.coordination.lock import lock_prefix
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import COMMAND, ROOT, Cluster, until
 

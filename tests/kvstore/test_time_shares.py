@@ -19,14 +19,14 @@ from kvstore import Client, KvError, absent
 from kvstore.protocol import codec
 from kvstore.protocol.model import Block, Put, Range, RunCommands, SetAccess, Txn
 from kvstore.protocol.secret import hash_of
-from kvstore.redis.gateway import matching
-from kvstore.redis.gateway.backend import Backend
+from kvstore.redis.gateway.cluster import matching
 from kvstore.redis.gateway.commands import pubsub
+from kvstore.redis.gateway.connections.backend import Backend
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.server.telemetry.metrics import registry_of
 from kvstore.server.writes import batcher
-from kvstore.system.meters import Meter
+from kvstore.system.timing.meters import Meter
 from kvstore.work import _Stack
 from tests.kvstore.server.listeners.test_relay import NAMES, SECRET, Cluster, running
 from tests.support.fakes.gateway import OwnSandbox, RedisClient

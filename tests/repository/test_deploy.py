@@ -26,8 +26,8 @@ from kvstore.cli import main as exit_codes
 from kvstore.protocol.model import NodeStatus, PeerStatus
 from kvstore.server.listeners.native import NativeStats
 from kvstore.server.telemetry.metrics import STATISTICS, registry_of
-from kvstore.system.meters import Meter
 from kvstore.system.pauses import LoopPauses
+from kvstore.system.timing.meters import Meter
 from services.__main__ import main as services
 from services.contracts.credit import REQUESTS_PATH
 from services.contracts.events import INBOX_PATH

@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.system import disk
+from kvstore.system.files import disk
 from services.shared.private_files import sync_file
 from tests.support.fakes.macos.sitecustomize import F_FULLFSYNC, ONLY_LINUX, is_hidden
 from tests.support.imports import ROOT, name_of, sources
 from tests.support.patience import PATIENCE_S
 
 # Only these files may name such a call. They choose by what the system has.
-CHOOSERS = {"kvstore/system/disk.py", "services/shared/private_files.py"}
+CHOOSERS = {"kvstore/system/files/disk.py", "services/shared/private_files.py"}
 PROGRAM = """
 import os, pathlib, resource, sitecustomize, kvstore
 from kvstore.system.descriptors import raise_limit
@@ -63,7 +63,7 @@ def test_no_other_file_names_a_call_that_macos_lacks_or_that_is_not_durable_ther
         for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id in modules:
                 is_wrong = node.attr == "fsync" or is_hidden(modules[node.value.id], node.attr)
-                assert not is_wrong, f"{name_of(path)}:{node.lineno} uses {node.attr}: see kvstore/system/disk.py"
+                assert not is_wrong, f"{name_of(path)}:{node.lineno} uses {node.attr}: see kvstore/system/files/disk.py"
 
 
 @pytest.mark.parametrize("sync", [disk.sync, disk.sync_data, sync_file])

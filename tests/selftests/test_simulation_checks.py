@@ -16,12 +16,12 @@ from msgspec import Raw
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, StartupError, Unavailable
 from kvstore.protocol.model import Member
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.guard import DeliverAck, Guard
 from kvstore.raft.log.sync import LogSync
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
 from kvstore.raft.membership.changes import Changes
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
 from kvstore.raft.proposals import Proposals, _refuse
 from kvstore.raft.reads import ReadIndex

@@ -26,15 +26,15 @@ from cryptography.utils import CryptographyDeprecationWarning
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.cli.certs.authority import CA_DAYS, COMMON_NAMES, DAYS, Issued, issue, new_authority
-from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
-from kvstore.cli.text import print_json, print_result, print_table, say
+from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
+from kvstore.cli.shared.text import print_json, print_result, print_table, say
 from kvstore.client.client import Client
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import check_address, split_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import is_node_name
-from kvstore.system import disk
-from kvstore.system.private import make_private_directories, private
+from kvstore.system.files import disk
+from kvstore.system.files.private import make_private_directories, private
 from kvstore.system.tls.transport import HANDSHAKE_S
 from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA, purpose_of
 

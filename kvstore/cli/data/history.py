@@ -7,7 +7,7 @@ import sys
 import click
 
 from kvstore.cli.data.records import bounds
-from kvstore.cli.options import (
+from kvstore.cli.shared.options import (
     Connection,
     DataCommand,
     Integer,
@@ -15,7 +15,7 @@ from kvstore.cli.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.text import (
+from kvstore.cli.shared.text import (
     as_json,
     for_people,
     is_output_lost,

@@ -6,10 +6,10 @@ import time
 
 import click
 
-from kvstore.cli.options import Connection, Integer, Number, connection_options, encoding_option, output_option
-from kvstore.cli.text import as_json, check_output, key_for_people, print_json, print_result, say
+from kvstore.cli.shared.options import Connection, Integer, Number, connection_options, encoding_option, output_option
+from kvstore.cli.shared.text import as_json, check_output, key_for_people, print_json, print_result, say
 from kvstore.client.client import Client
-from kvstore.client.lease import keep_alive as kept_alive
+from kvstore.client.coordination.lease import keep_alive as kept_alive
 from kvstore.protocol import model
 
 lease_argument = click.argument("lease", type=Integer(1, model.LEASE_ID_MAX))

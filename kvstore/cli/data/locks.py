@@ -22,10 +22,10 @@ from typing import Any
 
 import click
 
-from kvstore.cli.options import Connection, DataCommand, Number, connection_options
-from kvstore.cli.text import to_key
+from kvstore.cli.shared.options import Connection, DataCommand, Number, connection_options
+from kvstore.cli.shared.text import to_key
 from kvstore.client.client import Client
-from kvstore.client.lock import LOCK_TTL_S, lock_prefix
+from kvstore.client.coordination.lock import LOCK_TTL_S, lock_prefix
 from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.keys import key_parts
 

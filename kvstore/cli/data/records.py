@@ -10,7 +10,7 @@ from typing import BinaryIO
 import click
 
 from kvstore.cli.data import txn_text
-from kvstore.cli.options import (
+from kvstore.cli.shared.options import (
     BYTES,
     Connection,
     DataCommand,
@@ -19,7 +19,7 @@ from kvstore.cli.options import (
     encoding_option,
     output_option,
 )
-from kvstore.cli.text import (
+from kvstore.cli.shared.text import (
     as_json,
     for_people,
     key_for_people,

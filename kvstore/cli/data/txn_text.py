@@ -12,8 +12,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict
 
-from kvstore.cli.text import as_json, for_people, key_for_people
-from kvstore.client.arguments import lease_of
+from kvstore.cli.shared.text import as_json, for_people, key_for_people
+from kvstore.client.checks.arguments import lease_of
 from kvstore.protocol import model
 
 HELP = """Run several operations as one atomic transaction.

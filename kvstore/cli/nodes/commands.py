@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
-from kvstore.cli.logs import FORMATS, LEVELS, server_log
-from kvstore.cli.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
-from kvstore.cli.text import say
+from kvstore.cli.shared.logs import FORMATS, LEVELS, server_log
+from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
+from kvstore.cli.shared.text import say
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
@@ -19,8 +19,8 @@ from kvstore.protocol.limits import check_mutation
 from kvstore.protocol.model import Member, SetAccess
 from kvstore.protocol.secret import check_secret, hash_of
 from kvstore.system.env import Log
+from kvstore.system.files.private import read_private
 from kvstore.system.installed import version
-from kvstore.system.private import read_private
 from kvstore.system.tls.certificates import certificate_files
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def parse_peers(text: str) -> tuple[Member, ...]:
     """Return the members in `name=peer_address[/client_address],…`. Raises `click.BadParameter`."""
-    from kvstore.raft.members import MEMBERS_MAX
+    from kvstore.raft.model.members import MEMBERS_MAX
     from kvstore.server.identity import check_name
 
     members = []

@@ -28,13 +28,13 @@ from urllib.parse import quote
 from msgspec import Struct
 
 import kvstore
-from kvstore.cli.text import STARTUP, OutputLost, check_output, say
+from kvstore.cli.shared.text import STARTUP, OutputLost, check_output, say
 from kvstore.client.transport.url import VARIABLES
 from kvstore.protocol import defaults
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.server.identity import meta_of
 from kvstore.system.env import SystemFiles
-from kvstore.system.private import check_private, private
+from kvstore.system.files.private import check_private, private
 
 HOST = "127.0.0.1"
 CLIENT_PORT_ABOVE = defaults.CLIENT_PORT - defaults.PEER_PORT

@@ -11,14 +11,14 @@ import msgspec
 
 import kvstore
 from kvstore.cli.nodes.serve import serve
-from kvstore.cli.text import Report, progress
+from kvstore.cli.shared.text import Report, progress
 from kvstore.client.admin.members import newest_status
 from kvstore.client.client import Client
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol import versions
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member, NodeStatus
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.members import Configuration
 from kvstore.server.identity import UNFINISHED, meta_of
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Log, SystemFiles

@@ -27,7 +27,7 @@ from kvstore.client.queue.store import Store
 from kvstore.client.queue.suspects import Gate, Marks
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Record, key_after
-from kvstore.system.backoff import backoff_s
+from kvstore.system.timing.backoff import backoff_s
 
 PAUSE_S: Final = 1.0  # after an error of the store
 # The pause of a job doubles while the store cannot take its outcome, because each attempt may call another system.

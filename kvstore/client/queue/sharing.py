@@ -24,7 +24,7 @@ from kvstore.client.queue.store import Store
 from kvstore.client.queue.suspects import POLL_S, Marks
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.model import Add, Compare, Delete, Put, Txn, absent, unchanged
-from kvstore.system.backoff import backoff_s
+from kvstore.system.timing.backoff import backoff_s
 
 _AWAY: Final = b"away"
 _HANGS_S: Final = 600.0  # few jobs take ten minutes, so a job that does is logged, once

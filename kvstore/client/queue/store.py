@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Protocol
 
-from kvstore.client.lease import Lease
+from kvstore.client.coordination.lease import Lease
+from kvstore.client.coordination.watch import Watch
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.client.watch import Watch
 from kvstore.protocol.model import Compare, DeleteResult, Operation, PutResult, RangeResult, Record, TxnResult
 
 

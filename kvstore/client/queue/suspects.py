@@ -25,7 +25,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from kvstore.client.forks import tell_of_forks
+from kvstore.client.checks.forks import tell_of_forks
 from kvstore.client.queue.attempts import INTERRUPTED, JobRun
 from kvstore.client.queue.jobs import Queue, position_after
 from kvstore.client.queue.store import Store

@@ -19,13 +19,13 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from kvstore.client.collections.values import Values
 from kvstore.client.queue.attempts import DELAY_MAX_S, JobRun, Park
 from kvstore.client.queue.jobs import Job, Queue, position_after
 from kvstore.client.queue.store import Store
 from kvstore.client.queue.upgrade import keep_moving, move_old_jobs
 from kvstore.client.queue.worker import LEASE_S, STOP_S, Worker
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.client.values import Values
 from kvstore.protocol.errors import KvError, RecordMismatch, Refused
 from kvstore.protocol.keys import Key, KeyPart, key_bytes, key_parts, show_key
 from kvstore.protocol.model import VALUE_BYTES_MAX, Put, Record

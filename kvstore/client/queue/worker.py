@@ -23,7 +23,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.client.lease import Lease
+from kvstore.client.coordination.lease import Lease
 from kvstore.client.queue import jobs
 from kvstore.client.queue.attempts import CONFLICTS, INTERRUPTED, Again, Ending, JobLost, JobRun, Park
 from kvstore.client.queue.dispatch import PAUSE_S, Dispatcher

@@ -18,10 +18,10 @@ from math import ceil
 from random import Random
 from typing import Protocol, cast
 
-from kvstore.client.arguments import check_int
-from kvstore.client.loop_state import LoopState
+from kvstore.client.checks.arguments import check_int
 from kvstore.client.transactions.transaction import Transaction
 from kvstore.client.transport.call import Call, IntentCall, ReadCall
+from kvstore.client.transport.loop_state import LoopState
 from kvstore.client.transport.pool import Route
 from kvstore.client.transport.session import WriteCall
 from kvstore.protocol import codec

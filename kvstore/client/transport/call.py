@@ -34,7 +34,7 @@ from kvstore.protocol import codec
 from kvstore.protocol.codec import Answer, ClientFrame, Failure, Intent, Read, RelayableFrame, Relayed, ServerFrame
 from kvstore.protocol.errors import UNAVAILABLE_CODES, KvError, OutcomeUnknown, Refused, Unavailable, error_for
 from kvstore.protocol.model import ErrorResult
-from kvstore.system.backoff import backoff_s
+from kvstore.system.timing.backoff import backoff_s
 
 # The first retry comes when a busy leader has about finished its batch. The longest wait keeps the load of refused
 # clients low, and they still notice a recovery within half a second.

@@ -13,8 +13,8 @@ import secrets
 import shlex
 from pathlib import Path
 
-from kvstore.system import disk
-from kvstore.system.private import make_private_directories, private
+from kvstore.system.files import disk
+from kvstore.system.files.private import make_private_directories, private
 
 # An id has 32 characters. More is not read, so a wrong path to a large file does no harm.
 _BYTES_MAX = 100

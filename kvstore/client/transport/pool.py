@@ -54,8 +54,8 @@ from kvstore.protocol.codec import (
 )
 from kvstore.protocol.errors import KvError, error_for
 from kvstore.protocol.model import NodeStatus
-from kvstore.system.backoff import backoff_s
-from kvstore.system.countdown import Countdown
+from kvstore.system.timing.backoff import backoff_s
+from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.certificates import POLL_S
 
 # A node answers the handshake at once. A process that accepts the connection and stays silent is stopped, or not a

@@ -32,7 +32,7 @@ from kvstore.protocol import codec
 from kvstore.protocol.codec import ClientFrame, Write
 from kvstore.protocol.errors import InternalError, KvError, OutcomeUnknown, Unavailable, error_for
 from kvstore.protocol.model import RESPONSES_MAX, CloseSession, KeepSession, OpenSession, SessionResult
-from kvstore.system.countdown import Countdown
+from kvstore.system.timing.countdown import Countdown
 
 # `KEEPS` and `WINDOW` share the responses that the store keeps for a session. `KEEPS` is enough for a few keep-alives
 # of each of some tens of leases, while the oldest request is being repeated.

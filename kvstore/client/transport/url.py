@@ -25,8 +25,8 @@ from kvstore.protocol.addresses import is_loopback, split_address
 from kvstore.protocol.errors import KvError, StartupError
 from kvstore.protocol.limits import is_node_name
 from kvstore.protocol.secret import check_secret, without_secrets
-from kvstore.system.paths import absolute_path
-from kvstore.system.private import read_private
+from kvstore.system.files.paths import absolute_path
+from kvstore.system.files.private import read_private
 from kvstore.system.tls.certificates import Kept
 
 SCHEME = "kvstore://"

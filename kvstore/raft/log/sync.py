@@ -20,7 +20,7 @@ from collections.abc import Callable
 
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Environment
-from kvstore.system.meters import Meter
+from kvstore.system.timing.meters import Meter
 
 # In seconds. A slow sync on the loop can be noticed in all other work there; a very slow one delays heartbeats.
 SLOW_S, VERY_SLOW_S = 0.005, 0.05

@@ -35,7 +35,6 @@ from typing import NamedTuple, cast
 from msgspec import Struct
 
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.record_format import (
     FORMAT_VERSION,
     RECORD_HEADER_BYTES,
@@ -53,6 +52,7 @@ from kvstore.raft.log.record_format import (
     read_records,
     seed_of,
 )
+from kvstore.raft.model.fsm import EntryKind
 from kvstore.system.env import File, Files
 from kvstore.system.shortage import lacked_by
 

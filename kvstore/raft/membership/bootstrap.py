@@ -20,8 +20,8 @@ from collections.abc import Iterable, Sequence
 from kvstore.protocol.model import Member
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED, Hello
 from kvstore.raft.wire.transport import Connection, Identity, Transport
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Log
+from kvstore.system.timing.countdown import Countdown
 
 _HALF = 16  # hexadecimal digits
 # Founders are started by hand, one after the other. After this long, and then again and again, the log says who is

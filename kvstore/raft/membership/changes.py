@@ -20,9 +20,9 @@ from msgspec import Struct
 
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import Member
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, TimeoutNow
 from kvstore.system.env import Log
 

@@ -23,7 +23,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
 from kvstore.protocol.errors import StartupError
-from kvstore.raft.members import Admission, Configuration, Credential
+from kvstore.raft.model.members import Admission, Configuration, Credential
 from kvstore.raft.wire.connection import Identity
 from kvstore.system.env import Chance, Files
 

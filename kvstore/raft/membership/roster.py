@@ -28,9 +28,9 @@ from collections.abc import Iterable
 import msgspec
 
 from kvstore.protocol.model import Member
-from kvstore.raft.config import RaftConfig
-from kvstore.raft.members import MEMBERS_MAX, Configuration
 from kvstore.raft.membership import proofs
+from kvstore.raft.model.config import RaftConfig
+from kvstore.raft.model.members import MEMBERS_MAX, Configuration
 from kvstore.raft.wire.messages import AppendReply, Message, PreVote, PreVoteReply, ReadAck, ReadRequest, TermNotice
 from kvstore.raft.wire.transport import Identity
 

@@ -10,7 +10,7 @@ from contextlib import closing
 import google_crc32c
 
 from kvstore.protocol.errors import InternalError
-from kvstore.raft.fsm import StateMachine
+from kvstore.raft.model.fsm import StateMachine
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.messages import CHUNK_BYTES, FileInfo, Offer
 from kvstore.system.env import Files

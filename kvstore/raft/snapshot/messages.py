@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from kvstore.protocol.errors import Refused
-from kvstore.raft.fsm import Checkpoint
+from kvstore.raft.model.fsm import Checkpoint
 
 CHUNK_BYTES = 256 * 1024
 # RocksDB makes files of 64 MiB. Ten thousand of them are far more than one node should hold.

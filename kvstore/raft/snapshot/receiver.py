@@ -28,14 +28,14 @@ from typing import Any, Protocol
 from msgspec import Struct
 
 from kvstore.protocol.errors import InternalError, KvError, Refused, Unavailable
-from kvstore.raft.fsm import Checkpoint, StateMachine
+from kvstore.raft.model.fsm import Checkpoint, StateMachine
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.files import describe
 from kvstore.raft.snapshot.messages import Chunk, Done, End, Offer, Want
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.transport import Connection
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, File, Log
+from kvstore.system.timing.countdown import Countdown
 
 # If the disk is slower than the network, the sender must wait. Otherwise this process would need more and more memory.
 WAITING_BYTES_MAX = 4 * 1024 * 1024

@@ -25,9 +25,9 @@ from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.files import PIECE_BYTES
 from kvstore.raft.snapshot.messages import CHUNK_BYTES, Done, End, Offer, Want
 from kvstore.raft.wire.transport import Connection, Purpose, Transport
-from kvstore.system.backoff import backoff_s
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.timing.backoff import backoff_s
+from kvstore.system.timing.countdown import Countdown
 
 # With pauses of 0.1, 0.2, 0.4 … 5 s, this is about 20 s without progress. In this time a peer can restart.
 ATTEMPTS_MAX = 8

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from kvstore.protocol.errors import InternalError, KvError, Unavailable
-from kvstore.raft.fsm import Checkpoint, StateMachine
+from kvstore.raft.model.fsm import Checkpoint, StateMachine
 from kvstore.raft.snapshot.files import take
 from kvstore.raft.snapshot.messages import Offer
 from kvstore.raft.snapshot.receiver import SnapshotHandler, SnapshotReceiver, Worker

@@ -34,7 +34,7 @@ import msgspec
 
 from kvstore.protocol.codec import oversized
 from kvstore.protocol.errors import CODES, KvError, Refused, Unavailable, error_for
-from kvstore.raft.members import Admission
+from kvstore.raft.model.members import Admission
 
 PROTOCOL_VERSION = 2
 MAGIC = b"kvpeer"

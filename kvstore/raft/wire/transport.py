@@ -44,9 +44,9 @@ from kvstore.raft.wire.connection import (
     Purpose,
     refusal_frame,
 )
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Listener, Log, connect, listen
 from kvstore.system.rate_limited_log import RateLimitedLog
+from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.transport import oldest_of_busiest_host
 
 __all__ = ["Connection", "Identity", "Purpose", "StreamHandler", "Transport", "TransportHandler"]

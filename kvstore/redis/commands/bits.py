@@ -9,12 +9,12 @@ from itertools import islice
 
 from msgspec import Struct
 
+from kvstore.redis.arguments.registry import Args, Keys, command
 from kvstore.redis.commands.keys import delete
 from kvstore.redis.commands.strings import span, value_of
-from kvstore.redis.errors import CommandError, syntax_error
-from kvstore.redis.numbers import integer, natural
-from kvstore.redis.registry import Args, Keys, command
-from kvstore.redis.reply import Reply
+from kvstore.redis.protocol.errors import CommandError, syntax_error
+from kvstore.redis.protocol.numbers import integer, natural
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import STRING_BYTES_MAX, Database, Kind, value_too_long
 from kvstore.work import paced
 

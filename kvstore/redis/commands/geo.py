@@ -10,11 +10,11 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from kvstore.redis.arguments.registry import TWO, Args, Keys, command, counted
 from kvstore.redis.commands.sorted_sets import zadd
-from kvstore.redis.errors import CommandError, syntax_error
-from kvstore.redis.numbers import FixedPoint, integer
-from kvstore.redis.registry import TWO, Args, Keys, command, counted
-from kvstore.redis.reply import NO_LIST, Reply
+from kvstore.redis.protocol.errors import CommandError, syntax_error
+from kvstore.redis.protocol.numbers import FixedPoint, integer
+from kvstore.redis.protocol.reply import NO_LIST, Reply
 from kvstore.redis.storage.database import Database, Key, Kind
 from kvstore.redis.storage.scores import SCORE, pack, read_score, scan, score_of, store, unpack
 from kvstore.work import paced

@@ -11,11 +11,11 @@ import math
 from itertools import islice
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
-from kvstore.redis.errors import CommandError, syntax_error, wrong_count
-from kvstore.redis.numbers import decimal_sum, integer, random_count, real
-from kvstore.redis.registry import Args, command
-from kvstore.redis.reply import Pairs, Reply
-from kvstore.redis.scans import cut, page
+from kvstore.redis.arguments.registry import Args, command
+from kvstore.redis.arguments.scans import cut, page
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
+from kvstore.redis.protocol.numbers import decimal_sum, integer, random_count, real
+from kvstore.redis.protocol.reply import Pairs, Reply
 from kvstore.redis.storage.database import Database, Kind
 from kvstore.redis.storage.table import Table
 

@@ -24,10 +24,10 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator
 
 from kvstore.protocol.model import INT64_MAX
+from kvstore.redis.arguments.registry import ALL, Args, command
 from kvstore.redis.commands.strings import value_of
-from kvstore.redis.errors import CommandError
-from kvstore.redis.registry import ALL, Args, command
-from kvstore.redis.reply import Reply
+from kvstore.redis.protocol.errors import CommandError
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Kind
 from kvstore.work import pace
 

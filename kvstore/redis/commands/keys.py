@@ -7,17 +7,17 @@ from collections.abc import Sequence
 from itertools import islice
 
 from kvstore.protocol.model import DATABASES
+from kvstore.redis.arguments.patterns import literal_start, matcher
+from kvstore.redis.arguments.registry import ALL, NO_KEYS, TWO, Args, command
+from kvstore.redis.arguments.scans import cut, page
+from kvstore.redis.arguments.times import deadline_or_past
 from kvstore.redis.commands.streams import stream_groups
-from kvstore.redis.errors import CommandError, no_such_key, syntax_error
-from kvstore.redis.numbers import integer
-from kvstore.redis.patterns import literal_start, matcher
-from kvstore.redis.registry import ALL, NO_KEYS, TWO, Args, command
-from kvstore.redis.reply import Reply
-from kvstore.redis.scans import cut, page
+from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage import scores
 from kvstore.redis.storage.database import KEY_NAME_BYTES_MAX, Database, Kind, key_too_long
 from kvstore.redis.storage.view import TimeNotCommitted
-from kvstore.redis.times import deadline_or_past
 
 NAMES = {
     Kind.STRING: "string",

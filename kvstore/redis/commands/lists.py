@@ -6,13 +6,13 @@ when one of their keys has changed.
 
 from __future__ import annotations
 
-from kvstore.redis.errors import CommandError, no_such_key, syntax_error, wrong_count
-from kvstore.redis.numbers import integer, natural
-from kvstore.redis.registry import ALL_BUT_LAST, TWO, Args, Keys, command
-from kvstore.redis.reply import NO_LIST, Reply
+from kvstore.redis.arguments.registry import ALL_BUT_LAST, TWO, Args, Keys, command
+from kvstore.redis.arguments.times import last_timeout, timeout
+from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error, wrong_count
+from kvstore.redis.protocol.numbers import integer, natural
+from kvstore.redis.protocol.reply import NO_LIST, Reply
 from kvstore.redis.storage.database import Database, Key, Kind
 from kvstore.redis.storage.elements import insert, keep, members, names, pop, push, remove, scan
-from kvstore.redis.times import last_timeout, timeout
 
 
 def _is_left(side: bytes) -> bool:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from kvstore.redis.errors import wrong_count
-from kvstore.redis.registry import NO_KEYS, Args, command
-from kvstore.redis.reply import Reply
+from kvstore.redis.arguments.registry import NO_KEYS, Args, command
+from kvstore.redis.protocol.errors import wrong_count
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
-from kvstore.redis.errors import CommandError, syntax_error
-from kvstore.redis.numbers import integer
-from kvstore.redis.registry import Args, Keys, Run, command, subcommand
-from kvstore.redis.reply import Reply
+from kvstore.redis.arguments.registry import Args, Keys, Run, command, subcommand
+from kvstore.redis.protocol.errors import CommandError, syntax_error
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Key, Kind
 
 # About what the store needs for a record besides the name and the value.

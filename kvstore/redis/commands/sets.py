@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import islice
 
+from kvstore.redis.arguments.registry import ALL, TWO, Args, Keys, command
 from kvstore.redis.commands.hashes import scan_members
 from kvstore.redis.commands.keys import delete
-from kvstore.redis.errors import CommandError, syntax_error
-from kvstore.redis.numbers import natural, random_count
-from kvstore.redis.registry import ALL, TWO, Args, Keys, command
-from kvstore.redis.reply import Members, Reply
+from kvstore.redis.protocol.errors import CommandError, syntax_error
+from kvstore.redis.protocol.numbers import natural, random_count
+from kvstore.redis.protocol.reply import Members, Reply
 from kvstore.redis.storage.database import Database, Kind
 from kvstore.redis.storage.table import PASSED_PER_US, Table
 

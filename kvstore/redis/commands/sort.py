@@ -7,11 +7,11 @@ from operator import itemgetter
 
 from msgspec import Struct
 
+from kvstore.redis.arguments.registry import Args, Keys, command
 from kvstore.redis.commands.keys import delete
-from kvstore.redis.errors import CommandError, syntax_error, wrong_type
-from kvstore.redis.numbers import integer
-from kvstore.redis.registry import Args, Keys, command
-from kvstore.redis.reply import Reply
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_type
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage import scores
 from kvstore.redis.storage.database import Database, Key, Kind
 from kvstore.redis.storage.elements import members, push

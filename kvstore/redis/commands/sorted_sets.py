@@ -9,11 +9,12 @@ from itertools import islice
 from msgspec import Struct
 
 from kvstore.protocol.model import INT64_MAX
-from kvstore.redis.errors import CommandError, syntax_error, wrong_type
-from kvstore.redis.numbers import integer, natural, random_count, real, write_real
-from kvstore.redis.registry import ALL_BUT_LAST, TWO, Args, Keys, command
-from kvstore.redis.reply import NO_LIST, Pairs, Reply
-from kvstore.redis.scans import cut, page
+from kvstore.redis.arguments.registry import ALL_BUT_LAST, TWO, Args, Keys, command
+from kvstore.redis.arguments.scans import cut, page
+from kvstore.redis.arguments.times import last_timeout, timeout
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_type
+from kvstore.redis.protocol.numbers import integer, natural, random_count, real, write_real
+from kvstore.redis.protocol.reply import NO_LIST, Pairs, Reply
 from kvstore.redis.storage.database import Database, Key, Kind
 from kvstore.redis.storage.scores import (
     MEMBER,
@@ -45,7 +46,6 @@ from kvstore.redis.storage.scores import (
     unpack,
 )
 from kvstore.redis.storage.table import ALWAYS_FEW, PASSED_PER_US
-from kvstore.redis.times import last_timeout, timeout
 from kvstore.work import paced
 
 _OPTIONS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))

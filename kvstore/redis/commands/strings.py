@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
-from kvstore.redis.errors import CommandError, syntax_error, wrong_count
-from kvstore.redis.numbers import decimal_sum, integer
-from kvstore.redis.registry import ALL, TWO, Args, Keys, command
-from kvstore.redis.reply import Reply
+from kvstore.redis.arguments.registry import ALL, TWO, Args, Keys, command
+from kvstore.redis.arguments.times import deadline, is_time_option
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
+from kvstore.redis.protocol.numbers import decimal_sum, integer
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import (
     KEY_NAME_BYTES_MAX,
     STRING_BYTES_MAX,
@@ -15,7 +16,6 @@ from kvstore.redis.storage.database import (
     key_too_long,
     value_too_long,
 )
-from kvstore.redis.times import deadline, is_time_option
 from kvstore.work import Work, pace, paced
 
 _PAIRS = Keys(1, -1, 2)

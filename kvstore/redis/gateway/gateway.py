@@ -24,7 +24,7 @@ from kvstore.client.transport.url import Cluster, Credentials
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.model import Block
-from kvstore.redis.gateway.backend import LOG_IN_S, Backend, Connect
+from kvstore.redis.gateway.cluster.store import NO_REVISION, TIMEOUT_S, Store
 from kvstore.redis.gateway.commands import (  # noqa: F401
     blocking,
     client,
@@ -35,10 +35,10 @@ from kvstore.redis.gateway.commands import (  # noqa: F401
     scripts,
     transactions,
 )
-from kvstore.redis.gateway.connection import Connection, Connections
+from kvstore.redis.gateway.connections.backend import LOG_IN_S, Backend, Connect
+from kvstore.redis.gateway.connections.connection import Connection, Connections
 from kvstore.redis.gateway.probes import Probes
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from kvstore.redis.gateway.store import NO_REVISION, TIMEOUT_S, Store
 from kvstore.system.sockets import keep_alive
 
 # How long a key may stay after it has expired. It is hidden in any case.

@@ -22,9 +22,9 @@ from typing import cast
 from msgspec import Struct, msgpack
 
 from kvstore.protocol.model import RESULT_BYTES_MAX, prefix_end
-from kvstore.redis.numbers import integer
-from kvstore.redis.registry import ALL, NO_KEYS, Args, Keys, command
-from kvstore.redis.reply import Reply, ReplyTooLarge
+from kvstore.redis.arguments.registry import ALL, NO_KEYS, Args, Keys, command
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.reply import Reply, ReplyTooLarge
 from kvstore.redis.storage import elements, scores
 from kvstore.redis.storage.database import Database, Key, Kind, Stored, decode_record
 from kvstore.redis.storage.table import Large, Table, members_of

@@ -14,7 +14,7 @@ from typing import Annotated
 
 from msgspec import DecodeError, Meta, Struct, msgpack
 
-from kvstore.redis.errors import RequestRefused
+from kvstore.redis.protocol.errors import RequestRefused
 
 # A node checks and writes this much in some tens of milliseconds. Larger effects are mostly larger than their commands.
 RECORDS_MAX, PACKED_BYTES_MAX = 4096, 256 * 1024

@@ -11,9 +11,9 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from kvstore.protocol.model import prefix_end
+from kvstore.redis.arguments.registry import NO_KEYS, Args, command
 from kvstore.redis.commands.streams.stream_groups import orphan_of
-from kvstore.redis.registry import NO_KEYS, Args, command
-from kvstore.redis.reply import Reply
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.cuts import GARBAGE, Garbage, Linked, decode_garbage, encode_garbage
 from kvstore.redis.storage.database import EXPIRY, Database
 from kvstore.redis.storage.scores import stale_of

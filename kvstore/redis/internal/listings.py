@@ -15,9 +15,9 @@ from hashlib import sha256
 from typing import Any
 
 from kvstore.protocol.model import prefix_end
-from kvstore.redis.patterns import literal_start, matcher
-from kvstore.redis.registry import Args
-from kvstore.redis.scans import NAME
+from kvstore.redis.arguments.patterns import literal_start, matcher
+from kvstore.redis.arguments.registry import Args
+from kvstore.redis.arguments.scans import NAME
 from kvstore.redis.storage.database import Database, Shared
 
 LISTED = b"_LISTED"

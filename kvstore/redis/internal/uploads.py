@@ -38,8 +38,8 @@ from kvstore.protocol.model import (
     Block,
     WatchedKey,
 )
-from kvstore.redis.errors import RequestRefused
-from kvstore.redis.registry import ADDS_NOTHING, ALSO_FREES, ONLY_ADDS, UPLOAD, UPLOADED, frees, grows
+from kvstore.redis.arguments.registry import ADDS_NOTHING, ALSO_FREES, ONLY_ADDS, UPLOAD, UPLOADED, frees, grows
+from kvstore.redis.protocol.errors import RequestRefused
 from kvstore.redis.storage.database import Kind, Shared
 
 TOO_LARGE = (

@@ -6,9 +6,9 @@ keys. Then a key of another type is not an error: the client waits until it has 
 
 from __future__ import annotations
 
-from kvstore.redis.errors import CommandError
-from kvstore.redis.registry import COMMANDS, Args, Keys, command
-from kvstore.redis.reply import Reply
+from kvstore.redis.arguments.registry import COMMANDS, Args, Keys, command
+from kvstore.redis.protocol.errors import CommandError
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage.database import Database, Kind
 
 _MOVES = frozenset({"BLMOVE", "BRPOPLPUSH"})  # they do not wait for their second key

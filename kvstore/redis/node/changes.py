@@ -9,7 +9,7 @@ from msgspec import msgpack
 
 from kvstore.redis.internal.copies import Changes, Raw
 from kvstore.redis.node.time import DOUBT_MS_MAX, RedisTime
-from kvstore.redis.reply import ReplyTooLarge
+from kvstore.redis.protocol.reply import ReplyTooLarge
 from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS
 from kvstore.redis.storage.table import members_of
 from kvstore.state.budget import BYTES_PER_US

@@ -16,7 +16,7 @@ from collections.abc import Iterable
 from msgspec import Struct
 
 from kvstore.protocol.model import DATABASES, prefix_end
-from kvstore.redis.reply import Reply, encode
+from kvstore.redis.protocol.reply import Reply, encode
 from kvstore.redis.storage.database import EXPIRY, REDIS_ROOT
 from kvstore.state.access.rights import Rights
 from kvstore.state.mvcc import Overlay, Records

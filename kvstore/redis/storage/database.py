@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import INT64_MAX, VALUE_BYTES_MAX, prefix_end
-from kvstore.redis.errors import CommandError, wrong_type
+from kvstore.redis.protocol.errors import CommandError, wrong_type
 from kvstore.redis.storage.counts import Allowance
 from kvstore.redis.storage.cuts import GARBAGE
 from kvstore.redis.storage.table import SMALL_BYTES_MAX, Large, Table

@@ -32,8 +32,8 @@ import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 
-from kvstore.redis.errors import CommandError
-from kvstore.redis.numbers import real
+from kvstore.redis.protocol.errors import CommandError
+from kvstore.redis.protocol.numbers import real
 from kvstore.redis.storage.cuts import Linked
 from kvstore.redis.storage.database import COUNTED, Database, Key, Kind
 from kvstore.redis.storage.table import DELETED_MAX

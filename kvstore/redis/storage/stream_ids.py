@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 
-from kvstore.redis.errors import CommandError
+from kvstore.redis.protocol.errors import CommandError
 
 LOWEST, HIGHEST = bytes(16), b"\xff" * 16
 _TWO = struct.Struct(">QQ")

@@ -19,7 +19,7 @@ from msgspec import Struct
 
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import RESULT_BYTES_MAX, VALUE_BYTES_MAX, prefix_end
-from kvstore.redis.errors import CommandError, RequestRefused
+from kvstore.redis.protocol.errors import CommandError, RequestRefused
 from kvstore.redis.storage import counts
 from kvstore.redis.storage.counts import Allowance, Counts, Top, new_top
 from kvstore.redis.storage.cuts import GARBAGE, LAST, PARTS_FEW, Cuts, Linked, Parts

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.raft.node import RaftNode
-from kvstore.server.replies import ClientConnection
+from kvstore.server.requests.replies import ClientConnection
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
 from kvstore.system.env import Environment

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import KvError
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Log
+from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, has_host, node_contexts
 from kvstore.system.tls.transport import Tls
 

@@ -38,12 +38,12 @@ from msgspec import Struct
 from kvstore.protocol import codec
 from kvstore.protocol.errors import KvError, Refused, Unavailable, error_for
 from kvstore.server.listeners.throttle import HOLD_S, Throttle, is_sign_of_life
-from kvstore.server.replies import ClientConnection, Reply, share_used, shutting_down
+from kvstore.server.requests.replies import ClientConnection, Reply, share_used, shutting_down
 from kvstore.shares import ADMINS, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Listener, Log, Timer, listen
 from kvstore.system.rate_limited_log import RateLimitedLog
+from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.transport import oldest_of_busiest_host
 from kvstore.system.tls.x509 import Certificate
 

@@ -35,11 +35,11 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailabl
 from kvstore.protocol.model import RESULT_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.transport import Connection, Purpose
-from kvstore.server.replies import ClientConnection, Reply, holding, not_leading, share_used, shutting_down
+from kvstore.server.requests.replies import ClientConnection, Reply, holding, not_leading, share_used, shutting_down
 from kvstore.shares import ADMINS, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY, NODE, Access
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.timing.countdown import Countdown
 from kvstore.system.tls.trust import is_revoked
 from kvstore.system.tls.x509 import Certificate
 

@@ -16,8 +16,8 @@ from kvstore.protocol.errors import Unavailable
 from kvstore.shares import ADMINS, Usage
 from kvstore.state.export import Export
 from kvstore.state.machine import Machine
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.timing.countdown import Countdown
 
 # Exports at one time. Each may keep 100 MiB of memory, and as much disk space as the store had when it began.
 EXPORTS_MAX = 4

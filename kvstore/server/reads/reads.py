@@ -36,14 +36,14 @@ from kvstore.raft.node import RaftNode
 from kvstore.server.reads.backup_followers import BackupFollowers
 from kvstore.server.reads.exports import Exports
 from kvstore.server.reads.long_reads import Job, LongReads
-from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
-from kvstore.server.slow_requests import SLOW_S, SlowRequests
+from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used, shutting_down
+from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
 from kvstore.shares import ADMINS, FairQueue, TimeShares, Usage
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.machine import Machine
 from kvstore.state.txn import is_few_keys
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.timing.countdown import Countdown
 
 # With two, the next barrier can begin while one is under way. With more, each would serve fewer reads.
 ROUNDS_MAX = 2

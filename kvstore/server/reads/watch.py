@@ -53,12 +53,12 @@ from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.raft.node import RaftNode
 from kvstore.server.access.authentication import ended
 from kvstore.server.reads.in_order import InOrder, in_order
-from kvstore.server.replies import ClientConnection, Reply, refusal, share_used, shutting_down
+from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used, shutting_down
 from kvstore.shares import ADMINS, STEP_S_MAX, TimeShares, Usage
 from kvstore.state.feed import Changed, LargeRevision, Place, place_of, revision_of
 from kvstore.state.machine import Machine
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.timing.countdown import Countdown
 from kvstore.work import pace, paced, paced_sorted
 
 # Each watch takes about 1 KiB. A client that needs more should watch a prefix, or use several connections or nodes.

@@ -13,8 +13,8 @@ from kvstore.raft.replicas import SNAPSHOT_FAILED, TOO_SLOW
 from kvstore.server.listeners.native import NativeStats
 from kvstore.server.writes.quota import QUOTA
 from kvstore.state.backup_notes import BACKUP_FAILED, BACKUP_LATE
-from kvstore.system.meters import BOUNDS_S, Meter
 from kvstore.system.pauses import LoopPauses
+from kvstore.system.timing.meters import BOUNDS_S, Meter
 
 
 class Observed(Protocol):

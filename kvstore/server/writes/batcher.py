@@ -32,15 +32,15 @@ from msgspec import Raw
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.raft.node import RaftNode
-from kvstore.server.replies import Reply, not_leading, share_used, shutting_down
-from kvstore.server.slow_requests import SLOW_S, SlowRequests
+from kvstore.server.requests.replies import Reply, not_leading, share_used, shutting_down
+from kvstore.server.requests.slow_requests import SLOW_S, SlowRequests
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.shares import ADMINS, TimeShares, keep_alives_of
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.extension import CommandClock
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
-from kvstore.system.meters import Meter
+from kvstore.system.timing.countdown import Countdown
+from kvstore.system.timing.meters import Meter
 
 # Large enough that framing and syncing cost almost nothing for each request. Small enough to send and sync an entry in
 # a few milliseconds, so that no follower waits long for it.

@@ -43,14 +43,14 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.intents import IntentBegin, IntentEnd, decode_intent, written_keys
 from kvstore.server.access.authentication import ended
-from kvstore.server.replies import ClientConnection, Reply, refusal, share_used
+from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used
 from kvstore.server.writes.batcher import Batcher
 from kvstore.shares import Usage
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.access.rights import Rights
 from kvstore.state.machine import Machine
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.timing.countdown import Countdown
 
 # A turn counts as at least 1 KiB, so there are at most 1,024. More would not get their turn within the default timeout.
 TURNS_BYTES_MAX, _TURN_BYTES_MIN = 1024 * 1024, 1024

@@ -21,8 +21,8 @@ from kvstore.server.writes.batcher import Batcher
 from kvstore.server.writes.log_clock import LogClock
 from kvstore.state.access.keys import NODE
 from kvstore.state.machine import Machine
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment, Log
+from kvstore.system.timing.countdown import Countdown
 
 # A session or lease may live longer by this time. A look takes microseconds.
 _INTERVAL_S = 1.0

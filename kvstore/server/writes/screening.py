@@ -23,7 +23,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError
 from kvstore.raft.node import RaftNode
-from kvstore.server.replies import Reply, holding, share_used
+from kvstore.server.requests.replies import Reply, holding, share_used
 from kvstore.server.writes.batcher import Batcher, line_of, operations_in
 from kvstore.shares import Usage
 from kvstore.state.machine import Machine

@@ -42,7 +42,7 @@ from kvstore.state.storage.tombstones import Marks, RecentDeletions
 from kvstore.state.storage.undo import Undo
 from kvstore.system.checkpoint import Incomplete, copy_database
 from kvstore.system.compactor import Compactor
-from kvstore.system.disk import complete_fsyncs
+from kvstore.system.files.disk import complete_fsyncs
 from kvstore.system.shortage import errno_in
 from kvstore.work import pace, paced_sorted
 

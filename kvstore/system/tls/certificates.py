@@ -20,8 +20,8 @@ from typing import Any, Generic, TypeVar
 from msgspec import Struct
 
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.system.paths import absolute_path
-from kvstore.system.private import check_private
+from kvstore.system.files.paths import absolute_path
+from kvstore.system.files.private import check_private
 from kvstore.system.tls.x509 import Authorities, Certificate, authorities_in, claimed_by, shown_by
 
 # New files are noticed after this time. A poll costs some microseconds, at a new connection.

@@ -33,7 +33,7 @@ from itertools import islice
 from typing import Any, NamedTuple, TypeVar, cast
 
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.system.countdown import Cancellable, Countdown
+from kvstore.system.timing.countdown import Cancellable, Countdown
 from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, time_of
 from kvstore.system.tls.trust import Trust
 from kvstore.system.tls.x509 import Certificate, Purpose, shown_by

@@ -11,7 +11,7 @@ from time import time
 from typing import Protocol
 
 from kvstore.protocol.errors import KvError, Refused
-from kvstore.system.countdown import Cancellable
+from kvstore.system.timing.countdown import Cancellable
 from kvstore.system.tls.certificates import POLL_S
 from kvstore.system.tls.x509 import Authorities, Certificate, Purpose
 

@@ -24,9 +24,9 @@ import msgspec
 from kvstore import work
 from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
-from kvstore.redis import registry
-from kvstore.redis.errors import RequestRefused
+from kvstore.redis.arguments import registry
 from kvstore.redis.internal import uploads
+from kvstore.redis.protocol.errors import RequestRefused
 from kvstore.server.assembly import open_machine
 from kvstore.state.access.keys import NOBODY, NODE
 from kvstore.state.machine import DATA, Machine

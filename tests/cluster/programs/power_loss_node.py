@@ -34,8 +34,8 @@ import uvloop
 from msgspec import Struct
 
 from kvstore.cli import GC_THRESHOLDS
-from kvstore.cli.logs import server_log
 from kvstore.cli.nodes.serve import SWITCH_INTERVAL_S, run_node
+from kvstore.cli.shared.logs import server_log
 from kvstore.embedded import EmbeddedClient
 from kvstore.server.node import ServerOptions
 from kvstore.system.env import Environment, File, Files, LoopScheduler, SystemClock, TcpNetwork

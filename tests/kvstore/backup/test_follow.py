@@ -32,8 +32,8 @@ from kvstore.server import offline
 from kvstore.server.reads import backup_followers
 from kvstore.state import machine
 from kvstore.state.storage.storage import RocksStorage
-from kvstore.system import disk
 from kvstore.system.env import SystemChance, SystemClock, SystemFiles
+from kvstore.system.files import disk
 from tests.kvstore.backup.test_take import restored as restored_file
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until

@@ -9,7 +9,7 @@ import pytest
 from kvstore import Client, Refused
 from kvstore.cli.data import records as data
 from kvstore.cli.main import run
-from kvstore.cli.options import Connection
+from kvstore.cli.shared.options import Connection
 from kvstore.protocol import model
 from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.protocol.model import Delete, DeleteResult, Put

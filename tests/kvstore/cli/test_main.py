@@ -20,8 +20,8 @@ from kvstore.cli.data import locks, txn_text
 from kvstore.cli.data.records import put
 from kvstore.cli.main import exit_code, run
 from kvstore.cli.nodes.commands import check_addresses, parse_peers
-from kvstore.cli.options import Connection
-from kvstore.cli.text import as_json, to_bytes, to_text
+from kvstore.cli.shared.options import Connection
+from kvstore.cli.shared.text import as_json, to_bytes, to_text
 from kvstore.client.client import Client
 from kvstore.protocol import model
 from kvstore.protocol.errors import (

@@ -13,7 +13,7 @@ import pytest
 import kvstore
 from kvstore import Client
 from kvstore.cli.main import run
-from kvstore.cli.options import Connection
+from kvstore.cli.shared.options import Connection
 
 KEYS = ["a/1", "a/2 'b' c", "a/3", "a/4"]
 Command = Callable[..., tuple[str, str]]

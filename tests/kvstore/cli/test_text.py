@@ -19,8 +19,8 @@ import pytest
 
 from kvstore.cli import cluster
 from kvstore.cli.main import MODULES, cli, run, show_error
-from kvstore.cli.options import Connection
-from kvstore.cli.text import print_json, print_records, print_table, progress, say, shown
+from kvstore.cli.shared.options import Connection
+from kvstore.cli.shared.text import print_json, print_records, print_table, progress, say, shown
 from kvstore.protocol import model
 from kvstore.protocol.errors import Refused
 

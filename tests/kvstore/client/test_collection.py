@@ -17,7 +17,7 @@ import pytest
 
 import kvstore
 from kvstore import Client, Position, RecordMismatch
-from kvstore.client.values import Values
+from kvstore.client.collections.values import Values
 from kvstore.protocol.model import Record
 from tests.support.stores import embedded_store
 

@@ -22,10 +22,10 @@ import pytest
 
 import kvstore
 from kvstore import Client, Put, StartupError, SyncClient, Unavailable
-from kvstore.client.lock import Election, lock_prefix
+from kvstore.client.coordination.lock import Election, lock_prefix
+from kvstore.client.coordination.watch import Watch
 from kvstore.client.sync import SyncElection, SyncTransaction, SyncWatch
 from kvstore.client.transactions.transaction import Transaction
-from kvstore.client.watch import Watch
 from tests.support.patience import PATIENCE_S, block_until
 
 # Nothing listens at this address.

@@ -9,9 +9,9 @@ from typing import Any, TypeVar, cast
 import pytest
 
 from kvstore import Client, KvError, Lease, Lock, Refused, Unavailable
-from kvstore.client.arguments import checked_timeout
-from kvstore.client.lease import keep_alive
-from kvstore.client.lock import Election, lock_prefix
+from kvstore.client.checks.arguments import checked_timeout
+from kvstore.client.coordination.lease import keep_alive
+from kvstore.client.coordination.lock import Election, lock_prefix
 from kvstore.protocol.model import DoneResult, LeaseResult, PutResult, RangeResult, Record, TxnResult
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
 from tests.support.fakes.virtual_time import VirtualTime

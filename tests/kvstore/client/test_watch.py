@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from msgspec import Raw
 
-from kvstore.client import watch as watch_module
+from kvstore.client.coordination import watch as watch_module
+from kvstore.client.coordination.watch import WINDOW_BYTES, Stream, Watch, What
 from kvstore.client.transport.receivers import Receivers
-from kvstore.client.watch import WINDOW_BYTES, Stream, Watch, What
 from kvstore.protocol import codec
 from kvstore.protocol.errors import InternalError, KvError, Refused
 from kvstore.protocol.model import DoneResult, ErrorResult, Event, Record

@@ -6,9 +6,9 @@ import pytest
 
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import StartupError, Unavailable
-from kvstore.raft.config import RaftConfig
-from kvstore.raft.members import Configuration
 from kvstore.raft.membership.roster import Roster, own_identity
+from kvstore.raft.model.config import RaftConfig
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.transport import Identity
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA, Machine

@@ -16,11 +16,11 @@ import msgspec
 import pytest
 
 from kvstore.embedded import LibraryLog
-from kvstore.raft.config import RaftConfig
-from kvstore.raft.fsm import Checkpoint, EntryKind
 from kvstore.raft.guard import Action
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.config import RaftConfig
+from kvstore.raft.model.fsm import Checkpoint, EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import Message

@@ -19,10 +19,10 @@ from kvstore.protocol.model import Member
 from kvstore.raft import guard as actions
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.guard import Guard
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, Message
 from kvstore.raft.wire.outbox import Outbox

@@ -18,7 +18,7 @@ from kvstore.raft.guard import (
     SafetyViolation,
     Send,
 )
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import (
     AppendEntries,
     AppendReply,

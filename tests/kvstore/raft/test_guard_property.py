@@ -15,9 +15,9 @@ import msgspec
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.guard import SafetyViolation
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
     AppendEntries,

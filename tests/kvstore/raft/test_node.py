@@ -10,8 +10,8 @@ import pytest
 
 from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.protocol.model import Member
-from kvstore.raft.fsm import Checkpoint, EntryKind
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import Checkpoint, EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import (
     AppendEntries,
     AppendReply,

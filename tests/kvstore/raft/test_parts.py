@@ -12,10 +12,10 @@ import pytest
 
 from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.protocol.model import Member
-from kvstore.raft.config import RaftConfig
-from kvstore.raft.fsm import Checkpoint
-from kvstore.raft.members import Configuration
 from kvstore.raft.membership.roster import UNKNOWN_MAX, Roster, own_identity
+from kvstore.raft.model.config import RaftConfig
+from kvstore.raft.model.fsm import Checkpoint
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.replicas import AWAY_S, RETRY_S, Replicas
 from kvstore.raft.timer import SOONEST_S, ResettableTimer
 from kvstore.raft.wire.messages import Message, ReadProbe

@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 
-from kvstore.redis.reply import encode
+from kvstore.redis.protocol.reply import encode
 from kvstore.redis.run import run_all
 from kvstore.redis.storage.database import Shared
 from kvstore.work import Work

@@ -11,7 +11,7 @@ from unittest import mock
 import pytest
 
 from kvstore.protocol import model as limits
-from kvstore.redis.reply import encode
+from kvstore.redis.protocol.reply import encode
 from kvstore.redis.storage import counts, elements, table
 from kvstore.redis.storage.database import COUNTED, GARBAGE, decode_record
 from kvstore.redis.storage.table import NAME_BYTES_MAX, Large

@@ -17,7 +17,7 @@ from kvstore.shares import TimeShares
 from kvstore.state.access.keys import NODE, Access
 from kvstore.state.backup_notes import BackupNotes
 from kvstore.system.env import Environment, Files, Network, SystemFiles
-from kvstore.system.meters import Meter
+from kvstore.system.timing.meters import Meter
 from tests.support.fakes.network import VirtualTime
 
 

@@ -20,7 +20,7 @@ from kvstore.raft.membership.bootstrap import founding_id
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.server.reads import reads
-from kvstore.server.slow_requests import SlowRequests
+from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.telemetry.metrics import STATISTICS, registry_of
 from kvstore.server.writes import batcher
 from kvstore.state.access.keys import NOBODY, Access

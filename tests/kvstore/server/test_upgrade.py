@@ -9,8 +9,8 @@ from unittest.mock import Mock, patch
 import pytest
 
 import kvstore
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.wal import Wal
+from kvstore.raft.model.fsm import EntryKind
 from kvstore.server.identity import DataDirectory
 from kvstore.server.upgrade import upgrade
 from kvstore.state.storage.storage import RocksStorage

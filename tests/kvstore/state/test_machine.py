@@ -28,7 +28,7 @@ from kvstore.protocol.model import (
     RunCommands,
     Txn,
 )
-from kvstore.raft.fsm import Checkpoint, EntryKind, StateMachine
+from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.server.assembly import open_machine
 from kvstore.state import machine, mvcc
 from kvstore.state.machine import DATA, MEMBERS, NOOP

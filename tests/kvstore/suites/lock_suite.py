@@ -20,7 +20,7 @@ from kvstore import (
     Unavailable,
     Watch,
 )
-from kvstore.client.lock import lock_prefix
+from kvstore.client.coordination.lock import lock_prefix
 from kvstore.protocol.model import LEASE_KEYS_MAX, TXN_OPERATIONS_MAX
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, drop_connections, refused
 from tests.support.patience import PATIENCE_S

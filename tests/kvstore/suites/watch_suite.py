@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvstore import Add, Client, Delete, Event, Put, Unavailable, Watch
-from kvstore.client.watch import WINDOW_BYTES
+from kvstore.client.coordination.watch import WINDOW_BYTES
 from tests.kvstore.suites.client_suite import ClientSuite, KvFactory, drop_connections, refused
 from tests.support.patience import PATIENCE_S
 

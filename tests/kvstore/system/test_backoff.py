@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.system.backoff import backoff_s
+from kvstore.system.timing.backoff import backoff_s
 
 
 def test_each_failure_doubles_the_longest_wait_up_to_the_maximum() -> None:

@@ -11,9 +11,9 @@ import pytest
 import kvstore
 from demo.sandbox.books import Books
 from kvstore.cli.main import cli
-from kvstore.cli.options import AbsolutePath
+from kvstore.cli.shared.options import AbsolutePath
 from kvstore.protocol.errors import StartupError
-from kvstore.system.paths import absolute_path
+from kvstore.system.files.paths import absolute_path
 from services.shared.emails.mailers import EmailMessage, FileMailer
 
 

@@ -18,7 +18,7 @@ import hiredis
 from greenlet import getcurrent, greenlet
 
 from kvstore.client.client import Client
-from kvstore.redis.gateway.connection import Connection
+from kvstore.redis.gateway.connections.connection import Connection
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any, cast
 
 from kvstore import Client, Compare, Put, Range, RangeResult, TxnResult, Unavailable
-from kvstore.client.lock import Lock, lock_prefix
+from kvstore.client.coordination.lock import Lock, lock_prefix
 from kvstore.protocol.model import LeaseResult, Operation, Result, SortBy
 from tests.support.checkers.history import History
 from tests.support.checkers.locks import (

@@ -19,7 +19,7 @@ from tests.support.fakes.gateway import OwnGateway, OwnSandbox
 from tests.support.workloads.base import ATTEMPTS
 
 # The gateway's errors if the store surely did not run a command, and if nobody knows
-# (`kvstore/redis/gateway/store.py`).
+# (`kvstore/redis/gateway/cluster/store.py`).
 _FAILED, _UNKNOWN = ("LOADING ", "ERR not run"), "ERR outcome unknown"
 # While all disks are unavailable, an empty cluster answers in place of ours. The client refuses it, so nothing has run.
 _OTHER_CLUSTER = "[wrong_cluster]"

@@ -14,10 +14,10 @@ from itertools import islice
 
 from msgspec import Struct
 
-from kvstore.redis.errors import CommandError, no_such_key, syntax_error, wrong_count
-from kvstore.redis.numbers import integer
-from kvstore.redis.registry import Args, command
-from kvstore.redis.reply import NO_LIST, Reply
+from kvstore.redis.arguments.registry import Args, command
+from kvstore.redis.protocol.errors import CommandError, no_such_key, syntax_error, wrong_count
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.reply import NO_LIST, Reply
 from kvstore.redis.storage import stream_blocks, stream_ids
 from kvstore.redis.storage.database import Database
 from kvstore.redis.storage.stream_ids import HIGHEST, LOWEST

@@ -19,10 +19,10 @@ import msgspec
 from msgspec import Struct, field
 
 from kvstore.protocol.model import INT64_MAX, prefix_end
-from kvstore.redis.errors import CommandError, syntax_error
-from kvstore.redis.numbers import integer, natural
-from kvstore.redis.registry import Args, Keys, command, misused, subcommand
-from kvstore.redis.reply import NO_LIST, Reply
+from kvstore.redis.arguments.registry import Args, Keys, command, misused, subcommand
+from kvstore.redis.protocol.errors import CommandError, syntax_error
+from kvstore.redis.protocol.numbers import integer, natural
+from kvstore.redis.protocol.reply import NO_LIST, Reply
 from kvstore.redis.storage import stream_blocks, stream_ids
 from kvstore.redis.storage.cuts import Linked
 from kvstore.redis.storage.database import Database, Key

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from itertools import islice
 
+from kvstore.redis.arguments.registry import Args, Keys, command, misused, subcommand
 from kvstore.redis.commands.streams.entries import BLOCK_ENTRIES
 from kvstore.redis.commands.streams.stream_groups import UNKNOWN, Consumer, Group, no_group
-from kvstore.redis.errors import no_such_key
-from kvstore.redis.numbers import integer
-from kvstore.redis.registry import Args, Keys, command, misused, subcommand
-from kvstore.redis.reply import Reply
+from kvstore.redis.protocol.errors import no_such_key
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.reply import Reply
 from kvstore.redis.storage import stream_ids
 from kvstore.redis.storage.database import Database
 from kvstore.redis.storage.stream_records import Stream, shown

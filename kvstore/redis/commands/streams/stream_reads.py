@@ -12,11 +12,11 @@ from itertools import islice
 
 from msgspec import Struct
 
+from kvstore.redis.arguments.registry import Args, Keys, command, counted
 from kvstore.redis.commands.streams.stream_groups import Group, Pending, find_group
-from kvstore.redis.errors import CommandError, syntax_error
-from kvstore.redis.numbers import integer
-from kvstore.redis.registry import Args, Keys, command, counted
-from kvstore.redis.reply import NO_LIST, Named, Reply
+from kvstore.redis.protocol.errors import CommandError, syntax_error
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.reply import NO_LIST, Named, Reply
 from kvstore.redis.storage import stream_ids
 from kvstore.redis.storage.database import Database
 from kvstore.redis.storage.stream_ids import HIGHEST

@@ -17,14 +17,14 @@ import asyncio
 import hiredis
 
 from kvstore.protocol.model import Block
-from kvstore.redis.gateway.connection import Connection, handler
-from kvstore.redis.gateway.replies import split
-from kvstore.redis.gateway.requests import Command
-from kvstore.redis.gateway.rights import Right
-from kvstore.redis.gateway.store import LOADING, NO_REVISION, NOT_RUN, TIMEOUT_S, Store
+from kvstore.redis.arguments.registry import COMMANDS
+from kvstore.redis.gateway.cluster.store import LOADING, NO_REVISION, NOT_RUN, TIMEOUT_S, Store
+from kvstore.redis.gateway.connections.connection import Connection, handler
+from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.resp.replies import split
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.internal.waiting import awaited
-from kvstore.redis.registry import COMMANDS
-from kvstore.redis.reply import NO_LIST, error
+from kvstore.redis.protocol.reply import NO_LIST, error
 from kvstore.redis.run import find
 
 _NULLS = frozenset({b"_\r\n", b"$-1\r\n", b"*-1\r\n"})

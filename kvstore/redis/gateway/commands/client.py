@@ -9,11 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvstore.protocol.errors import Refused
-from kvstore.redis.errors import CommandError, not_an_integer, syntax_error, wrong_count
-from kvstore.redis.gateway.connection import Connection, handler
-from kvstore.redis.gateway.requests import Command
-from kvstore.redis.gateway.rights import Right
-from kvstore.redis.numbers import integer, natural
+from kvstore.redis.gateway.connections.connection import Connection, handler
+from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.resp.requests import Command
+from kvstore.redis.protocol.errors import CommandError, not_an_integer, syntax_error, wrong_count
+from kvstore.redis.protocol.numbers import integer, natural
 
 VERSION = "7.0.15"
 """The version of Redis that this gateway behaves like. Some libraries use it to decide what they may send."""

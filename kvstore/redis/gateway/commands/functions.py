@@ -5,17 +5,17 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.protocol.errors import KvError
-from kvstore.redis.errors import CommandError, wrong_count
+from kvstore.redis.gateway.cluster.matching import fitting
+from kvstore.redis.gateway.cluster.store import error_reply
 from kvstore.redis.gateway.commands.scripts import run_code
-from kvstore.redis.gateway.connection import Connection, handler
-from kvstore.redis.gateway.matching import fitting
-from kvstore.redis.gateway.requests import Command
-from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.connections.connection import Connection, handler
+from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.libraries import Library, packed, unpacked
 from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.gateway.scripts.runs import keys_of
-from kvstore.redis.gateway.store import error_reply
-from kvstore.redis.reply import Members, Reply
+from kvstore.redis.protocol.errors import CommandError, wrong_count
+from kvstore.redis.protocol.reply import Members, Reply
 
 
 @handler("FCALL", -3, Right.REDIS)

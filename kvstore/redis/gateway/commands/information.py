@@ -5,16 +5,16 @@ from __future__ import annotations
 import hiredis
 
 from kvstore.protocol.model import Block
-from kvstore.redis import answers
-from kvstore.redis.errors import CommandError, syntax_error, wrong_count
+from kvstore.redis.arguments.registry import COMMANDS
+from kvstore.redis.gateway.cluster.matching import check_patterns, fitting
+from kvstore.redis.gateway.cluster.store import NO_REVISION, NOAUTH, Counts
 from kvstore.redis.gateway.commands.client import VERSION
-from kvstore.redis.gateway.connection import HANDLERS, Connection, handler
-from kvstore.redis.gateway.matching import check_patterns, fitting
-from kvstore.redis.gateway.requests import Command
-from kvstore.redis.gateway.rights import Right
-from kvstore.redis.gateway.statistics import Calls
-from kvstore.redis.gateway.store import NO_REVISION, NOAUTH, Counts
-from kvstore.redis.registry import COMMANDS
+from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, handler
+from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.connections.statistics import Calls
+from kvstore.redis.gateway.resp.requests import Command
+from kvstore.redis.protocol import answers
+from kvstore.redis.protocol.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 from kvstore.shares import ADMINS
 from kvstore.system.descriptors import current_limit, shares_of

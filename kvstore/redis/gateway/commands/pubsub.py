@@ -1,16 +1,16 @@
-"""SUBSCRIBE and its like, PUBLISH and PUBSUB. `gateway/channels.py` carries the messages."""
+"""SUBSCRIBE and its like, PUBLISH and PUBSUB. `gateway/cluster/channels.py` carries the messages."""
 
 from __future__ import annotations
 
 import asyncio
 
 from kvstore.protocol.errors import KvError
-from kvstore.redis.errors import CommandError, wrong_count
-from kvstore.redis.gateway.channels import message_for
-from kvstore.redis.gateway.connection import Connection, handler
-from kvstore.redis.gateway.matching import fitting
-from kvstore.redis.gateway.requests import Command
-from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.cluster.channels import message_for
+from kvstore.redis.gateway.cluster.matching import fitting
+from kvstore.redis.gateway.connections.connection import Connection, handler
+from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.resp.requests import Command
+from kvstore.redis.protocol.errors import CommandError, wrong_count
 
 # If the store has confirmed that a client may read messages, the gateway does not ask again for this time. So
 # subscriptions that the client has sent together begin at the same moment.

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from functools import partial
 
-from kvstore.redis.errors import CommandError, syntax_error
-from kvstore.redis.gateway.connection import Connection, handler
-from kvstore.redis.gateway.cursors import COMMANDS as WITH_CURSOR
-from kvstore.redis.gateway.cursors import UNKNOWN_CURSOR
-from kvstore.redis.gateway.requests import Command
-from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
+from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
+from kvstore.redis.gateway.connections.connection import Connection, handler
+from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.lua_values import decoded
-from kvstore.redis.reply import error
+from kvstore.redis.protocol.errors import CommandError, syntax_error
+from kvstore.redis.protocol.reply import error
 
 
 @handler("SCAN", -2, Right.KEYS)

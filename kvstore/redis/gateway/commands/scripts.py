@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.redis.errors import CommandError, wrong_count
-from kvstore.redis.gateway.connection import Connection, handler
-from kvstore.redis.gateway.requests import Command
-from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.cluster.store import NO_REVISION
+from kvstore.redis.gateway.connections.connection import Connection, handler
+from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import NO_SCRIPT, Part, keys_of
 from kvstore.redis.gateway.scripts.texts import RUN_LUA, with_texts
-from kvstore.redis.gateway.store import NO_REVISION
-from kvstore.redis.reply import error
+from kvstore.redis.protocol.errors import CommandError, wrong_count
+from kvstore.redis.protocol.reply import error
 
 
 @handler("EVAL", -3, Right.REDIS)

@@ -9,20 +9,20 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.protocol.model import Block, WatchedKey
-from kvstore.redis import answers
-from kvstore.redis.errors import CommandError
+from kvstore.redis.arguments.registry import COMMANDS
+from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
+from kvstore.redis.gateway.cluster.store import NO_REVISION, refusal
 from kvstore.redis.gateway.commands.information import info_text, read_counts
-from kvstore.redis.gateway.connection import HANDLERS, Connection, Transaction, handler
-from kvstore.redis.gateway.cursors import COMMANDS as WITH_CURSOR
-from kvstore.redis.gateway.replies import split
-from kvstore.redis.gateway.requests import OVERHEAD_BYTES, Command
-from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, Transaction, handler
+from kvstore.redis.gateway.connections.rights import Right
+from kvstore.redis.gateway.resp.replies import split
+from kvstore.redis.gateway.resp.requests import OVERHEAD_BYTES, Command
 from kvstore.redis.gateway.scripts.contention import ScriptRun
 from kvstore.redis.gateway.scripts.runs import keys_of
 from kvstore.redis.gateway.scripts.texts import RUN_LUA, with_texts
-from kvstore.redis.gateway.store import NO_REVISION, refusal
-from kvstore.redis.registry import COMMANDS
-from kvstore.redis.reply import NO_LIST, error
+from kvstore.redis.protocol import answers
+from kvstore.redis.protocol.errors import CommandError
+from kvstore.redis.protocol.reply import NO_LIST, error
 
 # The replies that the gateway makes itself, such as that to CLIENT LIST, in one transaction.
 _LOCAL_BYTES_MAX = 8 * 1024 * 1024

@@ -27,9 +27,9 @@ from msgspec import Struct
 
 from kvstore.protocol.intents import INTENT_KEYS_MAX
 from kvstore.protocol.model import WatchedKey
-from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.cluster.store import Answered
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.runs import More, Part
-from kvstore.redis.gateway.store import Answered
 
 # To forget a key that is still contested costs one batch. A turn that is not needed costs one round trip.
 _QUIET_S, _REMEMBERED_S = 2.0, 30.0

@@ -25,9 +25,9 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from kvstore.protocol.model import SCANNED_BYTES_MAX, SCANNED_MAX, WatchedKey, prefix_end
-from kvstore.redis.errors import DAMAGED, RequestRefused
-from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.hints import Loops
+from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.storage import elements
 from kvstore.redis.storage.counts import NODE
 from kvstore.redis.storage.cuts import name_in

@@ -15,10 +15,10 @@ from msgspec import DecodeError, Struct, msgpack
 from kvstore.client.client import Client
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import Put, unchanged
-from kvstore.redis.errors import CommandError
+from kvstore.redis.gateway.cluster.store import LEFT_MIN_S, GatewayBusy, Store
 from kvstore.redis.gateway.scripts.lua_values import decoded
-from kvstore.redis.gateway.store import LEFT_MIN_S, GatewayBusy, Store
-from kvstore.system.backoff import backoff_s
+from kvstore.redis.protocol.errors import CommandError
+from kvstore.system.timing.backoff import backoff_s
 
 # Programs that start together all load their library. Each write takes some milliseconds.
 _BACKOFF_MIN_S, _BACKOFF_MAX_S = 0.005, 0.2

@@ -25,11 +25,11 @@ from lupa import lua51
 from msgspec import Struct
 
 import kvstore.redis.run  # noqa: F401  # it adds the commands
-from kvstore.redis.errors import CommandError, RequestRefused
+from kvstore.redis.arguments.registry import COMMANDS, Waits
 from kvstore.redis.gateway.scripts.libraries import Function, Library
 from kvstore.redis.gateway.scripts.lua_values import decoded, encoded, from_lua, to_lua, whole
-from kvstore.redis.registry import COMMANDS, Waits
-from kvstore.redis.reply import Reply
+from kvstore.redis.protocol.errors import CommandError, RequestRefused
+from kvstore.redis.protocol.reply import Reply
 
 Call = Callable[[list[bytes]], Reply]
 

@@ -22,9 +22,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from kvstore.protocol.model import INT64_MAX, INT64_MIN
-from kvstore.redis.errors import CommandError
-from kvstore.redis.numbers import write_real
-from kvstore.redis.reply import NO_LIST, BigNumber, Members, Named, Pairs, Reply, Verbatim
+from kvstore.redis.protocol.errors import CommandError
+from kvstore.redis.protocol.numbers import write_real
+from kvstore.redis.protocol.reply import NO_LIST, BigNumber, Members, Named, Pairs, Reply, Verbatim
 
 
 def to_lua(reply: Any, protocol: int, table: Callable[[Any], Any]) -> Any:

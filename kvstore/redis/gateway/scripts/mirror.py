@@ -22,11 +22,11 @@ from typing import Any
 
 from kvstore.protocol.model import AT, WatchedKey
 from kvstore.protocol.versions import VERSION
-from kvstore.redis.errors import DAMAGED, RequestRefused
-from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.copy import Ask, Changed, Denied, Fetched, Page, TooLarge, Want
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.copies import decode_changes, decode_raw
+from kvstore.redis.protocol.errors import DAMAGED, RequestRefused
 from kvstore.redis.storage.cuts import GARBAGE
 from kvstore.redis.storage.database import REDIS_ROOT, SETTINGS, deadline_of, decode_record
 

@@ -41,20 +41,20 @@ from msgspec import msgpack
 from kvstore.client.transactions.intents import WriteIntent
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import EFFECTS, Block, WatchedKey
-from kvstore.redis import answers
-from kvstore.redis.errors import CommandError
-from kvstore.redis.gateway.cursors import Cursors
-from kvstore.redis.gateway.pages import Snapshot
+from kvstore.redis.arguments.registry import COMMANDS
+from kvstore.redis.gateway.cluster.cursors import Cursors
+from kvstore.redis.gateway.cluster.pages import Snapshot
+from kvstore.redis.gateway.cluster.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
+from kvstore.redis.gateway.cluster.timing import wait_for_time
 from kvstore.redis.gateway.scripts.contention import Batch, Line, Lines, ScriptRun
 from kvstore.redis.gateway.scripts.libraries import Libraries, Library
 from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.gateway.scripts.runs import Check, Checked, Done, Failed, More, Outcome, Question, Run, Task
 from kvstore.redis.gateway.scripts.sandbox import TOGETHER_S, Sandboxes
-from kvstore.redis.gateway.store import LEFT_MIN_S, NO_REVISION, Store, error_reply, not_run, refusal
-from kvstore.redis.gateway.timing import wait_for_time
 from kvstore.redis.internal import effects
-from kvstore.redis.registry import COMMANDS
-from kvstore.redis.reply import error
+from kvstore.redis.protocol import answers
+from kvstore.redis.protocol.errors import CommandError
+from kvstore.redis.protocol.reply import error
 from kvstore.shares import TimeShares
 
 # After this time, a batch tries without a turn. The turns of a hundred gateways take less.

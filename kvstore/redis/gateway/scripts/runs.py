@@ -17,23 +17,23 @@ from msgspec import DecodeError, Struct
 from msgspec.structs import replace
 
 from kvstore.protocol.model import AT, WatchedKey
-from kvstore.redis import answers
-from kvstore.redis.errors import DAMAGED, CommandError, RequestRefused, wrong_count
-from kvstore.redis.gateway.cursors import COMMANDS as WITH_CURSOR
-from kvstore.redis.gateway.cursors import UNKNOWN_CURSOR
-from kvstore.redis.gateway.requests import Command
+from kvstore.redis.arguments.registry import COMMANDS
+from kvstore.redis.gateway.cluster.cursors import COMMANDS as WITH_CURSOR
+from kvstore.redis.gateway.cluster.cursors import UNKNOWN_CURSOR
+from kvstore.redis.gateway.cluster.store import INTERNAL_ERROR, refusal
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.copy import Changed, Copy, Denied, Fetched, TooLarge, WrongGuess
 from kvstore.redis.gateway.scripts.hints import LOOP_MIN, Calls, Hints
 from kvstore.redis.gateway.scripts.libraries import Library, find_function, unpacked
 from kvstore.redis.gateway.scripts.lua import Call, Scripts
 from kvstore.redis.gateway.scripts.lua_values import decoded
 from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.store import INTERNAL_ERROR, refusal
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.listings import LISTING, Listings
-from kvstore.redis.numbers import integer
-from kvstore.redis.registry import COMMANDS
-from kvstore.redis.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
+from kvstore.redis.protocol import answers
+from kvstore.redis.protocol.errors import DAMAGED, CommandError, RequestRefused, wrong_count
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, Reply, ReplyTooLarge, encode_all, error
 from kvstore.redis.run import run_one
 from kvstore.redis.storage.database import Shared
 from kvstore.work import TooMuchWork

@@ -26,13 +26,13 @@ from typing import Protocol, TypeVar, cast
 
 from msgspec import DecodeError, Struct, msgpack, structs
 
-from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.cluster.store import GatewayBusy
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.gateway.scripts.runs import EVAL, Failed, More, Outcome, Question, Run, Task, carry_out
-from kvstore.redis.gateway.store import GatewayBusy
-from kvstore.redis.reply import REPLY_BYTES_MAX, error
+from kvstore.redis.protocol.reply import REPLY_BYTES_MAX, error
 from kvstore.shares import Caller, Usage
 
 # One key gets four. An idle one takes about 40 MiB.

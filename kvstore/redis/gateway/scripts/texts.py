@@ -15,7 +15,7 @@ from hashlib import sha1
 from cachetools import LRUCache
 
 from kvstore.client.client import Client
-from kvstore.redis.gateway.requests import Command
+from kvstore.redis.gateway.resp.requests import Command
 from kvstore.redis.gateway.scripts.runs import CALL_FUNCTIONS
 
 # Programs have some tens of scripts of about a kilobyte.

@@ -19,7 +19,7 @@ import math
 from typing import TYPE_CHECKING, Any
 
 from kvstore.raft.guard import Action, Campaign, Deliver, Send
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import (
     AppendEntries,

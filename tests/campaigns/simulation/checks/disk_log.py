@@ -15,9 +15,9 @@ from collections.abc import Callable
 
 from google_crc32c import extend as crc32c
 
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.record_format import RECORD_HEADER_BYTES, RecordKind, decode_segment_header, seed_of
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from tests.campaigns.simulation.checks.ledger import Broken
 from tests.support.fakes.files import FaultyFiles
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from kvstore.raft.fsm import EntryKind
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from tests.campaigns.simulation.report.outcome import Counts
 
 NOOP = bytes([EntryKind.NOOP])

@@ -23,9 +23,9 @@ from greenlet import greenlet
 from kvstore.protocol.errors import KvError, OutcomeUnknown
 from kvstore.protocol.model import Checkpoint
 from kvstore.raft.engine import Engine
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log.record_format import RESET_PAYLOAD
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendReply, ReadAck, RequestVote, VoteReply

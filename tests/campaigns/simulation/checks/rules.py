@@ -30,7 +30,7 @@ from tests.campaigns.simulation.checks.redis_time import RedisTimeCheck
 from tests.campaigns.simulation.report.outcome import Violation
 
 if TYPE_CHECKING:
-    from kvstore.raft.members import Configuration
+    from kvstore.raft.model.members import Configuration
     from tests.campaigns.simulation.cluster.machine import Machine
     from tests.campaigns.simulation.cluster.world import World
 

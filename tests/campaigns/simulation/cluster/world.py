@@ -23,8 +23,8 @@ from random import Random
 from types import ModuleType
 from typing import Any, NoReturn
 
-from kvstore.client import watch as client_watch
 from kvstore.client.client import Client
+from kvstore.client.coordination import watch as client_watch
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
@@ -34,7 +34,7 @@ from kvstore.raft import node as raft_node
 from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.storage_failure import StorageFailure
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.members import Configuration
 from kvstore.redis.gateway.scripts import mirror
 from kvstore.redis.storage import counts as redis_counts
 from kvstore.redis.storage import elements as redis_elements

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
-from kvstore.raft.fsm import EntryKind
-from kvstore.raft.members import Configuration
 from kvstore.raft.membership.proofs import NodeKey
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.transport import Identity
 

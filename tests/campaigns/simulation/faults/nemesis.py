@@ -23,8 +23,8 @@ from msgspec import Raw
 from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member, Range, RangeResult
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.log import record_format
+from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.wire import messages
 from tests.campaigns.simulation.faults.intruders import Intruders
 

@@ -17,7 +17,7 @@ from msgspec import Raw
 from kvstore import Client, KvError
 from kvstore.protocol import codec, model
 from kvstore.server.listeners.native import NativeListener
-from kvstore.server.replies import ClientConnection, Reply
+from kvstore.server.requests.replies import ClientConnection, Reply
 from kvstore.shares import ADMINS
 from tests.campaigns.simulation.cluster.clients import SimulatedConnector
 from tests.campaigns.simulation.cluster.loop import VirtualLoop

@@ -13,7 +13,7 @@ from pysyncobj.journal import FileJournal
 from pysyncobj.node import Node
 
 from kvstore.protocol.errors import OutcomeUnknown
-from kvstore.raft.fsm import Checkpoint
+from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.wire.messages import AppendReply
 from kvstore.raft.wire.outbox import PEER_TURN_BYTES_MAX
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, image_of

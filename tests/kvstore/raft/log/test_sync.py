@@ -16,7 +16,7 @@ import pytest
 from kvstore.raft.log.sync import SLOW_S, SLOW_WEIGHT, SLOWNESS_MAX, VERY_SLOW_S, LogSync
 from kvstore.raft.log.wal import Wal
 from kvstore.system.env import Environment, SystemClock
-from kvstore.system.meters import Meter
+from kvstore.system.timing.meters import Meter
 from tests.kvstore.raft.fixtures import SEGMENT_BYTES, data
 from tests.support.fakes.files import FaultyFile, FaultyFiles
 from tests.support.fakes.network import FakeNetwork, VirtualTime

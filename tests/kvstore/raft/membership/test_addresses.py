@@ -7,7 +7,7 @@ from collections.abc import Mapping
 import msgspec
 import pytest
 
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.members import Configuration
 from tests.kvstore.raft.cluster import Cluster
 
 OLD = {name: f"{name}:1" for name in "abc"}

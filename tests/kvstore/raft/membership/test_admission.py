@@ -14,8 +14,8 @@ from kvstore.embedded import LibraryLog
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import Checkpoint
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import MEMBERS_MAX, Configuration
 from kvstore.raft.membership import proofs
+from kvstore.raft.model.members import MEMBERS_MAX, Configuration
 from kvstore.raft.node import RaftNode
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.connection import HANDSHAKE_BYTES_MAX, Hello

@@ -10,8 +10,8 @@ import pytest
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.model import Member
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
 from kvstore.raft.membership.changes import PROMOTE_BEHIND_MAX, TELL_AGAIN_S, Changes
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire.messages import Message, TimeoutNow
 from tests.kvstore.raft.fixtures import NOOP, SEGMENT_BYTES, Answer, Lines, configuration, data
 from tests.support.fakes.files import FaultyFiles

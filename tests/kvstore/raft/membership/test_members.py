@@ -9,8 +9,8 @@ import pytest
 
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Member
-from kvstore.raft.fsm import EntryKind
-from kvstore.raft.members import (
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import (
     CONFIGURATION_FORMAT,
     MEMBERS_MAX,
     Configuration,

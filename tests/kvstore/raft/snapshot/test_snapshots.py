@@ -7,8 +7,8 @@ import errno
 import pytest
 
 from kvstore.protocol.errors import KvError, StartupError
-from kvstore.raft.fsm import Checkpoint
 from kvstore.raft.log.record_format import payload_of
+from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.node import RaftNode
 from kvstore.raft.replicas import LOG_MARGIN_BYTES, RETRY_S
 from tests.kvstore.raft.cluster import Cluster

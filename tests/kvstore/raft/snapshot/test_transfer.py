@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.raft.fsm import Checkpoint
+from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.snapshot import messages as wire
 from kvstore.raft.snapshot.messages import CHUNK_BYTES
 from kvstore.raft.snapshot.receiver import SYNC_BYTES, SnapshotReceiver

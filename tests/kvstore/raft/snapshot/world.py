@@ -10,7 +10,7 @@ import msgspec
 
 from kvstore.embedded import LibraryLog
 from kvstore.protocol.errors import KvError
-from kvstore.raft.fsm import Checkpoint, EntryKind
+from kvstore.raft.model.fsm import Checkpoint, EntryKind
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, Files

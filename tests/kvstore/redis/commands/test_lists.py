@@ -8,7 +8,7 @@ from random import Random
 import msgspec
 import pytest
 
-from kvstore.redis.errors import CommandError
+from kvstore.redis.protocol.errors import CommandError
 from kvstore.redis.run import find
 from kvstore.redis.storage.database import SETTINGS
 from tests.kvstore.redis.alike import both

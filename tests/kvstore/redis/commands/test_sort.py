@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from random import Random
 
-from kvstore.redis.registry import COMMANDS
+from kvstore.redis.arguments.registry import COMMANDS
 from tests.kvstore.redis.alike import both
 from tests.kvstore.redis.fakes import Store
 from tests.kvstore.redis.real import needs_redis

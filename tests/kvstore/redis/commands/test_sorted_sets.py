@@ -9,7 +9,7 @@ from random import Random
 import msgspec
 import pytest
 
-from kvstore.redis import registry
+from kvstore.redis.arguments import registry
 from kvstore.redis.storage.database import SETTINGS
 from tests.kvstore.redis.alike import both
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store

@@ -9,7 +9,7 @@ from random import Random
 
 import msgspec
 
-from kvstore.redis.registry import COMMANDS
+from kvstore.redis.arguments.registry import COMMANDS
 from kvstore.redis.storage.database import SETTINGS
 from tests.kvstore.redis.alike import Both, both
 from tests.kvstore.redis.fakes import ROOT, FakeView, Store

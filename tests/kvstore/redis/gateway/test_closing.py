@@ -35,10 +35,10 @@ SCRIPT = b"EVAL \"redis.call('INCR', 'n')\" 0\r\n"
 def short_queues(monkeypatch: pytest.MonkeyPatch) -> None:
     """With these limits, the gateway stops reading and parsing in the middle of a short pipeline. Each look at its
     clock takes a second, so it sees each close long after the last command."""
-    monkeypatch.setattr("kvstore.redis.gateway.backend.Backend.now", iter(range(1_000_000)).__next__)
-    monkeypatch.setattr("kvstore.redis.gateway.connection.QUEUE_MAX", 10)
-    monkeypatch.setattr("kvstore.redis.gateway.connection._TOGETHER_MAX", 20)
-    monkeypatch.setattr("kvstore.redis.gateway.requests._HEADS_AT_ONCE_MAX", 60)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.backend.Backend.now", iter(range(1_000_000)).__next__)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.connection.QUEUE_MAX", 10)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.connection._TOGETHER_MAX", 20)
+    monkeypatch.setattr("kvstore.redis.gateway.resp.requests._HEADS_AT_ONCE_MAX", 60)
 
 
 @asynccontextmanager

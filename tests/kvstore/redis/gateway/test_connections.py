@@ -35,7 +35,7 @@ async def test_a_gateway_asks_its_clients_for_signs_of_life(tmp_path: Path) -> N
 async def test_only_a_connection_that_has_not_logged_in_makes_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.connection.current_limit", lambda: 100)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.connection.current_limit", lambda: 100)
     places = shares_of(100).clients
     async with embedded_store(tmp_path / "store") as store, gateway(store, needs_auth=True) as opened:
         with ExitStack() as stack:
@@ -101,7 +101,7 @@ async def test_a_client_may_send_a_large_pipeline_before_it_reads(
 async def test_commands_wait_while_their_client_has_too_much_to_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.connection.UNREAD_BYTES_MAX", 1000)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.connection.UNREAD_BYTES_MAX", 1000)
     async with embedded_store(tmp_path / "store") as store, gateway(store) as opened, client(opened) as redis:
         await redis.set("a", "v" * 1_000_000)
         reader, writer = await asyncio.open_connection(*split_address(opened.address), limit=2**25)

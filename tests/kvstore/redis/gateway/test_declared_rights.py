@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.redis.gateway.connection import HANDLERS, Connection, handler
-from kvstore.redis.gateway.rights import Right
+from kvstore.redis.gateway.connections.connection import HANDLERS, Connection, handler
+from kvstore.redis.gateway.connections.rights import Right
 from tests.kvstore.redis.gateway.test_shares import Line, closed_gateway, logged_in
 from tests.kvstore.server.access.test_access import SECRET
 

@@ -17,9 +17,9 @@ from redis.exceptions import ResponseError, WatchError
 import kvstore
 from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import OutcomeUnknown, Refused, Unavailable
+from kvstore.redis.gateway.cluster.store import error_reply
 from kvstore.redis.gateway.gateway import Gateway
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
-from kvstore.redis.gateway.store import error_reply
 from tests.support.fakes.gateway import Command, OwnGateway, OwnSandbox
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until

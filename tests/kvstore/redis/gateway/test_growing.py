@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from kvstore.protocol import versions
-from kvstore.redis.gateway import connection
+from kvstore.redis.gateway.cluster.store import TIMEOUT_S
+from kvstore.redis.gateway.connections import connection
 from kvstore.redis.gateway.scripts.runs import Done, More, Outcome, Part, Question, Run, Task, carry_out
 from kvstore.redis.gateway.scripts.sandbox import TOGETHER_S, Answer, Sandboxes
-from kvstore.redis.gateway.store import TIMEOUT_S
 from tests.kvstore.redis.gateway.scripts.test_copy import LUA, numbers, script
 from tests.kvstore.redis.gateway.scripts.test_mirror import Store
 from tests.kvstore.redis.test_state import ROOT, block

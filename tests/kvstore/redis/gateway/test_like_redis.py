@@ -15,7 +15,7 @@ from random import Random
 import pytest
 
 from kvstore.redis.commands import keys
-from kvstore.redis.gateway.replies import split
+from kvstore.redis.gateway.resp.replies import split
 from tests.kvstore.redis.gateway.test_gateway import gateway
 from tests.kvstore.redis.real import needs_redis, redis_server
 from tests.support.stores import embedded_store

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from kvstore.redis.gateway.requests import ARGUMENT_BYTES_MAX, Command, Oversized, Requests
+from kvstore.redis.gateway.resp.requests import ARGUMENT_BYTES_MAX, Command, Oversized, Requests
 
 
 def _array(*args: bytes) -> bytes:
@@ -65,7 +65,7 @@ def test_what_is_no_command_ends_the_connection(data: bytes, error: str) -> None
 def test_a_command_that_is_too_large_is_not_kept(
     args: tuple[bytes, ...], held_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.requests.BLOCK_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr("kvstore.redis.gateway.resp.requests.BLOCK_BYTES_MAX", 1_000_000)
     whole = _array(b"PING") + _array(*args)
     data = whole + _array(b"PING")
     for cuts in (range(0, len(data), 250_001), *[(0, 100, len(whole) + more) for more in (-2, -1, 0, 1)]):

@@ -16,10 +16,10 @@ import pytest
 from kvstore import Client
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol.model import BLOCK_BYTES_MAX
-from kvstore.redis.gateway.connection import Connection
-from kvstore.redis.gateway.cursors import Cursors
+from kvstore.redis.gateway.cluster.cursors import Cursors
+from kvstore.redis.gateway.connections.connection import Connection
 from kvstore.redis.gateway.gateway import Gateway
-from kvstore.redis.gateway.requests import Requests
+from kvstore.redis.gateway.resp.requests import Requests
 from kvstore.redis.gateway.scripts.sandbox import Sandboxes
 from kvstore.system.descriptors import shares_of
 from tests.kvstore.server.access.test_access import ALL, SECRET, served
@@ -133,7 +133,7 @@ async def test_a_stranger_gets_next_to_no_memory(tmp_path: Path) -> None:
 async def test_countless_short_lines_take_several_turns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: bytes
 ) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.requests._HEADS_AT_ONCE_MAX", 20)
+    monkeypatch.setattr("kvstore.redis.gateway.resp.requests._HEADS_AT_ONCE_MAX", 20)
     async with closed_gateway(tmp_path) as (gateway, _):
         client = await logged_in(gateway, "first")
         client.offer(line * 100 + b"ECHO end\r\n")
@@ -165,7 +165,7 @@ def test_a_command_of_many_large_arguments_is_refused_early() -> None:
 async def test_each_key_has_a_share_of_the_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, holding: str
 ) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.connection.MEMORY_BYTES_MAX", 1_000_000)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.connection.MEMORY_BYTES_MAX", 1_000_000)
     async with closed_gateway(tmp_path) as (gateway, _):
         first, second = await logged_in(gateway, "first"), await logged_in(gateway, "second")
         if holding == "MULTI":
@@ -183,7 +183,7 @@ async def test_each_key_has_a_share_of_the_memory(
 
 
 async def test_each_key_has_a_share_of_the_connections(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.connection.current_limit", lambda: 100)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.connection.current_limit", lambda: 100)
     assert shares_of(100).clients == 16
     async with closed_gateway(tmp_path) as (gateway, _):
         for name, expected in (("first", 7), ("second", 4), ("ops", 5)):
@@ -208,7 +208,7 @@ async def test_other_text_under_the_name_of_a_script_does_not_run(tmp_path: Path
 
 
 async def test_patterns_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.channels.PATTERNS_WEIGHT_MAX", 3000)
+    monkeypatch.setattr("kvstore.redis.gateway.cluster.channels.PATTERNS_WEIGHT_MAX", 3000)
     async with closed_gateway(tmp_path) as (gateway, _):
         first, second, other = [await logged_in(gateway, name) for name in ("first", "second", "first")]
         endless, costly = b"*" + b"a" * 100_000 + b"b*", b"*" + b"a" * 1000 + b"b*"

@@ -15,7 +15,7 @@ from kvstore.client.transport.call import Call, Dispatcher
 from kvstore.client.transport.session import FollowedCall
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import Block, CommandsResult, RunCommands
-from kvstore.redis.gateway.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
+from kvstore.redis.gateway.cluster.store import NO_REVISION, NOT_RUN, UNDER_WAY_MAX, Store
 from tests.support.fakes.gateway import OwnGateway
 from tests.support.patience import until
 from tests.support.stores import embedded_store

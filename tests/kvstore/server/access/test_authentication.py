@@ -12,7 +12,7 @@ from kvstore.protocol.errors import KvError, Unavailable
 from kvstore.protocol.secret import hash_of
 from kvstore.raft.node import RaftNode
 from kvstore.server.access.authentication import REFUSED_AFTER_S, Admission
-from kvstore.server.replies import ClientConnection
+from kvstore.server.requests.replies import ClientConnection
 from kvstore.state.access.keys import NOBODY, NODE, Access
 from kvstore.state.machine import Machine
 from tests.kvstore.server.fakes import FakeRaft, World, virtual_environment

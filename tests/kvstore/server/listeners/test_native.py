@@ -13,7 +13,7 @@ from kvstore.protocol import codec, model
 from kvstore.server.listeners import native
 from kvstore.server.listeners.native import NativeListener
 from kvstore.server.listeners.throttle import HELD_BYTES_MAX, HOLD_S
-from kvstore.server.replies import ClientConnection, Reply
+from kvstore.server.requests.replies import ClientConnection, Reply
 from kvstore.shares import ADMINS
 from kvstore.system.rate_limited_log import LOG_EVERY_S
 from tests.kvstore.server.fakes import RecordingLog, World, time_shares, virtual_environment

@@ -11,7 +11,7 @@ from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.redis.node.clock import RedisClock
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.reads.backup_followers import BackupFollowers
-from kvstore.server.slow_requests import SlowRequests
+from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.writes import batcher as batcher_module
 from kvstore.server.writes.batcher import Batcher, operations_in
 from kvstore.server.writes.log_clock import LogClock

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from kvstore.raft.clocks import Clocks
+from kvstore.redis.gateway.cluster.watches import Watches
 from kvstore.redis.gateway.scripts.copy import Copy
 from kvstore.redis.gateway.scripts.mirror import Mirror
-from kvstore.redis.gateway.watches import Watches
 from kvstore.redis.internal import copies
 from kvstore.redis.node import commands
 from kvstore.redis.storage.database import Database

@@ -5,9 +5,9 @@ from __future__ import annotations
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
 from kvstore.raft.guard import Guard
-from kvstore.raft.members import Configuration
 from kvstore.raft.membership.changes import Changes
 from kvstore.raft.membership.roster import Roster
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.node import RaftNode
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 

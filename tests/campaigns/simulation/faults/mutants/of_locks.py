@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from kvstore.client.lease import Lease
-from kvstore.client.lock import Lock
+from kvstore.client.coordination.lease import Lease
+from kvstore.client.coordination.lock import Lock
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
 
 catalogue = Catalogue()

@@ -10,7 +10,7 @@ from kvstore.raft import node as node_module
 from kvstore.raft import node as raft_node
 from kvstore.raft.engine import Engine, _WalJournal
 from kvstore.raft.guard import Guard
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.proposals import Proposals
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Outdated, Patches
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.client.watch import Stream
+from kvstore.client.coordination.watch import Stream
 from kvstore.server.reads.watch import WatchHub
 from kvstore.state import feed
 from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvstore.redis.gateway.scripts.lua import Scripts
-from kvstore.redis.reply import encode
+from kvstore.redis.protocol.reply import encode
 from kvstore.redis.run import run_one
 from kvstore.redis.storage.database import Shared
 from tests.kvstore.redis.fakes import ROOT, Store

@@ -14,8 +14,8 @@ import pytest
 
 from kvstore import Client
 from kvstore.protocol.errors import OutcomeUnknown, Refused
+from kvstore.redis.gateway.cluster.store import Store
 from kvstore.redis.gateway.scripts.libraries import Function, Library, packed
-from kvstore.redis.gateway.store import Store
 from kvstore.redis.storage.database import REDIS_ROOT
 from tests.kvstore.redis.real import needs_redis, redis_server
 from tests.support.fakes.gateway import Command, OwnGateway

@@ -9,9 +9,9 @@ from threading import Thread
 
 import pytest
 
-from kvstore.redis.errors import CommandError, RequestRefused
 from kvstore.redis.gateway.scripts.lua import Scripts
-from kvstore.redis.reply import Reply
+from kvstore.redis.protocol.errors import CommandError, RequestRefused
+from kvstore.redis.protocol.reply import Reply
 from tests.kvstore.redis.gateway.scripts.lua import SHOW, Both, items
 from tests.kvstore.redis.real import needs_redis, redis_server
 

@@ -23,7 +23,7 @@ ENDLESS = "string.find(('a'):rep(60), ('a*'):rep(30) .. 'b')"
 async def test_an_endless_call_holds_up_neither_other_scripts_nor_the_end_of_the_gateway(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvstore.redis.gateway.connection.TIMEOUT_S", 10 * PATIENCE_S)
+    monkeypatch.setattr("kvstore.redis.gateway.connections.connection.TIMEOUT_S", 10 * PATIENCE_S)
     monkeypatch.setattr("kvstore.redis.gateway.scripts.runner._ALONE_S", 10 * PATIENCE_S)
     made: list[SandboxProcess] = []
 

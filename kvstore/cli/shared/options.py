@@ -1,0 +1,259 @@
+"""Options that several commands share, and the connection to the cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import re
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Any, ClassVar, TypeVar
+
+import click
+
+import kvstore
+from kvstore.client.checks.arguments import TIMEOUT_MAX_S
+from kvstore.client.client import Client
+from kvstore.client.transport.url import VARIABLES
+from kvstore.protocol import defaults
+from kvstore.protocol.errors import StartupError
+from kvstore.protocol.model import INT64_MAX, INT64_MIN
+from kvstore.system.files.paths import absolute_path
+
+T = TypeVar("T")
+F = TypeVar("F", bound=Callable[..., Any])
+
+REDIS_ADDRESS = "127.0.0.1:6379"
+
+# The type of an option whose value is a key or a part of one. It may have any bytes, and not only those of UTF-8.
+BYTES = click.UNPROCESSED
+
+# A number that begins with a dash. None of its letters is a short option; otherwise click would take it for one.
+_NUMBER = re.compile(r"-\.?[0-9][0-9._,eE+-]*")
+
+
+class DataCommand(click.Command):
+    """A command whose arguments are data. Scripts pass them as "$KEY" and "$VALUE", so they may begin with a dash:
+
+    - A number is always an argument.
+    - With `dashes_after=1`, the word after the first argument is the second argument, unless it is one of the long
+      options.
+    - With `rest_after=2`, every word after the second argument is an argument, as with `sudo` or `timeout`.
+
+    Any other unknown option is refused. `--help` after an argument is also refused, because a script would take its
+    exit code 0 for "done".
+    """
+
+    def __init__(self, *args: Any, dashes_after: int = 0, rest_after: int = 0, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._dashes_after = dashes_after
+        self._rest_after = rest_after
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        known = {name: option for option in self.get_params(ctx) for name in option.opts if name.startswith("-")}
+        options: list[str] = []
+        data: list[str] = []
+        rest = deque(args)
+        while rest:
+            if self._rest_after and len(data) == self._rest_after:
+                break
+            arg = rest.popleft()
+            follows_first = bool(data) and len(data) == self._dashes_after
+            if arg == "--" and (rest or not follows_first):
+                break
+            name = arg.partition("=")[0] if arg.startswith("--") else arg[:2]
+            is_data = follows_first and not (arg.startswith("--") and name in known)
+            if len(arg) < 2 or arg[0] != "-" or _NUMBER.fullmatch(arg) or is_data:
+                data.append(arg)
+                continue
+            if data and arg in ctx.help_option_names:
+                raise click.UsageError(
+                    f"{arg} comes after an argument, so nothing was done. If it is data, write -- before the first "
+                    f"argument. For help, type: {ctx.command_path} {arg}",
+                    ctx,
+                )
+            options.append(arg)
+            option = known.get(name)
+            takes_value = isinstance(option, click.Option) and not option.is_flag and not option.count
+            if takes_value and arg == name:
+                if not rest:
+                    advice = "; if it is data, write -- before the first argument" if data else ""
+                    raise click.BadOptionUsage(arg, f"Option {arg} requires a value{advice}.", ctx)
+                options.append(rest.popleft())
+        return super().parse_args(ctx, [*options, "--", *data, *rest])
+
+
+class Size(click.ParamType[int]):
+    """A number of bytes, with or without a unit: 500000, 64MiB, 16GiB. The command gets an int."""
+
+    name = "size"
+    _UNITS: ClassVar = {"": 1, "b": 1, "kib": 1024, "mib": 1024**2, "gib": 1024**3, "tib": 1024**4}
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
+        if isinstance(value, int):
+            return value
+        matched = re.fullmatch(r"([0-9]{1,18})\s*([A-Za-z]*)", value.strip())
+        if matched is None or matched[2].lower() not in self._UNITS:
+            self.fail(
+                f"{value!r} is not a size; write a number of bytes, or a number with KiB, MiB, GiB or TiB", param, ctx
+            )
+        return int(matched[1]) * self._UNITS[matched[2].lower()]
+
+
+class Number(click.ParamType[float]):
+    """A number within bounds, such as a number of seconds. A bound of None is open."""
+
+    name = "number"
+    _parse: Callable[[Any], float] = float
+
+    def __init__(self, least: float | None = None, most: float | None = None) -> None:
+        self._least = least
+        self._most = most
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        try:
+            number = self._parse(value)
+        except ValueError:
+            self.fail(f"{value!r} is not a valid {self.name}", param, ctx)
+        if self._least is not None and not number >= self._least:  # this also refuses "nan"
+            self.fail(f"{number} is too small; the smallest value is {self._least}", param, ctx)
+        if self._most is not None and number > self._most:
+            self.fail(f"{number} is too large; the largest value is {self._most}", param, ctx)
+        return number
+
+
+class Integer(Number):
+    """A whole number within bounds. Without them, it must fit into 64 bits, as all numbers in a request."""
+
+    name = "integer"
+    _parse = int
+
+    def __init__(self, least: int = INT64_MIN, most: int = INT64_MAX) -> None:
+        super().__init__(least, most)
+
+
+class AbsolutePath(click.Path):
+    """A path. The command gets it as an absolute path, so it stays right if the working directory changes.
+
+    With `allow_dash`, the command gets "-" for a standard stream. Otherwise "-" is refused: nobody means such a file.
+    """
+
+    def convert(self, value: str | os.PathLike[str], param: click.Parameter | None, ctx: click.Context | None) -> str:
+        if value == "-":
+            if not self.allow_dash:
+                self.fail("this cannot be standard input or output; for a file with this name, write ./-", param, ctx)
+            return "-"
+        try:
+            path = absolute_path(value)
+        except StartupError as error:
+            self.fail(error.message, param, ctx)
+        return os.fsdecode(super().convert(path, param, ctx))
+
+
+class Text(click.ParamType[str]):
+    """A text. It must be valid UTF-8, because it is sent and stored as such."""
+
+    name = "text"
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        try:
+            str(value).encode()
+        except UnicodeEncodeError:
+            self.fail("this text is not UTF-8", param, ctx)  # it is not repeated, because it may have a secret
+        return str(value)
+
+
+class NodeName(Text):
+    """The name of a node."""
+
+    name = "name"
+
+
+def refuse_broken_text(command: click.Command) -> click.Command:
+    """Give the type `Text` to all parameters of a command and its subcommands that have no type. Returns the command.
+
+    The arguments of a `DataCommand` stay as they are, because keys and values may have any bytes."""
+    for param in command.params:
+        if param.type is click.STRING and not (isinstance(command, DataCommand) and isinstance(param, click.Argument)):
+            param.type = Text()
+    for below in command.commands.values() if isinstance(command, click.Group) else ():
+        refuse_broken_text(below)
+    return command
+
+
+class Connection:
+    """The connection from a command to its cluster."""
+
+    def __init__(self, endpoints: str, timeout_s: float) -> None:
+        self.endpoints = endpoints
+        self.timeout_s = timeout_s
+
+    def client(self) -> Client:
+        try:
+            return kvstore.connect(self.endpoints, timeout_s=self.timeout_s)
+        except ValueError as error:
+            raise click.UsageError(f"--endpoints: {error}") from None
+
+    def call(self, use: Callable[[Client], Awaitable[T]]) -> T:
+        """Run `use` with a client on an event loop of its own, and close the client."""
+
+        async def with_client() -> T:
+            async with self.client() as client:
+                return await use(client)
+
+        return asyncio.run(with_client())
+
+
+endpoints_option = click.option(
+    "--endpoints",
+    envvar=VARIABLES,
+    default=f"127.0.0.1:{defaults.CLIENT_PORT}",
+    show_default=True,
+    show_envvar=True,
+    metavar="HOST:PORT,…",
+    help="Addresses of the cluster's nodes for clients. One node that answers is enough.",
+)
+
+
+def connection_options(command: F) -> F:
+    """Add --endpoints and --timeout. The command gets them as `connection`."""
+
+    @endpoints_option
+    @click.option(
+        "--timeout",
+        type=Number(0.001, int(TIMEOUT_MAX_S)),
+        default=f"{defaults.TIMEOUT_S:g}",
+        show_default=True,
+        metavar="SECONDS",
+        help="Give up after this many seconds.",
+    )
+    @functools.wraps(command)
+    def with_connection(*args: Any, endpoints: str, timeout: float, **kwargs: Any) -> Any:
+        return command(*args, connection=Connection(endpoints, timeout), **kwargs)
+
+    return with_connection  # type: ignore[return-value]
+
+
+def output_option(command: F) -> F:
+    """Add --output. The command gets it as `output`."""
+    return click.option(
+        "--output",
+        "-o",
+        type=click.Choice(["table", "json"]),
+        default="table",
+        show_default=True,
+        help="Print text for people, or JSON for programs.",
+    )(command)
+
+
+def encoding_option(command: F) -> F:
+    """Add --encoding. The command gets it as `encoding`."""
+    return click.option(
+        "--encoding",
+        type=click.Choice(["utf8", "hex", "base64"]),
+        default="utf8",
+        show_default=True,
+        help="How you write keys and values, and how they are printed. With utf8, a key may also be a tuple, as in "
+        '("user", 1), or bytes, as in b"\\xff". Other bytes are printed as \\xff, and as base64 in JSON.',
+    )(command)

@@ -1,0 +1,483 @@
+"""Collections: the records under one prefix, with values of one type.
+
+    orders = kv.collection("orders", Order)
+    await orders.put(7, Order("ada", 2500))  # the key ("orders", 7), the value {"buyer":"ada","total":2500}
+
+A collection only translates keys and values. The client and its transactions do all the work, so the guarantees and the
+errors are theirs. `values.py` has the JSON, and `sync.py` the blocking forms.
+
+Scans, pages and watches decode a value only when the program asks for it. So a record that does not fit raises its
+error inside the program's loop, and the loop can go on with the next record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable, Sequence
+from functools import cached_property
+from typing import Generic, Protocol, TypeVar
+
+from kvstore.client.checks.arguments import Level, checked_keys, lease_of
+from kvstore.client.checks.blocks import AsyncBlock
+from kvstore.client.collections.pages import PAGE_RECORDS, Page
+from kvstore.client.collections.values import Values
+from kvstore.client.coordination.watch import Watch
+from kvstore.client.transactions.transaction import Transaction
+from kvstore.protocol.errors import RecordMismatch
+from kvstore.protocol.keys import Key, KeyPart, Position, key_bytes, key_parts, show_key
+from kvstore.protocol.model import (
+    Add,
+    AddResult,
+    Append,
+    AppendResult,
+    Compare,
+    Delete,
+    DeleteResult,
+    Event,
+    Fingerprint,
+    Put,
+    PutResult,
+    Range,
+    Record,
+    absent,
+    key_after,
+    prefix_end,
+    present,
+    unchanged,
+)
+
+T = TypeVar("T")
+
+ItemKey = KeyPart | tuple[KeyPart, ...]
+"""A key inside a collection: text, bytes, an integer, or a tuple of these. `7` and `(7,)` are the same key."""
+
+
+class CollectionCalls(Protocol):
+    """The calls of `Client` that a collection needs."""
+
+    async def put(
+        self, key: Key, value: bytes, *, ttl: float | None, lease: int, timeout: float | None
+    ) -> PutResult: ...
+
+    async def append(
+        self, prefix: Key, value: bytes, *, ttl: float | None, lease: int, timeout: float | None
+    ) -> AppendResult: ...
+
+    async def delete(self, key: Key, *, timeout: float | None) -> DeleteResult: ...
+
+    async def add(
+        self, key: Key, delta: int, *, min: int | None, max: int | None, timeout: float | None
+    ) -> AddResult: ...
+
+    async def get(self, key: Key, *, level: Level, revision: int, timeout: float | None) -> Record | None: ...
+
+    async def get_many(self, keys: list[bytes], *, timeout: float | None) -> Sequence[Record | None]: ...
+
+    async def page(
+        self, *, prefix: Key, limit: int, cursor: str | None, reverse: bool, timeout: float | None
+    ) -> Page[Record]: ...
+
+    def scan(
+        self, start: Key, end: Key, *, revision: int, reverse: bool, level: Level, timeout: float | None
+    ) -> AsyncIterator[Record]: ...
+
+    def watch(
+        self, *, prefix: Key, from_revision: int, fingerprint: Fingerprint | None, prev: bool, timeout: float | None
+    ) -> Watch: ...
+
+
+class Layout(Generic[T]):
+    """Where the records of a collection are, and how its keys and values become bytes."""
+
+    def __init__(self, name: ItemKey, kind: object) -> None:
+        self.parts = _parts(name)
+        if not self.parts or Position in map(type, self.parts):
+            raise ValueError(f"the name of a collection is text, bytes, an integer or a tuple of these, not {name!r}")
+        self.prefix = key_bytes(self.parts, "name")
+        self.values: Values[T] = Values(kind)
+
+    def key(self, key: ItemKey) -> bytes:
+        if key == ():
+            raise ValueError("the key must not be an empty tuple")
+        return self.below(key)
+
+    def below(self, prefix: ItemKey) -> bytes:
+        return key_bytes(self.parts + _parts(prefix))
+
+    def encoded(self, key: ItemKey, value: T) -> tuple[bytes, bytes]:
+        whole = self.key(key)
+        return whole, self.values.encode(whole, value)
+
+    def appended(self, prefix: ItemKey, value: T) -> tuple[bytes, bytes]:
+        if Position in map(type, _parts(prefix)):
+            raise ValueError("a Position must be the last part of a key: in a prefix, use its revision and its number")
+        whole = self.below(prefix)
+        return whole, self.values.encode(whole, value)
+
+    def counter(self, key: ItemKey) -> bytes:
+        if self.values.kind is not int:
+            raise TypeError(f"add needs a collection of int, and this is one of {self.values.name}")
+        return self.key(key)
+
+    def bounds(
+        self, prefix: ItemKey, start: ItemKey | None, after: ItemKey | None, end: ItemKey | None
+    ) -> tuple[bytes, bytes]:
+        """Return the range of the keys that meet all four conditions. It never leaves the collection."""
+        low = self.below(prefix)
+        high = prefix_end(low)
+        if start is not None:
+            low = max(low, self.below(start))
+        if after is not None:
+            low = max(low, key_after(self.below(after)))
+        if end is not None:
+            high = min(high, self.below(end))
+        return low, max(low, high)
+
+    def item_key(self, key: bytes) -> ItemKey:
+        try:
+            parts = key_parts(key)[len(self.parts) :]
+        except ValueError:
+            message = f"the key {show_key(key)} is in the collection {show_key(self.prefix)}, but is not a tuple"
+            raise RecordMismatch(f"{message}: delete the record", key=key) from None
+        return parts[0] if len(parts) == 1 else parts
+
+    def value(self, record: Record | None) -> T | None:
+        return None if record is None else self.values.decode(record)
+
+
+def _parts(key: ItemKey) -> tuple[KeyPart, ...]:
+    return key if isinstance(key, tuple) and not isinstance(key, Position) else (key,)
+
+
+class Item(Generic[T]):
+    """One record of a collection, with its `key`, `value` and `revision`."""
+
+    def __init__(self, layout: Layout[T], record: Record) -> None:
+        self._layout = layout
+        self.record = record
+        """The record as the store has it, in bytes."""
+
+    @property
+    def key(self) -> ItemKey:
+        """The key inside the collection: a single part, or a tuple of several."""
+        return self._layout.item_key(self.record.key)
+
+    @cached_property
+    def value(self) -> T:
+        """The value. Raises `RecordMismatch` if the record does not fit the type of the collection."""
+        return self._layout.values.decode(self.record)
+
+    @property
+    def revision(self) -> int:
+        """The revision of the last write, for `Collection.unchanged`."""
+        return self.record.mod_revision
+
+    def __repr__(self) -> str:
+        return f"<Item {show_key(self.record.key)}: {self.record.value[:200]!r}>"
+
+
+class Change(Generic[T]):
+    """A change of one record of a collection."""
+
+    def __init__(self, layout: Layout[T], event: Event) -> None:
+        self._layout = layout
+        self.event = event
+        """The event as the store has it, in bytes."""
+        self.revision = event.revision
+        """The revision of the transaction that made the change."""
+        self.deleted = event.deleted
+        """True if the record was deleted, or has expired."""
+
+    @property
+    def key(self) -> ItemKey:
+        """The key inside the collection: a single part, or a tuple of several."""
+        return self._layout.item_key(self.event.key)
+
+    @cached_property
+    def value(self) -> T | None:
+        """The new value, or None if the record was deleted. Raises `RecordMismatch` if it does not fit the type."""
+        return self._layout.value(self.event.record)
+
+    @cached_property
+    def prev(self) -> T | None:
+        """The value before, if the watch asked for it and there was one. Raises `RecordMismatch` as `value` does."""
+        return self._layout.value(self.event.prev)
+
+    def __repr__(self) -> str:
+        record = self.event.record
+        return f"<Change {show_key(self.event.key)}: {'deleted' if record is None else repr(record.value[:200])}>"
+
+
+class CollectionParts(Generic[T]):
+    """The calls of a collection that send nothing. They make keys, and the parts of a `txn`."""
+
+    def __init__(self, layout: Layout[T]) -> None:
+        self._layout = layout
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {show_key(self._layout.prefix)} of {self._layout.values.name}>"
+
+    @property
+    def prefix(self) -> tuple[KeyPart, ...]:
+        """The prefix of all keys of the collection. Use it for the rights of an access key, or for `delete_prefix`."""
+        return self._layout.parts
+
+    def key(self, key: ItemKey) -> bytes:
+        """Return the whole key in the store, for a `Compare` or for a call of the client."""
+        return self._layout.key(key)
+
+    def decode(self, record: Record) -> Item[T]:
+        """Return a record from the result of a `txn` as an item. Raises `ValueError` if it is of another prefix."""
+        if not record.key.startswith(self._layout.prefix):
+            raise ValueError(f"the record {show_key(record.key)} is not in {self!r}")
+        return Item(self._layout, record)
+
+    def absent(self, key: ItemKey) -> Compare:
+        """Return a condition that holds if there is no record with this key."""
+        return absent(self.key(key))
+
+    def present(self, key: ItemKey) -> Compare:
+        """Return a condition that holds if there is a record with this key."""
+        return present(self.key(key))
+
+    def unchanged(self, key: ItemKey, revision: int) -> Compare:
+        """Return a condition that holds if the record was last written at `revision`. 0 means that there is none."""
+        return unchanged(self.key(key), revision)
+
+    def put_op(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> Put:
+        """Return the operation for a `txn` that does what `put` does."""
+        return Put(*self._layout.encoded(key, value), lease_of(lease, ttl))
+
+    def append_op(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> Append:
+        """Return the operation for a `txn` that does what `append` does."""
+        return Append(*self._layout.appended(prefix, value), lease_of(lease, ttl))
+
+    def add_op(
+        self: CollectionParts[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
+    ) -> Add:
+        """Return the operation for a `txn` that does what `add` does."""
+        return Add(self._layout.counter(key), delta, min, max)
+
+    def delete_op(self, key: ItemKey) -> Delete:
+        """Return the operation for a `txn` that does what `delete` does."""
+        return Delete(self.key(key))
+
+    def get_op(self, key: ItemKey) -> Range:
+        """Return the operation for a `txn` that reads one key. Pass the record in its result to `decode`."""
+        return Range(self.key(key))
+
+
+class Collection(CollectionParts[T]):
+    """The records under one prefix, with values of one type. `Client.collection` makes it.
+
+    Each call has the guarantees and errors of the call of `Client` with the same name, and these:
+
+    - A write raises `TypeError` if the value has another type, and `ValueError` if a read would return another value.
+      (JSON has no `nan`, for example.) Nothing is sent then.
+    - A record that does not fit the type raises `RecordMismatch`, which names its key. `get` and `get_many` raise it at
+      once. An `Item` or a `Change` raises it when you ask for its `value`, so a loop can go on with the next one.
+    """
+
+    def __init__(self, client: CollectionCalls, layout: Layout[T]) -> None:
+        super().__init__(layout)
+        self._client = client
+
+    async def put(
+        self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0, timeout: float | None = None
+    ) -> PutResult:
+        """Set `key` to `value`. With `ttl`, the record is deleted after that many seconds. Returns the `revision`."""
+        return await self._client.put(*self._layout.encoded(key, value), ttl=ttl, lease=lease, timeout=timeout)
+
+    async def append(
+        self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0, timeout: float | None = None
+    ) -> ItemKey:
+        """Create a record whose key is `prefix` and a `Position`, and return that key. Keys grow with each commit."""
+        made = await self._client.append(*self._layout.appended(prefix, value), ttl=ttl, lease=lease, timeout=timeout)
+        return self._layout.item_key(made.key)
+
+    async def add(
+        self: Collection[int],
+        key: ItemKey,
+        delta: int,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Add `delta` to a number in a collection of `int`, and return the sum. A missing key counts as 0."""
+        return (await self._client.add(self._layout.counter(key), delta, min=min, max=max, timeout=timeout)).value
+
+    async def delete(self, key: ItemKey, *, timeout: float | None = None) -> bool:
+        """Delete one record. Returns whether there was one."""
+        return (await self._client.delete(self.key(key), timeout=timeout)).deleted > 0
+
+    async def get(
+        self, key: ItemKey, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
+    ) -> T | None:
+        """Return the value of one key, or `None` if there is no such record."""
+        item = await self.get_item(key, level=level, revision=revision, timeout=timeout)
+        return None if item is None else item.value
+
+    async def get_item(
+        self, key: ItemKey, *, level: Level = "linearizable", revision: int = 0, timeout: float | None = None
+    ) -> Item[T] | None:
+        """Return the value of one key together with its revision, or `None` if there is no such record."""
+        record = await self._client.get(self.key(key), level=level, revision=revision, timeout=timeout)
+        return None if record is None else Item(self._layout, record)
+
+    async def get_many(self, keys: Iterable[ItemKey], *, timeout: float | None = None) -> list[T | None]:
+        """Return the values of a list of keys, in its order and all of one revision. A missing record is `None`."""
+        records = await self._client.get_many(checked_keys("keys", keys, self.key), timeout=timeout)
+        return [self._layout.value(record) for record in records]
+
+    async def scan(
+        self,
+        *,
+        prefix: ItemKey = (),
+        start: ItemKey | None = None,
+        after: ItemKey | None = None,
+        end: ItemKey | None = None,
+        reverse: bool = False,
+        revision: int = 0,
+        level: Level = "linearizable",
+        timeout: float | None = None,
+    ) -> AsyncIterator[Item[T]]:
+        """Iterate over the items in the order of their keys, as they were when the scan began.
+
+        Each of these leaves out some keys. Only those remain that begin with the parts of `prefix`, are at least
+        `start`, are greater than `after`, and are less than `end`.
+        """
+        low, high = self._layout.bounds(prefix, start, after, end)
+        records = self._client.scan(low, high, revision=revision, reverse=reverse, level=level, timeout=timeout)
+        async for record in records:
+            yield Item(self._layout, record)
+
+    async def page(
+        self,
+        *,
+        prefix: ItemKey = (),
+        limit: int = PAGE_RECORDS,
+        cursor: str | None = None,
+        reverse: bool = False,
+        timeout: float | None = None,
+    ) -> Page[Item[T]]:
+        """Return at most `limit` items, in the order of their keys. For the next page, pass this one's `cursor`."""
+        below = self._layout.below(prefix)
+        page = await self._client.page(prefix=below, limit=limit, cursor=cursor, reverse=reverse, timeout=timeout)
+        return Page(tuple([Item(self._layout, record) for record in page.records]), page.cursor, page.revision)
+
+    def watch(
+        self,
+        *,
+        prefix: ItemKey = (),
+        from_revision: int = 0,
+        fingerprint: Fingerprint | None = None,
+        prev: bool = False,
+        timeout: float | None = None,
+    ) -> CollectionWatch[T]:
+        """Return an iterator over the changes of the collection, or of its keys that begin with `prefix`."""
+        below = self._layout.below(prefix)
+        watch = self._client.watch(
+            prefix=below, from_revision=from_revision, fingerprint=fingerprint, prev=prev, timeout=timeout
+        )
+        return CollectionWatch(watch, self._layout)
+
+    def within(self, txn: Transaction) -> TransactionCollection[T]:
+        """Return the collection as a part of the transaction `txn`: `orders.within(txn).put(7, order)`."""
+        if not isinstance(txn, Transaction):
+            raise TypeError(f"within needs a transaction of an asyncio client, not {type(txn).__name__}")
+        return TransactionCollection(txn, self._layout)
+
+
+class TransactionCollection(Generic[T]):
+    """A collection inside a `Transaction`. `Collection.within` makes it. The writes are kept until the commit."""
+
+    def __init__(self, txn: Transaction, layout: Layout[T]) -> None:
+        self._txn = txn
+        self._layout = layout
+
+    async def get(self, key: ItemKey) -> T | None:
+        """Return the value of one key as the transaction sees it, or `None`. A changed value needs a `put`."""
+        return self._layout.value(await self._txn.get(self._layout.key(key)))
+
+    async def get_many(self, keys: Iterable[ItemKey]) -> list[T | None]:
+        """Return the values of a list of keys, in its order. A missing record is `None`."""
+        records = await self._txn.get_many(checked_keys("keys", keys, self._layout.key))
+        return [self._layout.value(record) for record in records]
+
+    async def range(
+        self,
+        *,
+        prefix: ItemKey = (),
+        start: ItemKey | None = None,
+        after: ItemKey | None = None,
+        end: ItemKey | None = None,
+        limit: int = 0,
+        reverse: bool = False,
+    ) -> list[Item[T]]:
+        """Return the items that `Collection.scan` would give, at most `limit` of them. 0 means all."""
+        found = await self._txn.range(*self._layout.bounds(prefix, start, after, end), limit=limit, reverse=reverse)
+        return [Item(self._layout, record) for record in found.records]
+
+    def put(self, key: ItemKey, value: T, *, ttl: float | None = None, lease: int = 0) -> None:
+        """Set `key` to `value` at the commit.
+
+        Raises `RecordMismatch` if the transaction has read the record, and it has a field that the type lacks.
+        """
+        whole, encoded = self._layout.encoded(key, value)
+        if (record := self._txn._replaced(whole)) is not None:
+            self._layout.values.check_all_fields_known(record)
+        self._txn.put(whole, encoded, ttl=ttl, lease=lease)
+
+    def append(self, value: T, *, prefix: ItemKey = (), ttl: float | None = None, lease: int = 0) -> None:
+        """Create a record at the commit, whose key is `prefix` and a `Position`. See `Transaction.append`."""
+        self._txn.append(*self._layout.appended(prefix, value), ttl=ttl, lease=lease)
+
+    def add(
+        self: TransactionCollection[int], key: ItemKey, delta: int, *, min: int | None = None, max: int | None = None
+    ) -> None:
+        """Add `delta` to a number in a collection of `int` at the commit. See `Transaction.add`."""
+        self._txn.add(self._layout.counter(key), delta, min=min, max=max)
+
+    def delete(self, key: ItemKey) -> None:
+        """Delete one record at the commit. If it is not there, nothing happens."""
+        self._txn.delete(self._layout.key(key))
+
+
+class CollectionWatch(AsyncBlock, Generic[T]):
+    """A `Watch` that gives a `Change` for each event. `Collection.watch` makes it."""
+
+    def __init__(self, watch: Watch, layout: Layout[T]) -> None:
+        self._watch = watch
+        self._layout = layout
+
+    async def __aenter__(self) -> CollectionWatch[T]:
+        await self._watch.__aenter__()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def __aiter__(self) -> AsyncIterator[Change[T]]:
+        return self
+
+    async def __anext__(self) -> Change[T]:
+        return Change(self._layout, await anext(self._watch))
+
+    async def revisions(self) -> AsyncIterator[tuple[Change[T], ...]]:
+        """Iterate over the changes as tuples: all changes of one transaction together."""
+        async for events in self._watch.revisions():
+            yield tuple([Change(self._layout, event) for event in events])
+
+    @property
+    def next_revision(self) -> int:
+        """See `Watch.next_revision`."""
+        return self._watch.next_revision
+
+    @property
+    def fingerprint(self) -> Fingerprint | None:
+        """See `Watch.fingerprint`."""
+        return self._watch.fingerprint
+
+    async def close(self) -> None:
+        """End the watch. May be called twice."""
+        await self._watch.close()

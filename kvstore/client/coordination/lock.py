@@ -1,0 +1,356 @@
+"""Locks and elections: one holder at a time, in the order of asking, with a fencing token.
+
+    async with kv.lock("reports") as lock:
+        await kv.txn(compare=[lock.held], success=[...])
+
+Each client that wants the lock writes a key of its own under the lock's name, under a lease that it keeps alive. The
+client whose key was created first holds the lock. Every other client waits until the key right before its own is
+deleted. So the end of a holder wakes one waiter, not all. A waiter knows the last few keys before its own. If all of
+those are gone, it waits for the holder. It reads only a few keys, however many clients wait. But the store scans all
+keys of the lock for that, of which there may be `SCANNED_MAX`.
+
+The promises of a lock, and their limits:
+
+- While `lock.valid_for_s` is above 0, nobody else holds the lock. This process's clock counts that time, as for a lease
+  (`lease.py`). There is one exception: somebody may end the lock from outside. If the holder's key is deleted (an
+  ordinary key, which `delete("", "")` also deletes), the next client gets the lock. The old holder notices when it
+  next uses `lock.held`. If the holder's lease is revoked, it notices within a third of the time to live.
+- A holder that is paused, cut off or slow may lose the lock without knowing it. That is so with every lock that ends
+  when its holder dies. So the lock alone does not prevent late writes. The next two do.
+- `lock.held`, a condition for transactions in this store. They take effect only if the lock is still held at that
+  moment. This is exact, and needs no clock.
+- `lock.token`, a number that grows with each holder. Send it to other systems, and let them refuse a token below the
+  greatest that they have seen. It is the create revision of the holder's key.
+- It is fair: first come, first served, in the order in which the store received the requests.
+
+If no majority answers, a holder keeps the lock as long as its lease surely exists. A waiter also keeps its place for
+that long, but not longer than its own `wait_s`. After that, the error is `lock_lost` or `lock_held`, and says why the
+store did not answer. A client that has no place in line yet gets an ordinary error within the client's timeout, and
+holds nothing. If its lease was granted all the same, the lease ends by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from types import TracebackType
+from typing import Protocol, TypeVar
+
+from kvstore.client.checks.arguments import TIMEOUT_MAX_S, check_callback, checked_wait, ttl_ms
+from kvstore.client.checks.blocks import AsyncBlock
+from kvstore.client.coordination.lease import Lease, LeaseCalls
+from kvstore.client.coordination.watch import Watch
+from kvstore.protocol.errors import KvError, Refused, Unavailable
+from kvstore.protocol.keys import Key, Value, key_bytes, show_key, value_bytes
+from kvstore.protocol.model import (
+    Compare,
+    Operation,
+    Put,
+    Range,
+    RangeResult,
+    Record,
+    Relation,
+    SortBy,
+    Target,
+    TxnResult,
+    prefix_end,
+)
+
+_T = TypeVar("_T")
+
+# Long enough for an election in which one keep-alive is lost. If a holder dies, the others wait this long.
+LOCK_TTL_S = 10.0
+# The prefix of the keys of all locks and elections.
+LOCKS = b"_lock/"
+# How many of the keys before its own a waiter knows. If waiters give up one by one, it still knows the next one.
+_KNOWN_BEFORE = 8
+# The wait before a read is repeated that the store did not answer.
+_AGAIN_S = 0.5
+
+_log = logging.getLogger("kvstore")
+
+
+class LockCalls(LeaseCalls, Protocol):
+    """The calls of the client that a lock uses."""
+
+    async def txn(self, *, success: Sequence[Operation], timeout: float | None = None) -> TxnResult: ...
+    async def range(
+        self, *, prefix: bytes, limit: int, sort: SortBy = SortBy.KEY, timeout: float | None = None
+    ) -> RangeResult: ...
+    def watch(
+        self, start: bytes = b"", *, prefix: bytes | None = None, from_revision: int = 0, puts: bool = True
+    ) -> Watch: ...
+
+
+def lock_prefix(name: Key) -> bytes:
+    """Return the prefix of the keys of all clients that hold or want the lock. Raises `ValueError` for an invalid
+    name."""
+    text = key_bytes(name, "name")
+    if text and isinstance(name, tuple):
+        text = show_key(text).encode()  # the bytes of a tuple have NULs
+    if not text or b"\x00" in text:
+        raise ValueError("a lock's name must not be empty, and must not contain a NUL")
+    return LOCKS + text + b"\x00"  # the NUL separates the lock "a" from the lock "ab"
+
+
+class Lock(AsyncBlock):
+    """A lock, made by `Client.lock` or `Election.campaign`. Use it with `async with`. It can be used again
+    afterwards."""
+
+    def __init__(
+        self,
+        client: LockCalls,
+        name: Key,
+        value: Value,
+        ttl_s: float,
+        wait_s: float | None,
+        on_lost: Callable[[], object] | None,
+    ) -> None:
+        self._client = client
+        self._name = name
+        self._prefix = lock_prefix(name)
+        self._value = value_bytes(value)
+        ttl_ms(ttl_s)  # raises ValueError if no lease can live that long
+        self._ttl_s = ttl_s
+        self._wait_s = checked_wait(wait_s)
+        check_callback("on_lost", on_lost)
+        self._on_lost = on_lost
+        self._lease: Lease | None = None
+        self.key = b""
+        """The key of this holder."""
+        self.token = 0
+        """The fencing token: a number that is greater than that of every earlier holder. 0 if the lock is not held."""
+
+    @property
+    def valid_for_s(self) -> float:
+        """For how many more seconds the holder's lease surely exists, so that nobody else can hold the lock. 0 if that
+        is not sure any more.
+
+        This does not show that somebody has deleted the holder's key. `held` does.
+        """
+        return self._lease.valid_for_s if self._lease is not None and self.token else 0.0
+
+    @property
+    def lost(self) -> bool:
+        """True if it is not sure any more that the lock is held."""
+        return self.valid_for_s == 0.0
+
+    @property
+    def held(self) -> Compare:
+        """A condition for `txn(compare=[lock.held], ...)`. It holds exactly as long as this holder has the lock.
+
+        Raises `Refused` with the code `lock_not_held` if you use it outside the block.
+        """
+        if not self.token:
+            raise Refused("this lock is not held", code="lock_not_held")
+        return Compare(self.key, Target.CREATE_REVISION, Relation.EQUAL, self.token)
+
+    async def __aenter__(self) -> Lock:
+        if self._lease is not None:
+            raise RuntimeError("this lock is in use already; make another one")
+        self._lease = Lease(self._client, self._ttl_s, self._lost)
+        try:
+            await self._lease.__aenter__()
+        except BaseException:
+            self._lease = None
+            raise
+        try:
+            await self._acquire(self._lease)
+        except GeneratorExit:
+            self._lease._drop()
+            self._lease = None
+            raise
+        except BaseException as error:
+            lease, self._lease = self._lease, None
+            await lease.__aexit__(type(error), error, None)
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Give the lock up, so that the next client gets it at once. If the store cannot be reached, it ends with its
+        lease."""
+        lease, self._lease = self._lease, None
+        self.token = 0
+        assert lease is not None
+        try:
+            await lease.__aexit__(kind, error, trace)
+        except KvError as failed:
+            text = "lock %r could not be given up now; it ends with its lease, within %g s: %s"
+            _log.warning(text, self._name, lease.ttl_s, failed)
+
+    def _lost(self) -> None:
+        if self.token and self._on_lost is not None:
+            self._on_lost()
+        elif self.token:
+            _log.warning("lock %r is lost while its block still runs; another client may hold it now", self._name)
+
+    async def _acquire(self, lease: Lease) -> None:
+        kv, patience = self._client, _Patience(lease, self._wait_s)
+        self.key = self._prefix + b"%016x" % lease.id
+        put = Put(self.key, self._value, lease.id)
+        asked = await kv.txn(success=[self._queue(_KNOWN_BEFORE, newest_first=True), put])
+        place, revision = asked.revision, asked.revision
+        before = [record.key for record in asked.ranges[0].records]
+        while before:
+            await patience.change(kv.watch(before[0], from_revision=revision + 1, puts=False))
+            before, revision = await self._look(before, place, patience)
+        if lease.lost:
+            raise _lost_in_line()
+        self.token = place
+
+    def _queue(self, limit: int, *, newest_first: bool = False) -> Range:
+        """Return a request for the first (or last) keys of the clients that hold or want the lock, in the order in
+        which they came."""
+        return Range(
+            self._prefix,
+            prefix_end(self._prefix),
+            limit=limit,
+            keys_only=True,
+            reverse=newest_first,
+            sort=SortBy.CREATE_REVISION,
+        )
+
+    async def _look(self, known: list[bytes], place: int, patience: _Patience) -> tuple[list[bytes], int]:
+        """Return which of the `known` keys before this one still exist, the nearest first, and at which revision.
+
+        If none of them exists, return the holder's key. If this client is the holder, return nothing. Raises
+        `Unavailable` (`lock_lost`, `lock_held`).
+        """
+        looks = [Range(self.key), self._queue(1), *(Range(key, keys_only=True) for key in known)]
+        seen = await patience.answer(lambda timeout_s: self._client.txn(success=looks, timeout=timeout_s))
+        mine, first, *others = (result.records for result in seen.ranges)
+        if not mine or not first:
+            raise _lost_in_line()
+        if first[0].key == self.key:
+            return [], seen.revision
+        left = [record.key for records in others for record in records if record.create_revision < place]
+        return left or [first[0].key], seen.revision
+
+
+class _Patience:
+    """Limits a wait: it ends when the waiter's lease is not sure any more, or when `wait_s` is over. Until then, reads
+    that the store does not answer are repeated."""
+
+    def __init__(self, lease: Lease | None = None, wait_s: float | None = None) -> None:
+        """`lease` is None for an observer, who has none. `wait_s` None means: without a limit."""
+        self._loop = asyncio.get_running_loop()
+        self._lease = lease
+        self._wait_s = wait_s
+        self._until = math.inf if wait_s is None else self._loop.time() + wait_s
+        self._trouble = ""  # why the store did not answer the last read; empty if it did
+
+    async def answer(self, ask: Callable[[float], Awaitable[_T]]) -> _T:
+        """Return the response to `ask(timeout_s)`, which must be a read. Raises `Unavailable` (`lock_lost`,
+        `lock_held`)."""
+        while True:
+            left_s = self._left_s()
+            try:
+                answer = await ask(left_s)
+            except Unavailable as error:
+                if error.code == "closed":
+                    raise
+                self._trouble = f" (the store does not answer: {error})"
+                await asyncio.sleep(_AGAIN_S)
+            else:
+                self._trouble = ""
+                return answer
+
+    async def change(self, watch: Watch) -> None:
+        """Wait until a watch shows a change, and close it. This may return early, because the caller then reads anyway.
+        Raises `Unavailable` (`lock_lost`, `lock_held`)."""
+        try:
+            while True:
+                left_s = self._left_s()
+                try:
+                    async with asyncio.timeout(left_s):
+                        await anext(watch)
+                    return
+                except TimeoutError:
+                    continue  # a keep-alive may have given the lease more time
+                except KvError as error:
+                    # No node serves the watch now, or the history that it needs is forgotten. The caller then reads.
+                    # Other errors are real.
+                    if error.code not in ("timeout", "revision_compacted"):
+                        raise
+                    return
+        finally:
+            await watch.close()
+
+    def _left_s(self) -> float:
+        """Return how many seconds the next call may take."""
+        left_s = self._until - self._loop.time()
+        if left_s <= 0.0:
+            message = f"another client holds this lock or is next; gave up after {self._wait_s:g} s{self._trouble}"
+            raise Unavailable(message, code="lock_held")
+        if self._lease is not None:
+            left_s = min(left_s, self._lease.valid_for_s)
+            if left_s == 0.0:
+                raise _lost_in_line(self._trouble)
+        return min(left_s, TIMEOUT_MAX_S)
+
+
+def _lost_in_line(trouble: str = "") -> Unavailable:
+    return Unavailable(f"the lease of this client ended while it waited for the lock{trouble}", code="lock_lost")
+
+
+class Election:
+    """An election: a lock whose holder shows a value to everybody. `Client.election` makes it."""
+
+    def __init__(self, client: LockCalls, name: Key) -> None:
+        self._client = client
+        self._name = name
+        self._prefix = lock_prefix(name)
+
+    def campaign(
+        self,
+        value: Value,
+        *,
+        ttl_s: float = LOCK_TTL_S,
+        wait_s: float | None = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Lock:
+        """Lead while a block runs. Wait until all clients that came before are gone. The arguments and errors are those
+        of `Client.lock`.
+
+            async with kv.election("billing").campaign(b"host-1") as lead:
+                await run_the_billing()
+
+        `value` is what other clients see as the leader.
+        """
+        return Lock(self._client, self._name, value, ttl_s, wait_s, on_lost)
+
+    async def leader(self, *, timeout: float | None = None) -> Record | None:
+        """Return the record of the current leader, or `None`. Its `value` is the one that the leader passed to
+        `campaign`."""
+        return _first(await self._look(timeout))
+
+    async def observe(self) -> AsyncIterator[Record | None]:
+        """Iterate over the leaders: the current one, and each new one. `None` means that nobody leads.
+
+        Each leader did lead at some time, and they come in this order. A leader that led only for a moment may be left
+        out. If no majority answers, the iterator waits. So the last leader that it returned may not lead any more.
+        """
+        patience = _Patience()
+        known: int | None = None
+        while True:
+            found = await patience.answer(self._look)
+            leader = _first(found)
+            current = leader.create_revision if leader is not None else 0
+            if current != known:
+                known = current
+                yield leader
+            await patience.change(self._client.watch(prefix=self._prefix, from_revision=found.revision + 1))
+
+    async def _look(self, timeout_s: float | None) -> RangeResult:
+        return await self._client.range(prefix=self._prefix, sort=SortBy.CREATE_REVISION, limit=1, timeout=timeout_s)
+
+
+def _first(found: RangeResult) -> Record | None:
+    return found.records[0] if found.records else None
+
+
+__all__ = ["LOCKS", "LOCK_TTL_S", "Election", "Lock", "lock_prefix"]

@@ -1,0 +1,492 @@
+"""Watches: every change of a key or range, once and in order, no matter which node it comes from.
+
+A user iterates over a `Watch`. Its `Stream` keeps the connection. The stream knows one number: the next revision that
+it needs. If its node stops, falls silent or has no leader, the stream asks another node to go on from that revision. So
+nothing is missed and nothing comes twice. The changes of a revision are passed on when all of them have arrived. A
+revision that was interrupted is asked for again. The stream also shows the last fingerprint that it has got, so it
+never continues in another history.
+
+The node sends at most a window of bytes ahead of the reader. So a program that stops reading costs itself that much
+memory, and costs the cluster nothing. If it goes on only after the history that it needs was compacted, it gets
+`Refused` (`revision_compacted`).
+
+A revision may be larger than the window, up to `REVISION_BYTES_MAX`. The stream collects it after everything before it
+has been read. Until the reader has taken it, at most one more window arrives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections import deque
+from collections.abc import AsyncIterator, Callable
+
+from msgspec import Struct
+
+from kvstore.client.checks.blocks import AsyncBlock
+from kvstore.client.transport.call import BACKOFF_MAX_S, BACKOFF_MIN_S
+from kvstore.client.transport.pool import Link, Pool, Route
+from kvstore.protocol.codec import (
+    Answer,
+    Failure,
+    ServerFrame,
+    WatchCancel,
+    WatchCredit,
+    WatchEvents,
+    Watching,
+    WatchProgress,
+    decode_result,
+)
+from kvstore.protocol.codec import Watch as WatchFrame
+from kvstore.protocol.errors import UNAVAILABLE_CODES, InternalError, KvError, Refused, Unavailable, error_for
+from kvstore.protocol.model import ErrorResult, Event, Fingerprint
+from kvstore.system.timing.backoff import backoff_s
+from kvstore.system.timing.countdown import Countdown
+
+# Some thousand small events. They keep a reader busy during a round trip, and a thousand watches still fit into memory.
+WINDOW_BYTES = 1024 * 1024
+# The largest encoded revision. One request writes, deletes and replaces at most some 80 MiB, including the records as
+# they were before (`model.REPLACED_BYTES_MAX`; keys come twice). The end of a lease on many large records may take
+# more.
+REVISION_BYTES_MAX = 128 * 1024 * 1024
+
+
+class What(Struct, frozen=True):
+    """The arguments of a watch."""
+
+    start: bytes
+    end: bytes | None
+    from_revision: int
+    prev: bool
+    puts: bool
+    deletes: bool
+    future: bool
+    fingerprint: Fingerprint | None = None
+
+
+class Stream:
+    """Keeps a watch connected, and collects its events. It receives frames, and can wait in the pool for a node."""
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        pool: Pool,
+        chance: random.Random,
+        what: What,
+        timeout_s: float,
+        ended: Callable[[Stream], None],
+    ) -> None:
+        self.loop = loop
+        self._ended = ended
+        self._pool = pool
+        self._chance = chance
+        self._what = what
+        self._timeout_s = timeout_s
+        self._link: Link | None = None
+        self._frame_id = 0
+        self._attempts = 0  # since a node last served the watch
+        self._parked = False
+        self._is_full = False
+        self._is_served = False  # by the node that was asked last
+        self._last_error = ""
+        self._retry = Countdown(loop.call_later)
+        self._give_up = Countdown(loop.call_later)
+        self._partial: list[Event] = []  # of a revision that has not arrived completely
+        self._partial_bytes = 0
+        self._ahead_bytes = 0  # of these, the bytes that were credited although nobody has taken them
+        self._held_bytes = 0  # of complete revisions that nobody has taken
+        self._owed_bytes = 0  # taken, but not credited yet
+        self._waiter: asyncio.Future[None] | None = None
+        self.first = what.from_revision
+        """The first revision of the watch. 0 until the first node has named it."""
+        self.next = what.from_revision
+        """The first revision whose events are still missing. 0 until the first node has named the first one."""
+        self.fingerprint = what.fingerprint
+        self.ready: deque[tuple[tuple[Event, ...], int, int]] = deque()
+        """For each complete revision: its events, its number, and its bytes in the window."""
+        self.error: KvError | None = None
+        self.stands = False
+
+    # --- for the iterator ---------------------------------------------------------------------------------------------
+
+    async def more(self) -> None:
+        """Return when there are events, or a newer revision, or when the stream has ended."""
+        if self.ready or self.error is not None:
+            return
+        if self._waiter is not None:
+            raise RuntimeError("one task at a time may read a watch; open one for each task")
+        self._waiter = self.loop.create_future()
+        try:
+            await self._waiter
+        finally:
+            self._waiter = None
+
+    def taken(self, size_bytes: int) -> None:
+        """The reader has taken events of this many bytes."""
+        if self.error is not None:
+            return
+        self._held_bytes -= size_bytes
+        self._credit(size_bytes)
+        if self._is_full and self._room >= WINDOW_BYTES // 4:
+            self.begin()
+        self._let_partial_grow()
+
+    def close(self, error: KvError) -> None:
+        """End the stream. A task that still reads it gets `error`."""
+        if self.error is not None or self.loop.is_closed():  # the loop has closed, and all connections with it
+            return
+        link, self._link = self._link, None
+        if link is not None and link.channel is not None:
+            link.channel.forget(self._frame_id)
+            link.channel.tell(WatchCancel(self._frame_id))
+        self._end(error)
+
+    def on_new_cluster(self) -> None:
+        """Another cluster has taken the place of the one that served the watch. It has revisions of its own."""
+        if self.stands:
+            self._end(
+                Refused(
+                    "another cluster has taken the place of the one that was watched, and has other events: read the "
+                    "data again, and watch from there on",
+                    code="revision_compacted",
+                )
+            )
+
+    # --- getting served -----------------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Ask a node to serve the watch. If no node is connected, wait in the pool."""
+        self._is_full = self._room < WINDOW_BYTES // 4
+        if self._is_full:
+            self._give_up.stop()
+            return  # there is no room for more events; `taken` calls this again
+        self._arm_give_up()
+        link = self._pool.choose(Route.REPLICA)
+        channel = link.channel if link is not None else None
+        if link is None or channel is None:
+            self._parked = True
+            self._pool.park(self)
+            return
+        self._link = link
+        self._frame_id = self._pool.next_id()
+        self._attempts += 1
+        self._owed_bytes = 0
+        self._is_served = False
+        self._drop_partial()
+        what = self._what
+        future = what.future and self.next == what.from_revision
+        channel.send(
+            WatchFrame(
+                self._frame_id,
+                what.start,
+                what.end,
+                self.next,
+                what.prev,
+                what.puts,
+                what.deletes,
+                future,
+                self._room,
+                self.fingerprint,
+            ),
+            self,
+        )
+
+    @property
+    def _room(self) -> int:
+        """The free bytes of the window. Below 0 if a large revision takes more than the window."""
+        return WINDOW_BYTES - self._held_bytes
+
+    def _credit(self, size_bytes: int) -> None:
+        self._owed_bytes += size_bytes
+        # A credit costs a frame, so they are sent in a few portions.
+        if self._owed_bytes >= WINDOW_BYTES // 4 and self._link is not None and self._link.channel is not None:
+            self._link.channel.tell(WatchCredit(self._frame_id, self._owed_bytes))
+            self._owed_bytes = 0
+
+    def _let_partial_grow(self) -> None:
+        """Give a revision that has arrived in part the room that its beginning takes, if nothing else waits for the
+        reader. Otherwise a revision larger than the window could never be completed."""
+        more_bytes = self._partial_bytes - self._ahead_bytes
+        if more_bytes and not self._held_bytes:
+            self._ahead_bytes += more_bytes
+            self._credit(more_bytes)
+
+    def _drop_partial(self) -> None:
+        self._partial.clear()
+        self._partial_bytes = self._ahead_bytes = 0
+
+    def _arm_give_up(self) -> None:
+        if not self._give_up.runs:
+            self._give_up.start(self._timeout_s, self._too_late)
+
+    def wake(self) -> None:
+        """A node may be connected now."""
+        self._parked = False
+        self.begin()
+
+    def refuse(self, error: KvError) -> None:
+        self._parked = False
+        self._end(error_for(error.code, error.message))
+
+    def _again(self) -> None:
+        self._link = None
+        self._drop_partial()
+        if self.error is not None or self._retry.runs:
+            return
+        self._arm_give_up()
+        if self._attempts == 0:
+            self.begin()  # a node served the watch until now, and another may be ready
+            return
+        pause_s = backoff_s(self._attempts, BACKOFF_MIN_S, BACKOFF_MAX_S, self._chance.random())
+        self._retry.start(pause_s, self.begin)
+
+    def _too_late(self) -> None:
+        link, self._link = self._link, None
+        if link is not None and link.channel is not None:
+            link.channel.forget(self._frame_id)
+            link.channel.tell(WatchCancel(self._frame_id))
+        reason = self._last_error or self._pool.why_parked(Route.REPLICA).text
+        text = f"no node has served this watch for {self._timeout_s:g} s{f' ({reason})' if reason else ''}"
+        self._end(Unavailable(text, code="timeout"))
+
+    def _end(self, error: KvError) -> None:
+        if self.error is not None:
+            return
+        self.error = error
+        self._retry.stop()
+        self._give_up.stop()
+        if self._parked:
+            self._parked = False
+            self._pool.unpark(self)
+        self._link = None
+        self._drop_partial()
+        self._ended(self)
+        self._notify()
+
+    def _notify(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    # --- receiver -----------------------------------------------------------------------------------------------------
+
+    def on_frame(self, frame: ServerFrame) -> None:
+        if self._link is None:
+            return
+        if type(frame) is WatchEvents:
+            self.fingerprint = frame.fingerprint
+            self._on_events(frame)
+        elif type(frame) is WatchProgress:
+            # Ignore progress that the node sent before it served this watch: it is about other watches.
+            if self._is_served and self._frame_id not in frame.behind and not self._partial:
+                self.fingerprint = frame.fingerprint
+                self._complete((), frame.revision, 0)
+        elif type(frame) is Watching:
+            self.stands = self._is_served = True
+            self.fingerprint = frame.fingerprint
+            self.first = self.first or frame.from_revision
+            self.next = self.next or frame.from_revision
+            self._give_up.stop()
+            self._notify()
+        elif type(frame) is Failure:
+            self._failed(frame.code, frame.message, frame.leader)
+        elif type(frame) is Answer:
+            try:
+                result = decode_result(frame.result)
+            except Refused as error:
+                self._nonsense(f"bytes that cannot be read: {error.message}")
+                return
+            if isinstance(result, ErrorResult):
+                self._failed(result.code, result.message, "")
+            else:
+                self._nonsense(type(result).__name__)
+        else:
+            self._nonsense(type(frame).__name__)
+
+    def on_lost(self) -> None:
+        if self._link is not None:
+            self._last_error = self._link.last_error
+            self._again()
+
+    def _on_events(self, frame: WatchEvents) -> None:
+        if frame.more:
+            self._partial.extend(frame.events)
+            self._partial_bytes += frame.size_bytes
+            if self._partial_bytes > REVISION_BYTES_MAX:
+                self.close(_too_large(frame.revision))
+            else:
+                self._let_partial_grow()
+            return
+        events, size_bytes = frame.events, frame.size_bytes
+        if self._partial:
+            events = (*self._partial, *events)
+            size_bytes += self._partial_bytes
+            self._owed_bytes -= self._ahead_bytes
+            self._drop_partial()
+        self._complete(events, frame.revision, size_bytes)
+
+    def _complete(self, events: tuple[Event, ...], revision: int, size_bytes: int) -> None:
+        self._attempts = 0
+        if revision < self.next and not events:
+            return
+        self.next = max(self.next, revision + 1)
+        if events:
+            self._held_bytes += size_bytes
+            self.ready.append((events, revision, size_bytes))
+        elif self.ready and not self.ready[-1][0]:
+            self.ready[-1] = ((), revision, 0)
+        else:
+            self.ready.append(((), revision, 0))
+        self._notify()
+
+    def _failed(self, code: str, message: str, leader: str) -> None:
+        """The node cannot serve the watch, or no longer can."""
+        link, self._link = self._link, None
+        if code in UNAVAILABLE_CODES:
+            self._last_error = f"{link.address if link else ''}: {message} [{code}]"
+            self._pool.failed(link, code, leader)
+            self._again()
+        else:
+            self._end(error_for(code, message))
+
+    def _nonsense(self, what: str) -> None:
+        """The node has ended the watch with a response that makes no sense. It would give the same response again, so
+        report it."""
+        link, self._link = self._link, None
+        assert link is not None
+        self._end(
+            InternalError(
+                f"{link.address} answered a watch with {what}; it may run a version that this client does not know"
+            )
+        )
+        link.close("the node sent an unexpected answer to a watch")
+
+
+def _too_large(revision: int) -> Refused:
+    return Refused(
+        f"the events of revision {revision} take more than {REVISION_BYTES_MAX} bytes: read the data again, and watch "
+        f"from revision {revision + 1} on; a narrower range, or a watch without `prev`, takes less",
+        code="result_too_large",
+    )
+
+
+class Watch(AsyncBlock):
+    """An iterator over changes, made by `Client.watch`. It ends when `close` is called, and never by itself.
+
+        async with kv.watch(prefix=b"order/") as watch:  # from here on, no change is missed
+            async for event in watch:
+                print(event.key, event.record)
+
+    Iterating returns one `Event` after the other. `revisions` returns the events of one transaction together. Only one
+    task at a time may read a watch. Without a block, call `close` at the end.
+    """
+
+    def __init__(self, stream: Stream, marks: bool) -> None:
+        self._stream = stream
+        self._marks = marks
+        self._current: deque[Event] = deque()
+        self._current_revision = 0  # the revision of the last event in `_current`
+        self._current_bytes = 0
+        self._next = stream.first
+        self._is_closed = False
+
+    async def __aenter__(self) -> Watch:
+        await self.standing()
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def standing(self) -> None:
+        """Wait until a node serves the watch. Raises the same errors as iterating."""
+        stream = self._stream
+        while not stream.stands and stream.error is None:
+            await stream.more()
+        if stream.error is not None and not stream.stands:
+            raise stream.error
+
+    async def close(self) -> None:
+        """End the watch. May be called twice. A loop over it ends, also in another task, and gets no more events."""
+        self._is_closed = True
+        self._stream.close(Unavailable("this watch was closed", code="closed"))
+
+    def __del__(self) -> None:
+        stream = self._stream
+        if stream.error is None:
+            try:
+                stream.loop.call_soon_threadsafe(stream.close, Unavailable("this watch was dropped", code="closed"))
+            except RuntimeError:
+                return  # the loop has closed, and all connections with it
+
+    @property
+    def next_revision(self) -> int:
+        """The revision to continue from. 0 until a node serves the watch.
+
+        Store this number when you have handled all events so far. After a crash, `kv.watch(..., from_revision=number)`
+        continues there: no event is missed and none comes twice.
+        """
+        return self._next or self._stream.first
+
+    @property
+    def fingerprint(self) -> Fingerprint | None:
+        """Two numbers that identify the history of the events so far. None until a node serves the watch.
+
+        If you keep `next_revision` outside the store, keep this with it, and pass both to `kv.watch`. Then the watch
+        raises `RevisionCompacted` if the disks of the cluster were rolled back to an earlier copy meanwhile.
+        """
+        return self._stream.fingerprint
+
+    def __aiter__(self) -> AsyncIterator[Event]:
+        return self
+
+    async def __anext__(self) -> Event:
+        while not self._current and not self._is_closed:
+            await self._load()
+        if self._is_closed:
+            raise StopAsyncIteration
+        event = self._current.popleft()
+        if self._current:
+            self._next = event.revision + (self._current[0].revision > event.revision)
+        else:
+            self._unload()
+        return event
+
+    async def revisions(self) -> AsyncIterator[tuple[Event, ...]]:
+        """Iterate over the changes as tuples: all events of one revision, which are those of one transaction.
+
+        If the watch has `marks`, there are also empty tuples. They mean that nothing has changed up to `next_revision`.
+        """
+        while not self._is_closed:
+            if not self._current:
+                is_mark = await self._load()
+                if is_mark and self._marks:
+                    yield ()
+                continue
+            revision = self._current[0].revision
+            events = []
+            while self._current and self._current[0].revision == revision:
+                events.append(self._current.popleft())
+            if self._current:
+                self._next = revision + 1
+            else:
+                self._unload()
+            yield tuple(events)
+
+    async def _load(self) -> bool:
+        """Take the next events from the stream. Returns True if there were none, only a newer revision."""
+        stream = self._stream
+        while not stream.ready and not self._is_closed:
+            if stream.error is not None:
+                raise stream.error
+            await stream.more()
+        if self._is_closed:
+            return False
+        events, self._current_revision, self._current_bytes = stream.ready.popleft()
+        self._current.extend(events)
+        if not events:
+            self._unload()
+        return not events
+
+    def _unload(self) -> None:
+        self._next = max(self.next_revision, self._current_revision + 1)
+        self._stream.taken(self._current_bytes)
+        self._current_bytes = 0

@@ -1,0 +1,274 @@
+"""The cluster's configuration, and the rules for changing it. Pure.
+
+A MEMBERS entry holds a *whole* configuration. So the one in force is the last such entry in the log, committed or not.
+If the log holds none, it is the state machine's. Appending, truncating and restarting all lead to the same response.
+With the engine's own entries, which hold only the differences, they do not (fault 17).
+
+Two successive configurations differ by at most one voter. So every majority of one shares a node with every majority of
+the other (Ongaro's thesis, 4.1).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from functools import cached_property
+
+import msgspec
+
+from kvstore.protocol import limits
+from kvstore.protocol.errors import Refused
+from kvstore.protocol.model import Member
+from kvstore.raft.model.fsm import EntryKind
+
+CONFIGURATION_FORMAT = 1
+# Far more than any useful cluster has. It limits the size of one entry.
+MEMBERS_MAX = 64
+
+
+class MalformedConfiguration(Exception):
+    """The bytes do not hold a configuration."""
+
+
+class NewerConfiguration(Exception):
+    """The configuration has a format that this version does not know. A node that cannot read it cannot take part."""
+
+
+class Admission(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A leader's signature that a node got its vote in the configuration `number`. `signer` is the leader's key."""
+
+    number: int
+    signer: bytes
+    signature: bytes
+
+
+class Credential(msgspec.Struct, array_like=True, frozen=True):
+    """The public key of a member, and its chain of admissions, oldest first (`proofs.py`)."""
+
+    name: str
+    key: bytes
+    admissions: tuple[Admission, ...] = ()
+
+
+class _Stored(msgspec.Struct, array_like=True, frozen=True):
+    format: int
+    members: tuple[Member, ...]
+    number: int = 0
+    credentials: tuple[Credential, ...] = ()
+    cluster_id: str = ""
+
+
+class _AnyFormat(msgspec.Struct, array_like=True, frozen=True):
+    """The beginning of a configuration of any format."""
+
+    format: int
+
+
+class Configuration(msgspec.Struct, frozen=True, dict=True):
+    """The members, sorted by name.
+
+    `number` counts the configurations since the members' keys were first recorded; 0 before that. `cluster_id` is the
+    cluster that has recorded them. The changes below return only members. `proofs.certified` adds the rest.
+    """
+
+    members: tuple[Member, ...] = ()
+    number: int = 0
+    credentials: tuple[Credential, ...] = ()
+    cluster_id: str = ""
+
+    @staticmethod
+    def of(members: Iterable[Member]) -> Configuration:
+        return Configuration(tuple(sorted(members, key=lambda member: member.name)))
+
+    @staticmethod
+    def decode(payload: bytes) -> Configuration:
+        """Return the configuration that `encode` encoded. Raises `MalformedConfiguration`, `NewerConfiguration`."""
+        try:
+            stored_format = msgspec.msgpack.decode(payload, type=_AnyFormat).format
+            if stored_format > CONFIGURATION_FORMAT:
+                raise NewerConfiguration(
+                    f"configuration of format {stored_format}; this version knows {CONFIGURATION_FORMAT}"
+                )
+            stored = msgspec.msgpack.decode(payload, type=_Stored)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise MalformedConfiguration(str(error)) from None
+        members = Configuration.of(stored.members).members
+        return Configuration(members, stored.number, stored.credentials, stored.cluster_id)
+
+    def encode(self) -> bytes:
+        stored = _Stored(CONFIGURATION_FORMAT, self.members, self.number, self.credentials, self.cluster_id)
+        return msgspec.msgpack.encode(stored)
+
+    def within(self, cluster_id: str) -> Configuration:
+        """Return this configuration, without its keys if another cluster has recorded them."""
+        return self if self.cluster_id == cluster_id else Configuration(self.members)
+
+    def entry(self) -> bytes:
+        """Return the log entry that puts this configuration in force."""
+        return bytes([EntryKind.MEMBERS]) + self.encode()
+
+    def get(self, name: str) -> Member | None:
+        for member in self.members:  # each message asks this, and a generator would cost twice as much
+            if member.name == name:
+                return member
+        return None
+
+    def holds(self, name: str, node_id: str) -> bool:
+        """Return whether the member `name` has this node id. Another node may have had the name before, or
+        have it now."""
+        member = self.get(name)
+        return member is not None and member.node_id == node_id
+
+    def credential(self, name: str, node_id: str) -> Credential | None:
+        """Return the credential of the member with this name and node id; None if there is none."""
+        found = (credential for credential in self.credentials if credential.name == name)
+        return next(found, None) if self.holds(name, node_id) else None
+
+    def is_voter(self, name: str) -> bool:
+        member = self.get(name)
+        return member is not None and member.voter
+
+    @cached_property
+    def voters(self) -> frozenset[str]:
+        return frozenset(member.name for member in self.members if member.voter)
+
+    @property
+    def learners(self) -> frozenset[str]:
+        return frozenset(member.name for member in self.members if not member.voter)
+
+    @cached_property
+    def quorum(self) -> int:
+        """The number of voters that make a majority."""
+        return len(self.voters) // 2 + 1
+
+    def has_quorum(self, names: Collection[str]) -> bool:
+        return len(self.voters.intersection(names)) >= self.quorum
+
+    def _with(self, changed: Member) -> Configuration:
+        return Configuration.of([*(member for member in self.members if member.name != changed.name), changed])
+
+    # --- changes: each returns the next configuration, or raises `Refused` --------------------------------------------
+
+    def add_learner(self, new: Member) -> Configuration:
+        """Add a learner. Raises `Refused`: `member_exists`, `node_identity_changed`, `invalid_request`."""
+        known = self.get(new.name)
+        if known is not None:
+            if known.node_id and known.node_id != new.node_id:
+                raise Refused(
+                    f"member {new.name} is known with another node id (its data directory was lost or swapped): "
+                    f"remove it with `kvstore leave {new.name}`, then join again",
+                    code="node_identity_changed",
+                )
+            raise Refused(f"there is a member named {new.name} already; choose another name", code="member_exists")
+        if len(self.members) >= MEMBERS_MAX:
+            raise Refused(f"a cluster has at most {MEMBERS_MAX} members", code="invalid_request")
+        limits.check_member(new)
+        self._check_addresses(new)
+        return self._with(msgspec.structs.replace(new, voter=False))
+
+    def _check_addresses(self, new: Member) -> None:
+        """Check that no other member uses the addresses, and that nodes and clients have different ones."""
+        if new.peer_address == new.client_address:
+            raise Refused(
+                f"{new.name} needs one address for nodes and another for clients; both are {new.peer_address}",
+                code="invalid_request",
+            )
+        for member in self.members:
+            taken = {new.peer_address, new.client_address} & {member.peer_address, member.client_address} - {""}
+            if taken:
+                raise Refused(
+                    f"{min(taken)} is the address of member {member.name}: give {new.name} another address, or remove "
+                    f"{member.name} first with `kvstore leave {member.name}`",
+                    code="invalid_request",
+                )
+
+    def promote(self, name: str, alive: Collection[str]) -> Configuration:
+        """Make a learner a voter. `alive`: the leader, and the members that it hears.
+
+        Raises `Refused`: `member_unknown`, `not_learner`, `would_lose_quorum`.
+        """
+        member = self.check_learner(name)
+        return self._checked(self._with(msgspec.structs.replace(member, voter=True)), alive)
+
+    def check_learner(self, name: str) -> Member:
+        """Return the learner of this name. Raises `Refused`: `member_unknown`, `not_learner`."""
+        member = self._known(name)
+        if member.voter:
+            raise Refused(f"{name} is a voter already", code="not_learner")
+        return member
+
+    def remove(self, name: str, alive: Collection[str]) -> Configuration:
+        """Remove a member. Raises `Refused`: `member_unknown`, `would_lose_quorum`."""
+        self._known(name)
+        return self._checked(Configuration.of(m for m in self.members if m.name != name), alive)
+
+    def identify(self, seen: dict[str, Member]) -> Configuration:
+        """Record the addresses and node ids that members last reported. A known node id is never replaced."""
+
+        def updated(member: Member) -> Member:
+            said = seen.get(member.name)
+            if said is None or (member.node_id and member.node_id != said.node_id):
+                return member
+            return msgspec.structs.replace(
+                member,
+                node_id=said.node_id,
+                peer_address=said.peer_address or member.peer_address,
+                client_address=said.client_address or member.client_address,
+            )
+
+        return Configuration.of(updated(member) for member in self.members)
+
+    def _known(self, name: str) -> Member:
+        member = self.get(name)
+        if member is None:
+            raise Refused(
+                f"there is no member named {name}; there are {', '.join(m.name for m in self.members)}",
+                code="member_unknown",
+            )
+        return member
+
+    def check_voter(self, name: str) -> None:
+        """Check that a node has a vote, and so can lead. Raises `Refused`: `member_unknown`, `not_voter`."""
+        if not self._known(name).voter:
+            raise Refused(
+                f"{name} is a learner, and cannot lead: give it a vote first with `kvstore member promote {name}`",
+                code="not_voter",
+            )
+
+    @staticmethod
+    def _checked(changed: Configuration, alive: Collection[str]) -> Configuration:
+        if not changed.has_quorum(alive):
+            living = sorted(changed.voters & set(alive))
+            raise Refused(
+                f"this would leave {len(living)} of {len(changed.voters)} voters alive ({', '.join(living)}), "
+                f"and a quorum is {changed.quorum}: bring back a node first",
+                code="would_lose_quorum",
+            )
+        return changed
+
+
+def newest_configuration(
+    entries: Sequence[tuple[bytes, int, int]], applied: bytes, applied_at: tuple[int, int], initial: Iterable[Member]
+) -> tuple[Configuration, tuple[int, int]]:
+    """Return the configuration in force, and the place (term, index) in the log since which it surely is.
+
+    It is the last one in the log, committed or not. If the log holds none, it is the state machine's: `applied`, as of
+    `applied_at`. If `applied` is empty, it is `initial`, with the place (0, 0).
+
+    Costs O(entries). Entries of other kinds may be left out.
+    """
+    for payload, index, term in reversed(entries):
+        if payload[0] == EntryKind.MEMBERS:
+            return Configuration.decode(payload[1:]), (term, index)
+    return (Configuration.decode(applied), applied_at) if applied else (Configuration.of(initial), (0, 0))
+
+
+def committed_configuration(
+    entries: Sequence[tuple[bytes, int, int]], applied: bytes, applied_at: tuple[int, int], initial: Iterable[Member]
+) -> tuple[Configuration, tuple[int, int]]:
+    """Return the newest configuration that is surely committed, like `newest_configuration`.
+
+    A leader makes a change only after the one before is committed. So of those that are not applied yet, only the last
+    is in doubt.
+    """
+    waiting = [entry for entry in entries if entry[1] > applied_at[1] and entry[0][0] == EntryKind.MEMBERS]
+    return newest_configuration(waiting[:-1], applied, applied_at, initial)

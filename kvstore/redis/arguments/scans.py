@@ -1,0 +1,73 @@
+"""One page of SCAN, HSCAN, SSCAN or ZSCAN.
+
+Redis's cursors are numbers. Here a cursor is `0`, or `@` and the name with which the next page begins. The gateway
+gives each of these a number (`kvstore/redis/gateway/cluster/cursors.py`), because clients expect one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import islice
+
+from msgspec import Struct
+
+from kvstore.redis.arguments.patterns import matcher
+from kvstore.redis.arguments.registry import Args
+from kvstore.redis.protocol.errors import CommandError, syntax_error
+from kvstore.redis.protocol.numbers import integer
+from kvstore.redis.storage.view import View
+
+# A page has this many names, unless the client asks for another number.
+_COUNT = 10
+# More would keep a node busy for more than some milliseconds.
+COUNT_MAX = 10_000
+NAME = b"@"
+
+
+class Page(Struct, frozen=True):
+    """The arguments of a scan: `count` names from `start` on, and of these the ones that `fits` returns something for.
+
+    `kind` is the type that the keys must have, or empty.
+    """
+
+    start: bytes
+    count: int
+    fits: Callable[[bytes], object]
+    kind: bytes = b""
+
+
+def page(view: View, args: Args) -> Page:
+    """Return what a client asks for. `args` are the cursor and the options after it. Raises `CommandError`."""
+    cursor, start = args[0], b""
+    if cursor.startswith(NAME):
+        start = cursor[len(NAME) :]
+    elif not cursor.isdigit():
+        raise CommandError("ERR invalid cursor")
+    count, kind = _COUNT, b""
+    fits: Callable[[bytes], object] = _any
+    options = iter(args[1:])
+    for option in options:
+        value = next(options, None)
+        if value is None:
+            raise syntax_error()
+        if option.upper() == b"COUNT":
+            count = integer(value)
+            if count < 1:
+                raise syntax_error()
+        elif option.upper() == b"MATCH":
+            fits = matcher(view, value)
+        elif option.upper() == b"TYPE":
+            kind = value.lower()
+        else:
+            raise syntax_error()
+    return Page(start, min(count, COUNT_MAX), fits, kind)
+
+
+def cut(names: Iterable[bytes], count: int) -> tuple[list[bytes], bytes]:
+    """Return the first `count` names, and the cursor of the next page."""
+    found = list(islice(names, count + 1))
+    return (found[:count], NAME + found[count]) if len(found) > count else (found, b"0")
+
+
+def _any(name: bytes) -> bool:
+    return True

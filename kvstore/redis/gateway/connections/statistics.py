@@ -1,0 +1,96 @@
+"""Counts what the clients of one access key have done at this gateway. INFO shows it."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Container, Iterable, Sequence
+
+from kvstore.redis.gateway.resp.replies import split
+from kvstore.redis.gateway.resp.requests import Command
+
+# A script can make up any number of error codes. Redis also stops at 128.
+_CODES_MAX = 128
+_code_of = re.compile(rb"-([A-Za-z0-9_]{1,32})[ \r]").match
+# After these errors, a command counts as rejected: it has not run.
+_REJECTED = (b"-NOAUTH", b"-NOPERM", b"-OOM", b"-LOADING", b"-ERR not run", b"-ERR wrong number of arguments")
+
+
+class Calls:
+    """The calls of one command. `failed` ones are among those that have `run`, and `rejected` ones are not."""
+
+    __slots__ = ("failed", "rejected", "run", "time_s")
+
+    def __init__(self) -> None:
+        self.run = self.failed = self.rejected = 0
+        self.time_s = 0.0
+
+
+class Statistics:
+    """`calls` is by the name of the command in capital letters, and `errors` by their code."""
+
+    __slots__ = ("_known", "calls", "errors", "log_ins", "received_bytes", "sent_bytes")
+
+    def __init__(self, known: Container[bytes]) -> None:
+        """`known` are the names of all commands. Other names are not kept, because a client can make up any number."""
+        self._known = known
+        self.reset()
+
+    def reset(self) -> None:
+        self.calls: dict[bytes, Calls] = {}
+        self.errors: Counter[bytes] = Counter()
+        self.log_ins = self.received_bytes = self.sent_bytes = 0
+
+    def count(self, commands: Sequence[Command], replies: bytes, time_s: float) -> None:
+        """Count commands that have run together. They share the time."""
+        by_name = self.calls
+        for args in commands:
+            calls = by_name.get(args[0]) or self._calls_of(args[0])
+            calls.run += 1
+            calls.time_s += time_s / len(commands)
+        if len(commands) > 1:
+            self.count_errors(commands, replies)
+        elif replies[:1] == b"-" and commands:
+            self._count_error(commands[0][0], replies)
+
+    def count_errors(self, commands: Sequence[Command], replies: bytes) -> None:
+        """Count the errors among the replies to commands that are counted already."""
+        if replies[:1] == b"-" or b"\r\n-" in replies:
+            for args, reply in zip(commands, split(replies), strict=False):
+                self._count_error(args[0], reply)
+
+    def add(self, others: Iterable[Statistics]) -> None:
+        """Add all that others have counted."""
+        for other in others:
+            self.log_ins += other.log_ins
+            self.received_bytes += other.received_bytes
+            self.sent_bytes += other.sent_bytes
+            self.errors.update(other.errors)
+            for name, theirs in other.calls.items():
+                calls = self._calls_of(name)
+                calls.run += theirs.run
+                calls.failed += theirs.failed
+                calls.rejected += theirs.rejected
+                calls.time_s += theirs.time_s
+
+    def _calls_of(self, name: bytes) -> Calls:
+        name = name.upper()
+        calls = self.calls.get(name)
+        if calls is None:
+            calls = Calls()
+            if name in self._known:
+                self.calls[name] = calls
+        return calls
+
+    def _count_error(self, name: bytes, reply: bytes) -> None:
+        if reply[:1] != b"-":
+            return
+        found = _code_of(reply)
+        is_kept = found is not None and (found[1] in self.errors or len(self.errors) < _CODES_MAX)
+        self.errors[found[1] if found and is_kept else b"ERR"] += 1
+        calls = self._calls_of(name)
+        if reply.startswith(_REJECTED):
+            calls.run = max(0, calls.run - 1)  # CONFIG RESETSTAT may have come since it was queued
+            calls.rejected += 1
+        else:
+            calls.failed += 1

@@ -1,0 +1,153 @@
+"""Turns what a command returns into the bytes of Redis's protocol. Clients choose its version: RESP2 or RESP3.
+
+| a command returns | with RESP3, the client gets | with RESP2 |
+|---|---|---|
+| `bytes` | a bulk string | the same |
+| `str` | a status, such as `OK` | the same |
+| `int` | an integer | the same |
+| `float` | a double | a bulk string |
+| `None` | null | a null string |
+| `NO_LIST` | null | a null array |
+| a list or tuple | an array | the same |
+| a `dict` | a map | an array of names and values by turns |
+| `Named` | a map | an array of pairs |
+| `Pairs` | an array of pairs | an array of names and values by turns |
+| `Members` | a set | an array |
+| `CommandError` | an error | the same |
+| `bool` | a boolean | 1 or 0 |
+| `BigNumber` | a big number | a bulk string |
+| `Verbatim` | a text with its format | a bulk string |
+
+Only scripts return the last three.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Union
+
+from kvstore.redis.protocol.errors import CommandError
+from kvstore.redis.protocol.numbers import write_real
+from kvstore.work import paced
+
+
+class NoList:
+    """The type of `NO_LIST`."""
+
+
+class Members(list[bytes]):
+    """The members of a set. They have an order, because all replicas must give the same response."""
+
+
+class Pairs(list[Any]):
+    """Pairs of a name and a value, such as the members of a sorted set with their scores."""
+
+
+class Named(dict[bytes, Any]):
+    """Findings by name, such as the new entries of streams."""
+
+
+class BigNumber(bytes):
+    """The digits of a whole number that may be larger than 64 bits."""
+
+
+class Verbatim(bytes):
+    """A text with its format, which has three letters: `txt` for plain text, or `mkd` for Markdown."""
+
+    format = b"txt"
+
+
+NO_LIST = NoList()
+_FEW_REPLIES = 8  # they are not worth a count (`kvstore/work.py`)
+# A list that a client asks for has to fit into its memory, and into that of the gateway.
+REPLY_BYTES_MAX = 256 * 1024 * 1024
+Reply = Union[bytes, str, int, float, None, NoList, Sequence[Any], Mapping[Any, Any], CommandError]
+
+
+class ReplyTooLarge(Exception):  # it says what has happened
+    """A reply would take more memory than it may. `MGET` can name one large key a thousand times."""
+
+
+def encode(reply: Reply, protocol: int = 3, bytes_max: int = REPLY_BYTES_MAX) -> bytes:
+    """Return the bytes of a reply. `protocol` is 2 or 3.
+
+    Raises `ReplyTooLarge` if a list or a map takes more than `bytes_max` bytes.
+    """
+    kind = type(reply)
+    if kind is bytes:
+        return b"$%d\r\n%b\r\n" % (len(reply), reply)  # type: ignore[arg-type,str-format]
+    if kind is int:
+        return b":%d\r\n" % reply  # type: ignore[str-format]
+    if kind is str:
+        return b"+%b\r\n" % reply.encode()  # type: ignore[union-attr]
+    if reply is None:
+        return b"_\r\n" if protocol == 3 else b"$-1\r\n"
+    parts = bytearray()
+    _add(parts, reply, protocol, bytes_max)
+    return bytes(parts)
+
+
+def encode_all(replies: Iterable[Reply], protocol: int, bytes_max: int) -> bytes:
+    """Return the bytes of several replies. Raises `ReplyTooLarge` as soon as they have more than `bytes_max`."""
+    parts = []
+    for reply in replies:
+        parts.append(encode(reply, protocol, bytes_max))
+        bytes_max -= len(parts[-1])
+        if bytes_max < 0:
+            raise ReplyTooLarge
+    return b"".join(parts)
+
+
+def _add(parts: bytearray, reply: Any, protocol: int, bytes_max: int) -> None:
+    if isinstance(reply, (list, tuple)):
+        if protocol == 2 and isinstance(reply, Pairs):
+            parts.extend(b"*%d\r\n" % (2 * len(reply)))
+            for pair in paced(reply, 4):
+                _add_all(parts, pair, protocol, bytes_max)
+        else:
+            parts.extend(b"%b%d\r\n" % (b"~" if protocol == 3 and isinstance(reply, Members) else b"*", len(reply)))
+            _add_all(parts, reply, protocol, bytes_max)
+    elif isinstance(reply, dict):
+        if protocol == 2 and isinstance(reply, Named):
+            _add(parts, list(reply.items()), protocol, bytes_max)
+            return
+        parts.extend(b"%%%d\r\n" % len(reply) if protocol == 3 else b"*%d\r\n" % (2 * len(reply)))
+        for pair in paced(reply.items(), 2):
+            _add_all(parts, pair, protocol, bytes_max)
+    elif isinstance(reply, float):
+        text = write_real(reply)
+        parts.extend(b",%b\r\n" % text if protocol == 3 else b"$%d\r\n%b\r\n" % (len(text), text))
+    elif isinstance(reply, CommandError):
+        parts.extend(error(reply.text))
+    elif reply is NO_LIST:
+        parts.extend(b"_\r\n" if protocol == 3 else b"*-1\r\n")
+    elif isinstance(reply, bool):
+        parts.extend((b"#t\r\n" if reply else b"#f\r\n") if protocol == 3 else b":%d\r\n" % reply)
+    elif isinstance(reply, (BigNumber, Verbatim)):
+        if protocol == 2:
+            parts.extend(encode(bytes(reply)))
+        elif isinstance(reply, BigNumber):
+            parts.extend(b"(%b\r\n" % reply)
+        else:
+            parts.extend(b"=%d\r\n%b:%b\r\n" % (len(reply) + 4, reply.format, reply))
+    else:
+        parts.extend(encode(reply, protocol))
+
+
+def _add_all(parts: bytearray, replies: Sequence[Any], protocol: int, bytes_max: int) -> None:
+    for reply in replies if len(replies) < _FEW_REPLIES else paced(replies, 2):
+        if type(reply) is bytes:
+            parts.extend(b"$%d\r\n%b\r\n" % (len(reply), reply))
+        elif type(reply) is int:
+            parts.extend(b":%d\r\n" % reply)
+        elif reply is None:
+            parts.extend(b"_\r\n" if protocol == 3 else b"$-1\r\n")
+        else:
+            _add(parts, reply, protocol, bytes_max)
+        if len(parts) > bytes_max:
+            raise ReplyTooLarge
+
+
+def error(text: str) -> bytes:
+    """Return the bytes of an error. It is one line, whatever the text has."""
+    return b"-%b\r\n" % text.encode(errors="surrogateescape").replace(b"\r", b" ").replace(b"\n", b" ")

@@ -1,0 +1,1 @@
+"""Files on disk: fsync and preallocation (`disk.py`), permissions (`private.py`), absolute paths (`paths.py`)."""

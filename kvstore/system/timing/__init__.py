@@ -1,0 +1,1 @@
+"""Timers (`countdown.py`), exponential backoff (`backoff.py`), and latency histograms (`meters.py`)."""
