@@ -15,7 +15,7 @@ import pytest
 import structlog
 from hypothesis.internal.conjecture import engine
 
-from kvstore.cli import GC_THRESHOLDS
+from kvstore.cli.shared import GC_THRESHOLDS
 from tests.support.environment import SECRETS, work_folder
 from tests.support.in_memory import use_short_segments
 from tests.support.length import length

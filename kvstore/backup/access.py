@@ -15,11 +15,10 @@ The thief may also have removed, rotated or revoked something. So the operator i
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from typing import TypeVar
 
-from msgspec import Struct, msgpack
+from msgspec import Struct
 from msgspec.structs import replace
 
 from kvstore.protocol.errors import Refused
@@ -34,12 +33,6 @@ class SavedAccess(Struct, array_like=True, frozen=True):
     keys: tuple[AccessKey, ...]
     revoked: dict[str, int]
     changed_at: dict[str, tuple[int, int]] = {}
-
-
-def access_digest(keys: Iterable[AccessKey], revoked: Mapping[str, int]) -> bytes:
-    """Return a hash of access keys and revoked certificates. Their order does not matter."""
-    ordered = sorted(keys, key=lambda key: key.name), sorted(revoked.items())
-    return hashlib.sha256(msgpack.encode(ordered)).digest()
 
 
 class RestoredAccess:

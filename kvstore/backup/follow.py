@@ -16,15 +16,15 @@ import asyncio
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from kvstore.backup.access import SavedAccess, access_digest
+from kvstore.backup.access import SavedAccess
 from kvstore.backup.changes import Step, TimedCommit, show_time
 from kvstore.backup.directory import Base, DirectoryWriter, file_sha256
-from kvstore.backup.take import back_up_to
-from kvstore.client.client import Client
+from kvstore.backup.take import Listener, Source, back_up_to
+from kvstore.protocol.digests import access_digest
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import INT64_MAX, ChangesPage, Fingerprint, ReadChanges, Renewal
 from kvstore.system.env import Log, SystemClock
@@ -64,9 +64,16 @@ class _Making(NamedTuple):
     link: bytes
 
 
+class Followed(Source, Listener, Protocol):
+    """The calls of the client that a follower uses."""
+
+    async def changes(self, request: ReadChanges) -> tuple[str, ChangesPage]: ...
+    async def note_backup_failure(self, problem: str, *, timeout: float | None = None) -> None: ...
+
+
 class Follower:
     def __init__(
-        self, client: Client, writer: DirectoryWriter, log: Log, *, keep_s: float, base_every_s: float
+        self, client: Followed, writer: DirectoryWriter, log: Log, *, keep_s: float, base_every_s: float
     ) -> None:
         self._client, self._writer, self._log = client, writer, log
         self._keep_ms, self._base_every_ms = int(keep_s * 1000), int(base_every_s * 1000)

@@ -11,8 +11,7 @@ is refused as damaged. Use nothing of a file before its end was read.
 Every later format must begin in the same way: with such a line, and with a `Header` that names the same format. If the
 two agree, the file is of another format. If they do not, it is damaged.
 
-The digest is the same that `kvstore verify` computes: a hash over the hashes of pages. A page ends with the record that
-makes it `DIGEST_RECORDS_MAX` records or `DIGEST_BYTES_MAX` bytes.
+The digest is the same that `kvstore verify` computes (`protocol/digests.py`).
 """
 
 from __future__ import annotations
@@ -28,9 +27,9 @@ import msgspec
 from isal import isal_zlib
 from msgspec import Struct
 
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import Refused
-from kvstore.protocol.model import DIGEST_BYTES_MAX, DIGEST_RECORDS_MAX, AccessKey, Record
-from kvstore.protocol.packing import pack
+from kvstore.protocol.model import AccessKey, Record
 
 T = TypeVar("T")
 
@@ -105,56 +104,6 @@ class End(Struct, array_like=True, frozen=True, tag=3):
 Chunk = Union[Header, Access, Revoked, Leases, Records, End]
 _header_decoder = msgspec.msgpack.Decoder(_AnyHeader)
 _decoder: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Chunk)
-
-
-class RecordsHash:
-    """A hash over records in the order of keys. `size_bytes` is the size of these records."""
-
-    __slots__ = ("_hash", "size_bytes")
-
-    def __init__(self) -> None:
-        self._hash = hashlib.blake2b(digest_size=16)
-        self.size_bytes = 0
-
-    def add(self, key: bytes, packed: bytes) -> None:
-        self.size_bytes += len(key) + len(packed)
-        self._hash.update(_FRAME.pack(len(key), len(packed)))
-        self._hash.update(key)
-        self._hash.update(packed)
-
-    def digest(self) -> bytes:
-        return self._hash.digest()
-
-
-class PagedHash:
-    """The digest of a whole store. It takes single records or whole pages."""
-
-    def __init__(self) -> None:
-        self._whole = RecordsHash()
-        self._page = RecordsHash()
-        self._in_page = 0
-        self.count = 0
-
-    def add(self, record: Record) -> None:
-        self._page.add(record.key, pack(record))
-        self._in_page += 1
-        if self._in_page == DIGEST_RECORDS_MAX or self._page.size_bytes >= DIGEST_BYTES_MAX:
-            self._end_page()
-
-    def add_page(self, digest: bytes, count: int) -> None:
-        if not count:
-            return  # the last page of the store was full, and this one after it is empty
-        self._whole.add(b"", digest)
-        self.count += count
-
-    def digest(self) -> bytes:
-        if self._in_page:
-            self._end_page()
-        return self._whole.digest()
-
-    def _end_page(self) -> None:
-        self.add_page(self._page.digest(), self._in_page)
-        self._page, self._in_page = RecordsHash(), 0
 
 
 class BackupWriter:

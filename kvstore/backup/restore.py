@@ -13,8 +13,9 @@ from __future__ import annotations
 
 from msgspec import msgpack
 
-from kvstore.backup.format import PagedHash, SavedLease
+from kvstore.backup.format import SavedLease
 from kvstore.protocol import versions
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.model import RESTORED_AHEAD, AccessKey, Record, Renewal
 from kvstore.protocol.packing import pack
 from kvstore.state.access.keys import NODE, Access

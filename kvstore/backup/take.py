@@ -161,7 +161,9 @@ async def noted(client: Listener, making: Awaitable[BackupResult]) -> BackupResu
 
 
 class Listener(Protocol):
-    async def note_backup(self, revision: int, age_s: float = 0.0, *, timeout: float | None = None) -> None: ...
+    async def note_backup(
+        self, revision: int, age_s: float = 0.0, following: bool = False, *, timeout: float | None = None
+    ) -> None: ...
 
 
 class _ForwardOnly:
@@ -175,8 +177,7 @@ class _ForwardOnly:
 
 
 class Source(Protocol):
-    """The calls of the client that a backup uses. (`Client` imports this module, so this module cannot import
-    `Client`.)"""
+    """The calls of the client that a backup uses."""
 
     async def status(self, address: str = "") -> NodeStatus: ...
     async def access_list(self) -> tuple[AccessKey, ...]: ...

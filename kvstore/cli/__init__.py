@@ -1,5 +1,1 @@
-"""The `kvstore` command."""
-
-# Fewer garbage collections. Imports leave hardly any garbage. Almost no object on a node's hot path is cyclic, and the
-# collector does not track messages and answers at all.
-GC_THRESHOLDS = (20_000, 50, 100)
+"""The `kvstore` command. Begin with `main.py`, whose `MODULES` says which file has which subcommand."""

@@ -28,7 +28,7 @@ from typing import NoReturn
 
 import click
 
-from kvstore.cli import GC_THRESHOLDS
+from kvstore.cli.shared import GC_THRESHOLDS
 from kvstore.cli.shared.options import refuse_broken_text
 from kvstore.cli.shared.text import (
     INTERNAL,

@@ -48,6 +48,18 @@ def is_loopback(host: str) -> bool:
         return False
 
 
+def is_loopback_address(address: str) -> bool:
+    """Return whether only this machine can reach a listener at this address.
+
+    Raises `StartupError(startup_failed)` if it is not an address.
+    """
+    try:
+        host, _ = split_address(address, port_min=0)
+    except ValueError as error:
+        raise StartupError(f"{error}; give an address as host:port") from None
+    return is_loopback(host)
+
+
 def check_address(address: str) -> None:
     """Raise `Refused` unless other machines can be told to connect to `address`."""
     try:

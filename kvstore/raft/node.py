@@ -40,7 +40,7 @@ from kvstore.raft.log.wal import Wal
 from kvstore.raft.membership import proofs
 from kvstore.raft.membership.changes import Changes
 from kvstore.raft.membership.roster import Roster, own_identity
-from kvstore.raft.model.config import RaftConfig, RaftStatus, role_of
+from kvstore.raft.model.config import RaftConfig, RaftStatus
 from kvstore.raft.model.fsm import Checkpoint, EntryKind, StateMachine
 from kvstore.raft.model.members import Configuration, NewerConfiguration, committed_configuration, newest_configuration
 from kvstore.raft.proposals import Proposals, Proposed
@@ -303,7 +303,7 @@ class RaftNode:
     def status(self) -> RaftStatus:
         engine, wal = self._engine, self._wal
         return RaftStatus(
-            role=role_of(self._failure, engine, self._members.is_voter(self.config.name)),
+            role=self._role(),
             leader=self.leader,
             term=engine.term,
             commit_index=self.committed,
@@ -322,6 +322,15 @@ class RaftNode:
             alarms=self._replicas.alarms,
             behind=self._guard.lag.why_behind(self.committed, self.machine.applied_index, self._env.clock.monotonic()),
         )
+
+    def _role(self) -> str:
+        if self._failure is not None:
+            return "removed" if self._failure.code == "removed_from_cluster" else "failed"
+        if self._engine.is_leader:
+            return "leader"
+        if not self._members.is_voter(self.config.name):
+            return "learner"
+        return "candidate" if self._engine.is_candidate else "follower"
 
     def propose(self, payload: bytes, done: Proposed) -> None:
         """Have `payload` committed and applied. Only a leader can do this.

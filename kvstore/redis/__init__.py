@@ -7,10 +7,10 @@ and the same changes. So a replica runs commands inside `apply`, and a gateway r
 One request runs through these modules:
 
 1. `run.py` takes the commands of a request, one after the other.
-2. `registry.py` knows each command: its function, how many arguments it takes, and which of them are keys.
+2. `arguments/registry.py` knows each command: its function, how many arguments it takes, and which of them are keys.
 3. The function is in the module of its type in `commands/`, or in `commands/keys.py` if it works on every type.
 4. It reads and changes keys through `storage/database.py`. `storage/view.py` is the interface to the records below.
-5. `reply.py` turns what the function returned into bytes.
+5. `protocol/reply.py` turns what the function returned into bytes.
 
 **Records**
 

@@ -15,8 +15,6 @@ from collections.abc import Callable
 import google_crc32c
 import msgspec
 
-from kvstore.protocol import addresses
-from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
 from kvstore.protocol.model import Member
@@ -49,18 +47,6 @@ def check_name(name: str) -> str:
     if not is_node_name(name):
         raise StartupError(f"{name!r} is not a node name: use 1 to 64 letters, digits, '.', '_', '-'")
     return name
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether only this machine can reach a listener at this address.
-
-    Raises `StartupError(startup_failed)` if it is not an address.
-    """
-    try:
-        host, _ = split_address(address, port_min=0)
-    except ValueError as error:
-        raise StartupError(f"{error}; give an address as host:port") from None
-    return addresses.is_loopback(host)
 
 
 def _parent(path: str) -> str:

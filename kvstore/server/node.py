@@ -41,7 +41,7 @@ import msgspec
 from msgspec import Struct
 
 from kvstore.protocol import codec, defaults, limits, model, versions
-from kvstore.protocol.addresses import cannot_listen
+from kvstore.protocol.addresses import cannot_listen, is_loopback_address
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.log.storage_failure import StorageFailure, check_room
 from kvstore.raft.membership.bootstrap import Bootstrap, bootstrapped_id
@@ -49,7 +49,7 @@ from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.access.authentication import Admission, ended
-from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
+from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.certificate import NodeCertificate
 from kvstore.server.listeners.native import NativeListener, NativeStats
 from kvstore.server.listeners.relay import Relay
@@ -768,7 +768,7 @@ class ServerNode:
             ("clients", options.client_listen),
             ("http", options.http_listen),
         ):
-            if not address or is_loopback(address):
+            if not address or is_loopback_address(address):
                 continue
             if options.insecure:
                 self._log.warning(

@@ -24,9 +24,9 @@ from collections.abc import Callable
 from itertools import chain
 from typing import NamedTuple
 
-from kvstore.backup.format import RecordsHash
 from kvstore.protocol import codec, model
 from kvstore.protocol.counter import parse_number, sum_after
+from kvstore.protocol.digests import RecordsHash
 from kvstore.protocol.errors import Refused, Unavailable
 from kvstore.protocol.model import (
     Add,

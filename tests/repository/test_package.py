@@ -204,5 +204,6 @@ print([name for name in sys.modules if name.startswith("kvstore.")])
     loaded = ast.literal_eval(ran.stdout)
     assert not {part for name in loaded for part in name.split(".")[1:3]} & {"backup", "raft", "server", "state"}
     assert {name for name in loaded if name.startswith("kvstore.cli.")} <= {
-        f"kvstore.cli.{name}" for name in ("main", "data", "data.records", "options", "text", "data.txn_text")
+        f"kvstore.cli.{name}"
+        for name in ("main", "data", "data.records", "shared", "shared.options", "shared.text", "data.txn_text")
     }

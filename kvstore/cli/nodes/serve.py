@@ -19,7 +19,7 @@ from contextlib import suppress
 from importlib import import_module
 from typing import Any
 
-from kvstore.cli import GC_THRESHOLDS
+from kvstore.cli.shared import GC_THRESHOLDS
 from kvstore.protocol.errors import KvError
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions

@@ -9,10 +9,10 @@ from typing import Literal
 
 from msgspec import Struct
 
-from kvstore.backup.format import PagedHash
 from kvstore.backup.take import Progress
 from kvstore.client.admin.members import member_status, newest_status
 from kvstore.client.client import Client
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member, key_after
 

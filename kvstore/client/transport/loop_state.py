@@ -11,8 +11,8 @@ import itertools
 import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import suppress
+from typing import Protocol
 
-from kvstore.client.coordination.watch import Stream
 from kvstore.client.transport.call import Dispatcher
 from kvstore.client.transport.cluster_file import ClusterFile
 from kvstore.client.transport.connection import Connector, TcpConnector
@@ -25,6 +25,13 @@ from kvstore.protocol.errors import Unavailable
 
 # Enough for a healthy store. If the session cannot be closed in this time, the store ends it later.
 CLOSE_TIMEOUT_S = 1.0
+
+
+class Stream(Protocol):
+    """An open watch (`coordination/watch.py`)."""
+
+    def close(self, error: Unavailable, /) -> None: ...
+    def on_new_cluster(self) -> None: ...
 
 
 class LoopState:

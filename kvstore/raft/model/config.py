@@ -7,9 +7,7 @@ from collections.abc import Mapping
 import msgspec
 
 from kvstore.protocol import defaults
-from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import Member, PeerStatus
-from kvstore.raft.engine import Engine
 
 
 class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,14 +59,3 @@ class RaftStatus(msgspec.Struct, frozen=True, kw_only=True):
     dropped: Mapping[str, int]
     behind: str
     alarms: tuple[str, ...] = ()
-
-
-def role_of(failure: KvError | None, engine: Engine, is_voter: bool) -> str:
-    """Return the role of a node, as `RaftStatus.role` names it."""
-    if failure is not None:
-        return "removed" if failure.code == "removed_from_cluster" else "failed"
-    if engine.is_leader:
-        return "leader"
-    if not is_voter:
-        return "learner"
-    return "candidate" if engine.is_candidate else "follower"

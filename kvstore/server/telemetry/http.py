@@ -25,8 +25,8 @@ from typing import cast
 from aiohttp import web
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 
+from kvstore.protocol.addresses import is_loopback_address
 from kvstore.protocol.errors import KvError
-from kvstore.server.identity import is_loopback
 from kvstore.server.telemetry.metrics import Observed, registry_of
 from kvstore.server.writes.quota import QUOTA
 from kvstore.system.env import Environment, Listener, Log, Timer, listen
@@ -71,7 +71,7 @@ class HttpListener:
             address,
             lambda: _Connection(self, server),
             self._refused,
-            None if is_loopback(address) else _NEEDS_TLS,
+            None if is_loopback_address(address) else _NEEDS_TLS,
             lambda: self._most,
         )
         self._pauses.start()

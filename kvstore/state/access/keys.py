@@ -26,8 +26,8 @@ from copy import copy
 
 from msgspec.structs import replace
 
-from kvstore.backup.access import access_digest
 from kvstore.protocol import model
+from kvstore.protocol.digests import access_digest
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
     ANYBODY,

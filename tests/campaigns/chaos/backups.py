@@ -18,7 +18,8 @@ from typing import Any
 
 import kvstore
 from kvstore import Client
-from kvstore.backup.format import PagedHash, read_backup
+from kvstore.backup.format import read_backup
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.model import RESTORED_AHEAD, key_after
 from tests.support.checkers.verdict import Inconsistent

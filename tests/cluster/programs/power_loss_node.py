@@ -33,8 +33,8 @@ import msgspec
 import uvloop
 from msgspec import Struct
 
-from kvstore.cli import GC_THRESHOLDS
 from kvstore.cli.nodes.serve import SWITCH_INTERVAL_S, run_node
+from kvstore.cli.shared import GC_THRESHOLDS
 from kvstore.cli.shared.logs import server_log
 from kvstore.embedded import EmbeddedClient
 from kvstore.server.node import ServerOptions

@@ -22,9 +22,10 @@ from kvstore.backup import follow as backup_follower
 from kvstore.backup.changes import Replay, show_time
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
-from kvstore.backup.format import BackupWriter, Header, PagedHash
+from kvstore.backup.format import BackupWriter, Header
 from kvstore.cli.main import run
 from kvstore.protocol import model
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.redis.storage.database import REDIS_ROOT, Kind

@@ -18,9 +18,10 @@ import pytest
 
 import kvstore
 from kvstore import Put, Refused, StartupError
-from kvstore.backup.format import FORMAT, BackupWriter, End, Header, Leases, PagedHash, Records, SavedLease, read_backup
+from kvstore.backup.format import FORMAT, BackupWriter, End, Header, Leases, Records, SavedLease, read_backup
 from kvstore.backup.take import back_up
 from kvstore.protocol import versions
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import RESTORED_AHEAD, Member, Record, key_after
 from kvstore.protocol.packing import pack

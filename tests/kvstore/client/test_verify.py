@@ -10,13 +10,13 @@ from typing import Any, cast
 import pytest
 
 import kvstore
-from kvstore.backup.format import PagedHash
 from kvstore.cli import backup as command
 from kvstore.cli.main import run
 from kvstore.client.admin.members import member_status
 from kvstore.client.admin.verify import ReplicaDigest, Verified, verify
 from kvstore.client.client import Client
 from kvstore.protocol import codec, model
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import Refused, Unavailable, error_for
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Digest, DigestResult, ErrorResult, Member, NodeStatus, RangeResult, Record

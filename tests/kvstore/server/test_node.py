@@ -17,10 +17,11 @@ from msgspec import Raw
 
 import kvstore
 from kvstore.protocol import codec, model
+from kvstore.protocol.addresses import is_loopback_address
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.membership.bootstrap import bootstrapped_id, founding_id
 from kvstore.raft.node import RaftNode
-from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
+from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.native import NativeListener
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.server.reads import reads as reads_module
@@ -472,18 +473,18 @@ def test_the_id_of_an_older_cluster_is_still_that_of_its_settings() -> None:
 
 @pytest.mark.parametrize("address", ["127.0.0.1:1", "127.9.9.9:1", "localhost:1", "[::1]:1"])
 def test_loopback_addresses(address: str) -> None:
-    assert is_loopback(address)
+    assert is_loopback_address(address)
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:1", "[::]:1", "10.1.1.1:1", "example.org:1", "127.evil.example:1"])
 def test_addresses_that_others_can_reach(address: str) -> None:
-    assert not is_loopback(address)
+    assert not is_loopback_address(address)
 
 
 @pytest.mark.parametrize("address", ["[::1", "[::1:1", "::1]:1", "[]:1", "h:65536", "h:"])
 def test_invalid_addresses(address: str) -> None:
     with pytest.raises(StartupError, match="give an address as host:port") as refused:
-        is_loopback(address)
+        is_loopback_address(address)
     assert refused.value.code == "startup_failed"
 
 

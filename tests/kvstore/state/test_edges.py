@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvstore.backup.format import RecordsHash
 from kvstore.protocol import codec, model
 from kvstore.protocol.counter import combine
+from kvstore.protocol.digests import RecordsHash
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import (
     INT64_MAX,

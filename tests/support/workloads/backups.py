@@ -15,8 +15,8 @@ from random import Random
 from typing import Any, cast
 
 from kvstore import Client, Delete, OutcomeUnknown, Put, Record, Refused, TxnResult, Unavailable
-from kvstore.backup.format import PagedHash
 from kvstore.backup.take import back_up
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import ExportPage, Operation, key_after
 from tests.support.checkers.backups import (

@@ -1,0 +1,74 @@
+"""The hashes by which nodes, clients and backups compare their records and access keys.
+
+The digest of a store is a hash over the hashes of its pages. A page ends with the record that makes it
+`DIGEST_RECORDS_MAX` records or `DIGEST_BYTES_MAX` bytes.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections.abc import Iterable, Mapping
+
+from msgspec import msgpack
+
+from kvstore.protocol.model import DIGEST_BYTES_MAX, DIGEST_RECORDS_MAX, AccessKey, Record
+from kvstore.protocol.packing import pack
+
+_LENGTHS = struct.Struct(">II")
+
+
+class RecordsHash:
+    """A hash over records in the order of keys. `size_bytes` is the size of these records."""
+
+    __slots__ = ("_hash", "size_bytes")
+
+    def __init__(self) -> None:
+        self._hash = hashlib.blake2b(digest_size=16)
+        self.size_bytes = 0
+
+    def add(self, key: bytes, packed: bytes) -> None:
+        self.size_bytes += len(key) + len(packed)
+        self._hash.update(_LENGTHS.pack(len(key), len(packed)))
+        self._hash.update(key)
+        self._hash.update(packed)
+
+    def digest(self) -> bytes:
+        return self._hash.digest()
+
+
+class PagedHash:
+    """The digest of a whole store. It takes single records or whole pages."""
+
+    def __init__(self) -> None:
+        self._whole = RecordsHash()
+        self._page = RecordsHash()
+        self._in_page = 0
+        self.count = 0
+
+    def add(self, record: Record) -> None:
+        self._page.add(record.key, pack(record))
+        self._in_page += 1
+        if self._in_page == DIGEST_RECORDS_MAX or self._page.size_bytes >= DIGEST_BYTES_MAX:
+            self._end_page()
+
+    def add_page(self, digest: bytes, count: int) -> None:
+        if not count:
+            return  # the last page of the store was full, and this one after it is empty
+        self._whole.add(b"", digest)
+        self.count += count
+
+    def digest(self) -> bytes:
+        if self._in_page:
+            self._end_page()
+        return self._whole.digest()
+
+    def _end_page(self) -> None:
+        self.add_page(self._page.digest(), self._in_page)
+        self._page, self._in_page = RecordsHash(), 0
+
+
+def access_digest(keys: Iterable[AccessKey], revoked: Mapping[str, int]) -> bytes:
+    """Return a hash of access keys and revoked certificates. Their order does not matter."""
+    ordered = sorted(keys, key=lambda key: key.name), sorted(revoked.items())
+    return hashlib.sha256(msgpack.encode(ordered)).digest()
