@@ -28,7 +28,7 @@ from kvstore.raft.reads import ReadIndex
 from kvstore.raft.wire.messages import AppendReply, ReadAck, VoteReply
 from kvstore.server.assembly import open_machine
 from kvstore.state.sessions import Sessions
-from tests.campaigns.simulation.checks.answers import Answers
+from tests.campaigns.simulation.checks.responses import Answers
 from tests.campaigns.simulation.checks.checked_cluster import (
     CheckedCluster,
     breaks,

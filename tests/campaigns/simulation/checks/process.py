@@ -506,7 +506,7 @@ class Watch:
 
     def applied(self, machine: Any, index: int, kind: EntryKind, payload: Any, result: Any, is_store: bool) -> None:
         if not self.ledger.has_applied(self.name, index, result) and is_store and kind == _DATA:
-            self.checks.answers.applied(index, payload, result)
+            self.checks.responses.applied(index, payload, result)
             self.ledger.stamped(self.name, index, machine.log_time_ms, self.checks.world.time.now_s)
             self.checks.redis_time.applied(self.name, index, bytes(payload), machine.command_time)
         if self.checks.is_digest_due(index):

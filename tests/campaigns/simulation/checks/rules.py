@@ -21,12 +21,12 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.raft.node import RaftNode
 from tests.campaigns.simulation.checks import conduct
-from tests.campaigns.simulation.checks.answers import Answers
 from tests.campaigns.simulation.checks.conduct import Conduct
 from tests.campaigns.simulation.checks.disk_log import DurableLog
 from tests.campaigns.simulation.checks.ledger import Broken, Ledger, describe_members, shortened, text
 from tests.campaigns.simulation.checks.process import Watch
 from tests.campaigns.simulation.checks.redis_time import RedisTimeCheck
+from tests.campaigns.simulation.checks.responses import Answers
 from tests.campaigns.simulation.report.outcome import Violation
 
 if TYPE_CHECKING:

@@ -44,7 +44,7 @@ from kvstore.server.reads import watch as watch_hub
 from kvstore.server.writes import batcher
 from kvstore.state import feed, sessions
 from kvstore.state import machine as state_machine
-from tests.campaigns.simulation.checks.final_hand_over import check_final_hand_over
+from tests.campaigns.simulation.checks.final_transfer import check_final_transfer
 from tests.campaigns.simulation.checks.rules import Checks
 from tests.campaigns.simulation.cluster.clients import CALL_TIMEOUT_S, Operator, SimulatedConnector, Worker
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
@@ -355,7 +355,7 @@ class World:
             await self.operator.client.put(b"probe", b"%f" % self.time.now_s, timeout=PROGRESS_S)
         except KvError as error:
             self.violation("liveness", f"no write within {PROGRESS_S:.0f} s though everything is healed: {error!r}")
-        await check_final_hand_over(self, Random(self.chance.getrandbits(64)))
+        await check_final_transfer(self, Random(self.chance.getrandbits(64)))
 
     async def _next_repair(self) -> tuple[str, str] | None:
         """Return the next repair as (operation, name), or None if the members are exactly the present machines."""

@@ -64,7 +64,7 @@ AIMS: dict[str, Aim] = {
     "reads at a lonely leader": _short("burst of reads, lonely leader, delay", 6, 0.5, nodes=(5,)),
     "reads at a new leader": _short("kill, hand over, burst of reads, slow disk", 6, 0.3),
     "slow reads": _short("burst of reads, delay, slow apply", 4, 0.3),
-    # These are about the last check of a run (`checks/final_hand_over.py`), so they go there at once.
+    # These are about the last check of a run (`checks/final_transfer.py`), so they go there at once.
     "last hand-over": _short("hand over", 1, 1.0, limits=_SHORT_LOG),
     "last replacement": _short("hand over", 1, 1.0, nodes=(5,)),
     # --- members

@@ -9,7 +9,7 @@ searches for another one if it is stale.
 The modules are named after the broken part: `of_messages` (the guard's rules about replication), `of_elections` (votes,
 hand-overs, members), `of_reads`, `of_seams` (the connections between the engine and our code), `of_the_log` and
 `of_the_state` (durability), `of_requests` (exactly once, in the state machine, the server and the client), `of_leases`,
-`of_watches`, `of_locks`, `of_birth`, `of_access`, and `of_commands` (those of Redis).
+`of_watches`, `of_locks`, `of_bootstrap`, `of_access`, and `of_commands` (those of Redis).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from __future__ import annotations
 from tests.campaigns.simulation.faults.mutants import (
     of_access,
     of_admission,
-    of_birth,
+    of_bootstrap,
     of_commands,
     of_elections,
     of_leases,
@@ -44,7 +44,7 @@ _ALL = [
         of_seams,
         of_the_log,
         of_the_state,
-        of_birth,
+        of_bootstrap,
         of_requests,
         of_leases,
         of_watches,

@@ -36,7 +36,7 @@ SLEEP_S, WRITTEN_S = 8.0, 4.5
 MISSED_ROUNDS, MISSED_VALUE = 20, bytes(100)
 
 
-async def check_final_hand_over(world: World, chance: Random) -> None:
+async def check_final_transfer(world: World, chance: Random) -> None:
     """Run the check. Call it when everything is healed, every member is up, and the clients have stopped."""
     leader = await _calm(world)
     others = [name for name in world.machines if name != leader.name]
