@@ -216,7 +216,7 @@ class EmbeddedClient(DualClient):
             from kvstore.server.assembly import build_node
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
-        from kvstore.raft.membership.bootstrap import founding_id
+        from kvstore.raft.membership.bootstrap import bootstrap_hash
         from kvstore.server.node import ServerOptions
 
         loop = asyncio.get_running_loop()
@@ -228,7 +228,7 @@ class EmbeddedClient(DualClient):
         options = ServerOptions(
             name=EMBEDDED_NODE,
             data_dir=self._path,
-            founding_id=founding_id([EMBEDDED_NODE], "") if is_new else "",
+            founding_id=bootstrap_hash([EMBEDDED_NODE], "") if is_new else "",
             # Used until the log names the members. The log of a store that was closed right after its creation does
             # not.
             members=(Member(EMBEDDED_NODE, "", "", "", True),),

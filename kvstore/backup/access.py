@@ -1,6 +1,7 @@
-"""The access keys and revoked certificates of a restore: those of its moment, less all that was taken away later.
+"""Decides which access keys and revoked certificates a point-in-time restore gets.
 
-A restore often follows a break-in. It must undo the damage, but not the removal of the stolen key.
+A restore often follows a break-in. It must undo the damage, but not the removal of the stolen key. So the restored
+store gets the keys of the restore point (the *moment*), minus all that was revoked later.
 
 | after the moment | the restored store has |
 |---|---|
@@ -74,7 +75,8 @@ class RestoredAccess:
 
     def _after(self, kept: AccessKey, before: AccessKey, later: AccessKey) -> AccessKey:
         """Return what is left of a kept key when the cluster's key changes from `before` to `later`."""
-        # A rollback of the disks brings secrets back that had ended. They have lower numbers, and so may the next ones.
+        # A rollback of the disks brings secrets back that had expired. They have lower numbers, and so may the next
+        # ones.
         held = {secret.sha256: secret.number for secret in kept.secrets}
         is_in_step = any(secret.sha256 in held for secret in before.secrets)
         lowest = max(held.values()) if is_in_step else 0

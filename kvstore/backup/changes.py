@@ -1,11 +1,11 @@
-"""The changes that `kvstore backup --follow` saves, and how a restore finds one moment in them.
+"""The changes that `kvstore backup --follow` saves, and how a point-in-time restore replays them.
 
 The follower polls the cluster. If anything has changed, the poll becomes a `Step`: commits, the leases that were
 renewed, and the access keys if they differ. The first step after the beginning of a base has all leases and all access
 keys. So a restore takes only the records from the base.
 
-Records are exact, because the cluster keeps their history. Leases have no history. A restore takes them from the first
-poll at or after its moment, so no lease ends too early. `access.py` has the rules for access keys.
+Records are exact, because the cluster keeps their MVCC versions. Leases have no versions. A restore takes them from the
+first poll at or after its moment, so no lease expires too early. `access.py` has the rules for access keys.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from kvstore.backup.format import SavedLease
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import LEASE_TTL_MS_MIN, Commit, Renewal
 
-# The leader ends leases once a second. If records outlive their lease by much more, the lease was renewed.
+# The leader expires leases once a second. If records outlive their lease by much more, the lease was renewed.
 _EXPIRY_LATE_MS = 5_000
 
 
@@ -40,7 +40,7 @@ class Step(Struct, array_like=True, frozen=True):
     - `revision`: this step and those before it have all changes up to this revision. A part of the next may follow.
     - `since_ms`, `until_ms`: earlier steps have all commits up to the first time. With this step, that holds up to the
       second.
-    - `seen_ms`: when the cluster answered. `lag_ms`: how far its log time was behind then.
+    - `seen_ms`: when the cluster responded. `lag_ms`: how far its log time was behind then.
     - `leapt_ms`: that of `NodeStatus`. Only steps with commits or access keys have it.
     """
 
@@ -201,8 +201,8 @@ class Replay:
             leases.append(SavedLease(lease, ttl_ms, max(0, min(ttl_ms, left_ms)), renewal.owner if renewal else 0))
         if unseen:
             self.warnings.append(
-                f"{unseen} leases had ended before the follower of backups saw how long they last. Their records are "
-                f"restored, but end within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s after the nodes start"
+                f"{unseen} leases were gone before the follower of backups saw how long they last. Their records are "
+                f"restored, but expire within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s after the nodes start"
             )
         return tuple(leases)
 

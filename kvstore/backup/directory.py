@@ -6,12 +6,12 @@
     LOCK                held by the follower
 
 Rules:
-- Only what the manifest names counts. It is replaced after the data is on the disk. So a kill leaves at most a rest
+- Only what the manifest names counts. It is replaced after the data is on the disk. So a kill leaves at most leftovers
   that the next start removes, and a file that is missing or cut is always noticed, also the last one.
 - The hash of a frame covers the hash of the frame before it. So no frame can be dropped, moved or taken from elsewhere.
 - Each step is encrypted by itself, so it is whole as soon as it is written. The manifest is not encrypted, and the
   hashes are over encrypted bytes. So the follower can go on, and a check works, without the private key.
-- A **chain** is a row of segments without a gap, with its bases. After a gap, the follower begins a new chain. It
+- A **chain** is a sequence of segments without a gap, with its bases. After a gap, the follower begins a new chain. It
   does the same if the cluster has lost what the chain has. Two chains may then have other states for one revision.
 """
 

@@ -1,6 +1,6 @@
 """Encrypted files, in the format of age (https://age-encryption.org). The package pyrage does the work.
 
-A file is encrypted while it is written, and decrypted while it is read. So no clear text gets onto the disk. pyrage
+A file is encrypted while it is written, and decrypted while it is read. So no plaintext reaches the disk. pyrage
 works with files, so it runs in a thread at the other end of a pipe.
 """
 
@@ -18,7 +18,7 @@ from kvstore.system.files.private import check_private
 from kvstore.system.installed import not_installed
 
 MAGIC = b"age-encryption.org/"
-_PIECE_BYTES = 64 * 1024
+_BLOCK_BYTES = 64 * 1024
 
 
 class Identity:
@@ -97,7 +97,7 @@ def decrypting(file: BinaryIO, identity: Identity) -> Iterator[BinaryIO]:
 
     with _piped("rb", decrypt) as stream:
         yield stream
-        while stream.read(_PIECE_BYTES):
+        while stream.read(_BLOCK_BYTES):
             pass
 
 

@@ -1,9 +1,10 @@
-"""`kvstore backup --follow`: polls a cluster for its changes, and saves them beside bases (`directory.py`).
+"""Continuous backup (`kvstore backup --follow`): saves a cluster's changes beside base backups (`directory.py`).
 
 A base is read while the polls go on. So a large base does not delay the changes.
 
 A revision does not prove one history: if the disks of a cluster are rolled back to an earlier copy, it uses the lost
-revisions again. So each poll shows the fingerprint of the poll before, and each base must show its own.
+revisions again. To detect this, each poll has the cluster check the fingerprint of the previous poll. The fingerprint
+of each base is checked too.
 
 The time of a commit is its log time, plus how far log time is behind the clock. That lag grows when the whole cluster
 is down, and then shrinks slowly. If it has changed since the follower last had everything, the commits in between get
@@ -41,7 +42,7 @@ _NOTE_S = 10.0
 _NOTE_TIMEOUT_S = 0.5
 # A base that failed has kept a node busy. Do not repeat it at once.
 _BASE_RETRY_S = 5.0
-# A restart of all nodes in turn may end a few bases. If more fail in a row, the alarm comes: without a new base,
+# A rolling restart may interrupt a few bases. If more fail in a row, the alarm comes: without a new base,
 # nothing old is dropped.
 _BASE_FAILURES_MAX = 5
 # Log time loses a few milliseconds at each change of leader. A lag that differs by less than this is the same.
@@ -103,7 +104,7 @@ class Follower:
                     is_unavailable = has_all = True
                 else:
                     if is_unavailable:
-                        self._log.info("the cluster answers again")
+                        self._log.info("the cluster is available again")
                     is_unavailable = False
                 if has_all:
                     await asyncio.sleep(POLL_S)

@@ -292,8 +292,8 @@ async def _write(
         if listing is not None:
             _give_up(listing)
     for lease in leased - leases.keys():
-        # This lease ended after the revision and before it was read. Its records are to be deleted soon after a
-        # restore.
+        # This lease expired or was revoked after the revision and before it was read. Its records are to be deleted
+        # soon after a restore.
         leases[lease] = SavedLease(lease, LEASE_TTL_MS_MIN, 0)
     writer.leases(tuple(leases[lease] for lease in sorted(leases)))
     end = writer.end()
@@ -310,7 +310,7 @@ async def _leases(client: Source) -> dict[int, SavedLease]:
         except Refused as error:
             if error.code != "lease_not_found":
                 raise
-            return  # it has ended since it was listed
+            return  # it is gone since it was listed
         leases[lease] = SavedLease(lease, status.ttl_ms, status.remaining_ms, status.owner)
 
     for at in range(0, len(ids), _LEASES_AT_ONCE):

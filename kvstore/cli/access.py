@@ -229,7 +229,7 @@ def change(
     \b
       kvstore access change shop --read-write order/
 
-    A right that is taken away is gone for every request that comes after this command, and watches that need it end.
+    A right that is revoked is gone for every request that comes after this command, and watches that need it end.
     """
     rights = _Rights(read, write, read_write, append, retention_s, encoding)
 
@@ -285,7 +285,7 @@ def rotate(name: str, overlap_s: float, finish: bool, undo: bool, output: str, c
       kvstore access rotate shop                           give the new URL to all programs that use the key
       kvstore access rotate shop --finish                  then end the old secret
 
-    Without --finish, the old secret ends by itself after a day. If a secret was stolen, do both at once.
+    Without --finish, the old secret expires after a day. If a secret was stolen, do both at once.
     """
     if finish and undo:
         raise click.UsageError("choose either --finish or --undo")

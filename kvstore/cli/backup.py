@@ -386,7 +386,7 @@ def restore(
     ahead_s = restored.made_ms // 1000 - int(time.time())
     if ahead_s > _CLOCKS_DIFFER_S:
         say(
-            f"warning: this machine's clock is {ahead_s} s behind the time of the backup; until then no lease ends",
+            f"warning: this machine's clock is {ahead_s} s behind the time of the backup; until then no lease expires",
             err=True,
         )
     if restored.access_keys:

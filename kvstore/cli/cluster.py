@@ -15,12 +15,12 @@ from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused
 from kvstore.protocol.model import Member, NodeStatus
 
-# A node that does not answer within this time is shown as unreachable.
+# A node that does not respond within this time is shown as unreachable.
 _STATUS_TIMEOUT_S = 1.0
 _POLL_S = 0.05
 STATUS_COLUMNS = ("node", "address", "role", "leader", "term", "commit", "applied", "revision", "tls", "note")
 
-Answers = list[tuple[Member, NodeStatus | KvError]]
+Responses = list[tuple[Member, NodeStatus | KvError]]
 
 
 @click.command()
@@ -41,7 +41,7 @@ def status(digest: bool, output: str, connection: Connection) -> int:
     """
     timeout_s = connection.timeout_s if digest else min(_STATUS_TIMEOUT_S, connection.timeout_s)
 
-    async def look(client: Client) -> tuple[Answers, str]:
+    async def look(client: Client) -> tuple[Responses, str]:
         nodes = await _ask_all(client, timeout_s, digest=digest)
         knows_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
         return nodes, await _why_unusable(client, nodes) if knows_leader else f"no node leads; {_who_responds(nodes)}"
@@ -78,11 +78,11 @@ def health(output: str, connection: Connection) -> int:
       kvstore health
       kvstore health --timeout 60            wait for a cluster that is starting
 
-    If a majority answers and the cluster accepts writes, the exit code is 0, even if a node is down or behind. The
+    If a majority responds and the cluster accepts writes, the exit code is 0, even if a node is down or behind. The
     output names such nodes. Otherwise the exit code is 3, after --timeout seconds.
     """
 
-    async def look(client: Client) -> tuple[str, Answers]:
+    async def look(client: Client) -> tuple[str, Responses]:
         try:
             await probe_quorum(client)
             nodes = await _ask_all(client, min(_STATUS_TIMEOUT_S, connection.timeout_s))
@@ -96,8 +96,8 @@ def health(output: str, connection: Connection) -> int:
     return UNAVAILABLE if why_not else 0
 
 
-async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) -> Answers:
-    """Ask every member for its status. Raises `KvError` if no node answers.
+async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) -> Responses:
+    """Ask every member for its status. Raises `KvError` if no node responds.
 
     A node may not know that it is behind. So each has `_STATUS_TIMEOUT_S` to apply what any of them has committed. If
     it does not, its status gets a reason in `behind`.
@@ -130,7 +130,7 @@ async def _ask_all(client: Client, timeout_s: float, *, digest: bool = False) ->
     return list(zip(members, await asyncio.gather(*map(compared, members, responses)), strict=True))
 
 
-def _problems(nodes: Answers) -> dict[str, str]:
+def _problems(nodes: Responses) -> dict[str, str]:
     """Return, by name, why members do not do their part."""
     has_leader = any(not isinstance(response, KvError) and response.leader for _, response in nodes)
 
@@ -143,7 +143,7 @@ def _problems(nodes: Answers) -> dict[str, str]:
     return {member.name: why for member, response in nodes if (why := problem(response))}
 
 
-async def _why_unusable(client: Client, nodes: Answers) -> str:
+async def _why_unusable(client: Client, nodes: Responses) -> str:
     """Return why the cluster refuses reads or writes. The text is empty if it accepts both."""
     try:
         await probe_quorum(client)
@@ -160,12 +160,12 @@ async def _why_unusable(client: Client, nodes: Answers) -> str:
     return f"{what} (alarm: {', '.join(sorted(alarms))})" if alarms else ""
 
 
-def _who_responds(nodes: Answers) -> str:
+def _who_responds(nodes: Responses) -> str:
     problems = _problems(nodes)
     voters = [member.name for member, _ in nodes if member.voter]
     silent = [member.name for member, response in nodes if member.voter and isinstance(response, KvError)]
     working = [name for name in voters if name not in problems]
-    text = f"{len(working)} of {len(voters)} voters answer"
+    text = f"{len(working)} of {len(voters)} voters respond"
     text += " and are up to date" if len(working) + len(silent) < len(voters) else ""
     text += f" (not {', '.join(silent)})" if silent else ""
     for name, why in problems.items():
@@ -318,7 +318,7 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
     the exit code is 3, and the old leader stays.
     """
 
-    async def hand_over(client: Client) -> str:
+    async def transfer(client: Client) -> str:
         before = (await client.status()).leader
         if name and before == name:
             return before
@@ -326,7 +326,7 @@ def transfer_leader(name: str, output: str, connection: Connection) -> None:
         await _until_another_leads(client, before, asyncio.get_running_loop().time() + connection.timeout_s)
         return (await client.status()).leader
 
-    leader = connection.call(hand_over)
+    leader = connection.call(transfer)
     print_result(output, {"leader": leader}, f"{leader or 'nobody yet'} leads")
 
 

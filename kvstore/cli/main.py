@@ -76,7 +76,7 @@ _ADVICE_BY_CODE = {
 }
 _ADVICE = {
     Unavailable: f"Nothing changed. Check that the nodes run, and that {VARIABLES[0]} or --endpoints names them. "
-    "`kvstore status` shows those that answer. Then try again, or raise --timeout.",
+    "`kvstore status` shows those that respond. Then try again, or raise --timeout.",
     OutcomeUnknown: "The change may have taken effect. Look before you repeat it.",
     InternalError: "This is a bug in kvstore. Please report it, with the logs of the nodes.",
 }

@@ -39,7 +39,7 @@ from kvstore.system.descriptors import current_limit, raise_limit, shares_of
 )
 @click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
 @click.option("--auth", "needs_auth", is_flag=True, help="Clients on this machine also need an access key.")
-@click.option("--http-listen", metavar="HOST:PORT", help="Answer /livez, /readyz and /metrics here, without TLS.")
+@click.option("--http-listen", metavar="HOST:PORT", help="Serve /livez, /readyz and /metrics here, without TLS.")
 @click.pass_context
 def redis(
     context: click.Context,

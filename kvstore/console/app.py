@@ -131,7 +131,7 @@ class _Console:
             visit = Visit(session.client, await session.monitor.view(), request.query)
             if visit.cluster.error == "unauthenticated":
                 return self._end(session)
-            values, error = await page.answer(visit)
+            values, error = await page.respond(visit)
         except Refused:
             return self._end(session)
         finally:

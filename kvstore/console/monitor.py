@@ -37,7 +37,7 @@ VIEW_WITHIN_S: Final = (
 )
 _FRESH_S: Final = 2 * SAMPLE_EVERY_S  # one sample may be late
 _RESPONSES_WITHIN_S: Final = 0.3  # a later response counts for the next sample
-_STATUS_TIMEOUT_S: Final = 0.7  # a busy node answers sooner. A dead one is down in the second sample after its death
+_STATUS_TIMEOUT_S: Final = 0.7  # a busy node responds sooner. A dead one is down in the second sample after its death
 _PROBE_TIMEOUT_S: Final = defaults.TIMEOUT_S  # as long as programs wait. So the plots show how long they were held up
 _NO_LEASE: Final = LEASE_ID_MAX  # the store counts its own ids up from 1
 
@@ -52,7 +52,7 @@ class NodeView(Struct, frozen=True):
     - `lag`: the number of committed entries that the node is not known to have. 0 if there is no leader.
     - `down_for_s`: the time since the monitor last saw it working, or since the monitor first asked it.
     - `problem`: why it is down or behind, in words. May be empty.
-    - `answers`: it has answered the last request. So does a node whose disk has failed, though it counts as down.
+    - `responds`: it has responded to the last request. So does a node whose disk has failed, though it counts as down.
     """
 
     member: Member
@@ -61,7 +61,7 @@ class NodeView(Struct, frozen=True):
     lag: int
     down_for_s: float
     problem: str
-    answers: bool
+    responds: bool
 
     @property
     def name(self) -> str:
@@ -95,7 +95,7 @@ class Election(Struct, frozen=True):
 class ClusterView(Struct, frozen=True):
     """The cluster at the newest sample. `samples` has the oldest first.
 
-    If no node answers, `error` is the code of the store's error. The other fields then have what was known before.
+    If no node responds, `error` is the code of the store's error. The other fields then have what was known before.
     If one node refuses the access key, `error` is `unauthenticated`.
     `stored_bytes` is the size of all records, with the history that is kept.
     """
@@ -171,15 +171,15 @@ class _Node:
     @property
     def status(self) -> NodeStatus | None:
         """The node's status. None if its last request failed."""
-        return None if self.probe.error else self.probe.answer
+        return None if self.probe.error else self.probe.response
 
     def view(self, leader: NodeStatus | None) -> NodeView:
-        member, status, told = self.member, self.status, self.probe.answer
+        member, status, told = self.member, self.status, self.probe.response
         role = _WORKING.get(status.role, "down") if status is not None else "down"
         if role == "leader" and status is not leader:  # there is a newer term. A dead leader does not say so itself
             role = "down" if self.probe.is_waiting else "follower"
         if role != "down":
-            self._worked_s = self.probe.answered_s
+            self._worked_s = self.probe.responded_s
         applied = told.applied_index if told is not None else 0
         lag = 0
         if leader is not None and leader.name != member.name:
@@ -191,7 +191,7 @@ class _Node:
             problem = status.storage_error or status.behind
         else:  # the message of a timeout lists all nodes that the client has tried
             is_silent = self.probe.error in ("", "timeout", "unavailable")
-            problem = "It does not answer." if is_silent else self.probe.message
+            problem = "It does not respond." if is_silent else self.probe.message
         return NodeView(member, role, told, lag, down_for_s, problem, status is not None)
 
 
@@ -231,7 +231,7 @@ class _Sampler:
         samples, known = list(self._samples), self._known
         error = "" if statuses else self._any_node.error or "timeout"
         if any(node.probe.error == "unauthenticated" for node in self._nodes.values()):
-            error = "unauthenticated"  # a node that is cut off still answers, because it does not know that yet
+            error = "unauthenticated"  # a node that is cut off still responds, because it does not know that yet
         if known is None:
             return ClusterView(samples=samples, error=error)
         return ClusterView(
@@ -254,7 +254,7 @@ class _Sampler:
         asking = self._any_node.start(self._group)
         if not self._samples:
             await asking
-        told, self._any_node.answer = self._any_node.answer, None
+        told, self._any_node.response = self._any_node.response, None
         if told is not None:
             self._learn(told)
 
@@ -268,14 +268,14 @@ class _Sampler:
             self._nodes[member.name].member = member
 
     def _writes_per_s(self, leader: NodeStatus | None) -> float | None:
-        """Return the revisions in a second between the leader's newest answer and the one before."""
+        """Return the revisions in a second between the leader's newest response and the one before."""
         node = self._nodes.get(leader.name) if leader is not None else None
         if leader is None or node is None:
             return None
-        before, self._counted = self._counted, (node.probe.answered_s, leader.revision)
-        if before is None or node.probe.answered_s <= before[0]:
+        before, self._counted = self._counted, (node.probe.responded_s, leader.revision)
+        if before is None or node.probe.responded_s <= before[0]:
             return None
-        return round(max(0, leader.revision - before[1]) / (node.probe.answered_s - before[0]), 1)
+        return round(max(0, leader.revision - before[1]) / (node.probe.responded_s - before[0]), 1)
 
     async def _write_nothing(self) -> None:
         try:

@@ -55,7 +55,7 @@ class Page(NamedTuple):
     template: str
     load: Callable[[Visit], Awaitable[Values | web.Response]]
 
-    async def answer(self, visit: Visit) -> tuple[Values | web.Response, KvError | None]:
+    async def respond(self, visit: Visit) -> tuple[Values | web.Response, KvError | None]:
         """Return what the page has loaded, or its error. Raises `Refused` if a node refuses the access key itself."""
         try:
             return await self.load(visit), None
@@ -66,7 +66,7 @@ class Page(NamedTuple):
 
 
 async def _reports(visit: Visit) -> dict[str, NodeReport]:
-    """Return the reports of the nodes, by name. A node that does not answer, or is too old for it, is left out."""
+    """Return the reports of the nodes, by name. A node that does not respond is left out."""
 
     async def ask(node: NodeView) -> NodeReport | None:
         try:
@@ -77,7 +77,7 @@ async def _reports(visit: Visit) -> dict[str, NodeReport]:
             return None
 
     # A node whose disk has failed counts as down, but it still tells why.
-    reports = await asyncio.gather(*(ask(node) for node in visit.cluster.nodes if node.answers))
+    reports = await asyncio.gather(*(ask(node) for node in visit.cluster.nodes if node.responds))
     return {report.name: report for report in reports if report is not None}
 
 

@@ -1,4 +1,4 @@
-"""A probe is a question to the store that is asked again and again. Nobody has to wait for its response."""
+"""A probe is a request to the store that is repeated periodically. Nobody has to wait for its response."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ T = TypeVar("T")
 
 
 class Probe(Generic[T]):
-    """A question, and its newest answer. At most one request is under way, so a slow node gets no more of them."""
+    """A request, and its newest response. At most one request is under way, so a slow node gets no more of them."""
 
     def __init__(self, ask: Callable[[], Awaitable[T]]) -> None:
         self._ask = ask
         self._asking: asyncio.Task[None] | None = None
         self._longest_ms: float | None = None
-        self.answer: T | None = None
-        """The newest answer. It stays if a later request fails."""
-        self.answered_s = 0.0
-        """When that answer came, by `time.monotonic`."""
+        self.response: T | None = None
+        """The newest response. It stays if a later request fails."""
+        self.responded_s = 0.0
+        """When that response came, by `time.monotonic`."""
         self.error = self.message = ""
         """The code and the message of the error, if the last request failed."""
 
@@ -38,16 +38,16 @@ class Probe(Generic[T]):
         return self._asking
 
     def take_ms(self) -> float | None:
-        """Return how long the slowest answer since the last call took. Returns None if none came."""
+        """Return the highest latency since the last call, in milliseconds. Returns None if none came."""
         longest_ms, self._longest_ms = self._longest_ms, None
         return longest_ms
 
     async def _run(self) -> None:
         began_s = time.monotonic()
         try:
-            self.answer = await self._ask()
+            self.response = await self._ask()
         except KvError as error:
             self.error, self.message = error.code, error.message
         else:
-            self.error, self.message, self.answered_s = "", "", time.monotonic()
-            self._longest_ms = max(self._longest_ms or 0.0, round((self.answered_s - began_s) * 1000, 2))
+            self.error, self.message, self.responded_s = "", "", time.monotonic()
+            self._longest_ms = max(self._longest_ms or 0.0, round((self.responded_s - began_s) * 1000, 2))

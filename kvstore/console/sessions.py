@@ -80,7 +80,7 @@ class Sessions:
         """Begin a session, and return its token. `key` is `NAME:SECRET`, or None for a visitor without a key.
         `address` is the visitor's IP address.
 
-        Raises `Unavailable` with the code `overloaded` at a limit, and any `KvError` with which the nodes answer.
+        Raises `Unavailable` with the code `overloaded` at a limit, and any `KvError` with which the nodes respond.
         """
         credentials = None if key is None else self._credentials(key)
         network = _network_of(address)

@@ -1,10 +1,10 @@
 """Finds the time that the wall clocks of a majority confirm. Pure: the caller passes its clocks' readings in.
 
 In a *round*, a node reads its own wall clock, and asks the other voters for theirs. Each of them reads its clock
-between the question and the response. So the node knows a lower and an upper bound for each clock. The result has two
+between the request and the response. So the node knows a lower and an upper bound for each clock. The result has two
 times: a majority of the clocks is not before `low_ms`, and a majority is not after `high_ms`. If most clocks are right,
-the real time lies between the two. With three answers of three, both are the middle clock. With two of three, they are
-the two clocks.
+the real time lies between the two. With three responses of three, both are the middle clock. With two of three, they
+are the two clocks.
 
 Only the readings of one round count together. Otherwise two clocks that were wrong one after the other would make a
 majority. Between rounds, the monotonic clock carries the result on, so a wall clock that jumps changes nothing.
@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 # Clocks that differ by less count as equal. NTP keeps clocks closer than this.
 EQUAL_MS = 25
-# A slower answer says too little about a clock to call it equal to ours.
+# A slower response says too little about a clock to call it equal to ours.
 _PROMPT_MS = 200
-# Bounds widen by this share of their age. This is more than a monotonic clock runs fast or slow.
+# Bounds widen by this fraction of their age. This is more than a monotonic clock runs fast or slow.
 DRIFT = 0.01
 # A result stays for this long if newer ones are less exact. The first response of a round may be that of a wrong clock.
 _KEPT_MS = 2_500
@@ -65,7 +65,7 @@ class Clocks:
             del self._rounds[next(iter(self._rounds))]
         return round_id
 
-    def answered(self, peer: str, round_id: int, wall_ms: int, now: float) -> None:
+    def responded(self, peer: str, round_id: int, wall_ms: int, now: float) -> None:
         """Take a peer's reading of its wall clock."""
         readings = self._rounds.get(round_id)
         if readings is None or peer in readings:
@@ -88,7 +88,7 @@ class Clocks:
         self._result = _Result(at_ms, low, high, own)
 
     def bounds(self, now: float, wall_ms: int) -> Bounds | None:
-        """Return the bounds of the real time, or None if no majority has answered of late.
+        """Return the bounds of the real time, or None if no majority has responded recently.
 
         If a majority confirms this node's wall clock, both bounds are `wall_ms`. A sole voter is its own majority.
         """

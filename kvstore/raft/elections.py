@@ -34,7 +34,9 @@ class Elections:
         self._pre_votes: set[str] = set()
         self._vote_term = 0
         self._votes: set[str] = set()
-        self.transfer_term = 0  # the term of the election that the leader asked this node to start, in a hand-over
+        self.transfer_term = (
+            0  # the term of the election that the leader asked this node to start, in a leadership transfer
+        )
         self.deadline = 0.0
         self.postpone(now)
 

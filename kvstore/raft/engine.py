@@ -7,7 +7,7 @@ The engine elects, replicates and commits. kvstore replaces these parts of it:
 - **Transport**: messages that the engine sends come out as dicts through `emit`. Messages of peers go in through
   `deliver` and `deliver_ack`.
 - **Journal**: our `Wal`.
-- **Clock and chance**: the clock is the caller's. Random numbers are always 0; the engine would only draw deadlines
+- **Clock and randomness**: the clock is the caller's. Random numbers are always 0; the engine would only draw deadlines
   from them. `pysyncobj.syncobj` finds both as module globals, so each engine runs a private copy of that module. The
   process's own pysyncobj is not patched, and engines share nothing.
 - **Pickle**: replaced by a codec that refuses. None of our entries is of a type that the engine would decode.
@@ -16,7 +16,7 @@ The engine elects, replicates and commits. kvstore replaces these parts of it:
 - **Elections**: the engine's own deadline is held at infinity. `tick(campaign=True)` sets it to 0 for one tick.
 - **Dumps and compaction**: the engine never compacts, and its serializer has nothing to send.
 - **Applying**: the node applies entries. The stock engine would tell all peers about each commit at once, and each peer
-  would answer. Under load, the next append brings the same news a moment later. So here a commit only moves the next
+  would respond. Under load, the next append brings the same news a moment later. So here a commit only moves the next
   heartbeat forward (`NOTICE_DELAY_S`).
 - **Ticks**: a whole tick is costly, so it runs only if it can have an effect. An acknowledgement of entries that are
   committed already needs none, and neither does a proposal.
@@ -323,7 +323,7 @@ class Engine:
         for node in voting | learning:
             known.setdefault(node, self.wal.last_index + 1)
             core._SyncObj__raftMatchIndex.setdefault(node, 0)
-            # A new voter gets a full timeout to answer before the leader counts it as missing.
+            # A new voter gets a full timeout to respond before the leader counts it as missing.
             core._SyncObj__lastResponseTime.setdefault(node, now)
         core._SyncObj__otherNodes = voting
         core._SyncObj__readonlyNodes = learning
@@ -367,7 +367,8 @@ class Engine:
         if success and next_index > core._SyncObj__raftCommitIndex + 1:
             self._count_at = -math.inf
         if success and node in core._SyncObj__connectedNodes and next_indexes[node] <= self.wal.last_index:
-            # The peer catches up, and gets a part in each turn. Otherwise the next part would wait for a heartbeat.
+            # The peer catches up, and gets a part in each iteration. Otherwise the next part would wait for a
+            # heartbeat.
             core._SyncObj__newAppendEntriesTime = -math.inf
 
     def adopt_term(self, term: int) -> None:

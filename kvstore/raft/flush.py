@@ -4,7 +4,7 @@ After a restart, only the entries after the last flush are replayed. So after ea
 It keeps a tail of them for peers that are a little behind.
 
 A flush slows its node down. All nodes apply the same entries, so they would all flush at the same moment, and each
-write would wait for them. So the nodes take turns: the first flush of each node comes after a different share of the
+write would wait for them. To stagger the flushes, the first one of each node comes after a different fraction of the
 usual amount. Later flushes keep this distance.
 """
 
@@ -33,7 +33,7 @@ def remover(env: Environment, log: Log) -> Callable[[Callable[[], None]], None]:
 
 
 def first_share(config: RaftConfig) -> float:
-    """Return after which share of the usual amount this node flushes first: 1/3, 2/3 or 1 in a cluster of three."""
+    """Return after which fraction of the usual amount this node flushes first: 1/3, 2/3 or 1 in a cluster of three."""
     names = sorted({config.name, *(member.name for member in config.members)})
     return (names.index(config.name) + 1) / len(names)
 

@@ -14,8 +14,8 @@ The rules:
   its own disk. So if a peer acknowledges more than that, the engine first hears of the durable part. This is also a
   sign of life. The engine hears of the rest after the leader's next sync (faults 1, 16).
 - **Votes**: one for each voter and term, and only from voters (fault 13). A node grants no vote while a leader lives,
-  except in a hand-over. It wins a pre-vote before it raises its term (fault 12). A leader or candidate with a lower
-  term is told the higher one.
+  except in a leadership transfer. It wins a pre-vote before it raises its term (fault 12). A leader or candidate with a
+  lower term is told the higher one.
 - **Reads**: a probe is acknowledged only in its own term.
 - A malformed message, or one that makes no sense at this node, is dropped and counted in `dropped`.
 """
@@ -127,7 +127,7 @@ class Guard:
         self.lag = Lag()
         self.dropped: Counter[str] = Counter()
         self._acked: dict[str, int] = {}  # highest index that each peer has acknowledged in this term
-        self._heard_at: dict[str, float] = {}  # when each peer last answered in this term
+        self._heard_at: dict[str, float] = {}  # when each peer last responded in this term
         self._refused: dict[str, int] = {}  # the lowest index in each peer's refusals since it last acknowledged
         self._leader_of: tuple[int, str] = (0, "")
         self._handlers: dict[type, Callable[..., list[Action]]] = {
@@ -165,7 +165,7 @@ class Guard:
         self.was_member = self.applied_members.holds(self.name, node_id)
 
     def receive(self, peer: str, message: Message, now: float) -> list[Action]:
-        """Return the actions that answer a message from `peer`."""
+        """Return the actions that respond to a message from `peer`."""
         return self._handlers[type(message)](peer, message, now)
 
     def _drop(self, reason: str) -> list[Action]:
@@ -243,7 +243,7 @@ class Guard:
     # --- log replication, as the leader -------------------------------------------------------------------------------
 
     def heard_since(self, then: float) -> set[str]:
-        """Return the peers that have answered this leader, in its term, since the time `then`."""
+        """Return the peers that have responded to this leader, in its term, since the time `then`."""
         return {peer for peer, at in self._heard_at.items() if at >= then}
 
     def _append_reply(self, peer: str, m: AppendReply, now: float) -> list[Action]:
@@ -260,7 +260,7 @@ class Guard:
         if not m.success:
             # Only a refusal that names a lower index is news. Example: of several appends on their way, the first is
             # refused for a conflict, and then the others are refused for the gap before them. Those refusals were
-            # sent before the leader answered the first one. And the leader never goes back before entries that the
+            # sent before the leader responded to the first one. And the leader never goes back before entries that the
             # peer has acknowledged.
             next_index = max(m.next_index, self._acked.get(peer, 0) + 1)
             if self._refused.get(peer, next_index + 1) <= next_index:
@@ -324,7 +324,7 @@ class Guard:
         return [Deliver(peer, {"type": "response_vote", "term": m.term})]
 
     def tick(self, now: float) -> list[Action]:
-        """Begin a pre-vote if this node has waited long enough for a leader. The node calls this every turn."""
+        """Begin a pre-vote if this node has waited long enough for a leader. The node calls this every iteration."""
         engine, elections = self.engine, self.elections
         if engine.is_leader:
             return []
@@ -388,7 +388,7 @@ class Guard:
 
     def _timeout_now(self, peer: str, m: TimeoutNow, _now: float) -> list[Action]:
         if m.term != self.engine.term or self._leader_of != (m.term, peer) or not self.members.is_voter(self.name):
-            return self._drop("stale_hand_over")
+            return self._drop("stale_transfer")
         self.elections.transfer_term = m.term + 1
         return [Campaign(transfer=True)]
 

@@ -1,7 +1,7 @@
 """Says whether a node is behind the cluster. Pure: the caller passes the time in, in monotonic seconds.
 
-A follower's own commit index cannot tell that: it never passes the end of the follower's log. So this module notes the
-commit index that the leader reports.
+A follower's own commit index cannot tell that: it never passes the end of the follower's log. This module therefore
+tracks the commit index that the leader reports.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
 """One member of the cluster. The rest of kvstore uses consensus only through `RaftNode`.
 
-A node lives on one event loop. Every event wakes it: a message, a request, a timer, a sync that ended. Then one turn of
-the loop, `_turn`, does everything that is due, in this order:
+A node lives on one event loop. Every event wakes it: a message, a request, a timer, a sync that ended. Then one loop
+iteration, `_iterate`, does everything that is due, in this order:
 
     pass the received messages through the guard
     elections; append proposals; tick the engine
     send what promises nothing          a leader's appends: so all disks work at the same time
     sync the log
     send what the sync made true        acknowledgements, votes
-    apply committed entries; answer     after sending, so that applying delays no acknowledgement. A busy follower
+    apply committed entries; respond    after sending, so that applying delays no acknowledgement. A busy follower
                                         collects a few entries first (`APPLY_TOGETHER_S`)
 
 A node promises nothing that is not on its disk. If its disk fails, the node goes silent: it sends and accepts nothing,
@@ -74,7 +74,7 @@ APPLY_SLICE_S = 0.01
 APPLY_TOGETHER_S = 0.005
 # A node that has more committed entries to apply is catching up. Their clients did this work long ago.
 _FRESH_ENTRIES = 16
-# A `ClockReply` for this round says that the peer can answer from now on.
+# A `ClockReply` for this round says that the peer can respond from now on.
 _CONNECTED = messages.NUMBER_MAX - 1
 
 Done = Callable[[KvError | None], None]
@@ -85,7 +85,7 @@ class RaftNode:
 
     - `machine`: the state machine. A snapshot install replaces everything in it, so do not keep parts of it.
     - `on_leadership(leads)`, `on_applied()`, `on_fatal(error)`: callbacks that may be replaced. `on_applied` is called
-      after each turn that applied something, and after a snapshot was installed.
+      after each iteration that applied something, and after a snapshot was installed.
     """
 
     def __init__(
@@ -104,7 +104,7 @@ class RaftNode:
         self.on_leadership: Callable[[bool], None] = lambda _leads: None
         self.on_applied: Callable[[], None] = lambda: None
         self.on_entry: Callable[[float, float], None] = lambda _seconds, _now: None
-        """Is told how long the last entry took to apply and to answer, unless the node is catching up."""
+        """Is told how long the last entry took to apply and to respond to, unless the node is catching up."""
         self.on_fatal: Callable[[KvError], None] = lambda _error: None
         self.machine: StateMachine
         self._wal: Wal
@@ -123,7 +123,7 @@ class RaftNode:
         self._inbox: list[tuple[str, bytes]] = []
         self._proposals = Proposals()
         self._clocks = Clocks(config.name)
-        self._applying = Slices()  # a long entry takes several turns
+        self._applying = Slices()  # a long entry takes several iterations
         self._entry_s = self._paused_at = 0.0  # its time so far, and when its last slice has ended
         self._collects_until = -math.inf  # a busy follower applies nothing before this time
         self._raised_at = 0  # the log's synced position when the acknowledgements were last raised
@@ -138,7 +138,7 @@ class RaftNode:
         self._identify_due = False  # members reported identities that the configuration may not hold yet
         self._leads = False  # the role of the engine after its last call
         self._was_term = 0
-        self._alarm = ResettableTimer(env, self._wake)
+        self._timer = ResettableTimer(env, self._wake)
         self._scheduled = False
         self._running = False
         self._failure: KvError | None = None
@@ -215,9 +215,9 @@ class RaftNode:
         self._members_stale = True
 
     async def stop(self) -> None:
-        """Stop taking part, answer everything that waits, and release all resources."""
+        """Stop taking part, fail all pending requests, and release all resources."""
         self._running = False
-        self._alarm.cancel()
+        self._timer.cancel()
         self._applying.cancel()
         self._proposals.end("this node is stopping")
         self._reads.fail_all()
@@ -226,7 +226,7 @@ class RaftNode:
         await self._sync.finish()
         await self._flush.finish()
         if self._failure is not None:
-            self._wal.release()  # do not write its buffer: a failed turn may have left half a record there
+            self._wal.release()  # do not write its buffer: a failed iteration may have left half a record there
         for part in (self._wal, self.machine):
             try:
                 part.close()
@@ -250,7 +250,7 @@ class RaftNode:
     @property
     def accepting(self) -> bool:
         """Whether this node leads and takes proposals now."""
-        return self.is_leader and not self._changes.handing_over
+        return self.is_leader and not self._changes.is_transferring
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -285,7 +285,7 @@ class RaftNode:
         return self._engine.match_index(peer)
 
     def alive(self) -> set[str]:
-        """Return the names of this leader and of all members that are connected and answered lately, in its term."""
+        """Return the names of this leader and of all members that are connected and responded lately, in its term."""
         heard = self._guard.heard_since(self._env.clock.monotonic() - self.config.election_max_ms / 1000)
         return {self.config.name, *filter(self._transport.connected, heard)}
 
@@ -442,14 +442,14 @@ class RaftNode:
         self._inbox.append((name, body))
         self._wake()
 
-    # --- the turn -----------------------------------------------------------------------------------------------------
+    # --- the iteration ------------------------------------------------------------------------------------------------
 
     def _wake(self) -> None:
         if not self._scheduled and self._running:
             self._scheduled = True
-            self._env.scheduler.call_soon(self._turn)
+            self._env.scheduler.call_soon(self._iterate)
 
-    def _turn(self) -> None:
+    def _iterate(self) -> None:
         self._scheduled = False
         if not self._running or self._failure is not None:
             self._inbox.clear()
@@ -467,20 +467,20 @@ class RaftNode:
             if self._sole_voter or self._wal.synced_position != self._raised_at:
                 self._after_sync(now)
                 self._send()
-            self._outbox.end_turn()
+            self._outbox.end_iteration()
             self._apply(now)
         except (OSError, MemoryError) as error:
             self._fail_storage(error)
         except NewerConfiguration as error:
             self._fail(StartupError(f"{error}: install a newer kvstore on this node", code="data_format_newer"))
         except Exception as error:
-            # A `SafetyViolation` or a bug. The turn may have left things half done, so the node must not go on.
+            # A `SafetyViolation` or a bug. The iteration may have left things half done, so the node must not go on.
             self._fail(InternalError(f"consensus found an impossible state, so this node stops: {error!r}"))
         else:
             if self._identify_due and self._engine.is_leader:
                 self._identify_due = not self._changes.identify(self._roster.seen)
             self._flush.step(self.machine)
-            self._set_alarm()
+            self._set_timer()
 
     def _receive_all(self, now: float) -> None:
         inbox, self._inbox = self._inbox, []
@@ -495,7 +495,7 @@ class RaftNode:
                 self._send_clock(peer, ClockReply(self._engine.term, message.round, self._env.clock.wall_ms()))
             elif type(message) is ClockReply:
                 if message.round != _CONNECTED:
-                    self._clocks.answered(peer, message.round, message.wall_ms, now)
+                    self._clocks.responded(peer, message.round, message.wall_ms, now)
                 elif peer in self._roster.voters:
                     self.ask_clocks()
             elif peer not in self._roster.voters and not self._roster.may_say(peer, message, self.leader):
@@ -583,7 +583,7 @@ class RaftNode:
         self._guard.lag = Lag()
         if not self._leads:
             self._elections.postpone(now)
-            self._proposals.end("leadership was lost before the answer was known")
+            self._proposals.end("leadership was lost before the outcome was known")
             self._reads.leadership_lost()
             self._changes.leadership_lost()
             self._replicas.leadership_lost()
@@ -604,7 +604,7 @@ class RaftNode:
             self._tick(now)
 
     def _step_parts(self, now: float) -> None:
-        """Let reads, a hand-over and snapshots do what is due."""
+        """Let reads, a leadership transfer and snapshots do what is due."""
         if not self._reads.is_idle:
             commit = self.committed
             self._reads.step(now, commit, self._wal.term_at(commit), self._transport.connected)
@@ -653,8 +653,8 @@ class RaftNode:
             if not self._outbox.add_append(peer, m, needs if self._sole_voter else 0):
                 self._replicas.pause(peer)
         elif kind == "request_vote":
-            by_hand_over = self._elections.transfer_term == m["term"]
-            message = messages.RequestVote(m["term"], m["last_log_index"], m["last_log_term"], by_hand_over)
+            is_transfer = self._elections.transfer_term == m["term"]
+            message = messages.RequestVote(m["term"], m["last_log_index"], m["last_log_term"], is_transfer)
             self._outbox.add(peer, message, needs)
         elif kind == "response_vote":
             self._elections.postpone(self._env.clock.monotonic())
@@ -669,7 +669,7 @@ class RaftNode:
             return
         more_follows = not self._leads and limit < wal.last_index
         if more_follows and now < self._collects_until and not self._reads.waits_for_apply:
-            self._alarm.set(self._collects_until)
+            self._timer.set(self._collects_until)
             return
         self._collects_until = -math.inf
         began = now = self._env.clock.monotonic()
@@ -763,7 +763,7 @@ class RaftNode:
         self._guard.set_applied_members(self.machine.members, self.node_id)
         if self._guard.applied_members == self._members:  # after an older one, the roster has nothing to learn
             self._apply_roster()
-            self._env.scheduler.call_soon(self._set_peers)  # after the responses of this turn were sent
+            self._env.scheduler.call_soon(self._set_peers)  # after the responses of this iteration were sent
             # Only the state says that this entry is committed. Without a flush, a restart would forget that.
             self._flush.is_wanted = bool(self._members.number)
         if not was_member or self._guard.was_member or self._members.holds(self.config.name, self.node_id):
@@ -844,8 +844,8 @@ class RaftNode:
         """Return whether the log reaches the checkpoint already. Then an install would lose entries (fault 15)."""
         return self.committed >= checkpoint.index or self._wal.term_at(checkpoint.index) == checkpoint.term
 
-    def _set_alarm(self) -> None:
-        """Set the alarm for the next thing that is due."""
+    def _set_timer(self) -> None:
+        """Set the timer for the next thing that is due."""
         leads = self._leads
         due = self._engine.next_heartbeat if leads else self._elections.deadline
         if self._waits_for_disk():
@@ -853,7 +853,7 @@ class RaftNode:
         for moment in (self._reads.due, self._changes.due, self._replicas.due) if leads else (self._reads.due,):
             if moment is not None and moment < due:
                 due = moment
-        self._alarm.set(due)
+        self._timer.set(due)
 
     # --- endings ------------------------------------------------------------------------------------------------------
 

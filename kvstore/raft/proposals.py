@@ -1,7 +1,7 @@
 """The entries that this node has proposed as the leader and that have no response yet.
 
 When the engine's tick has appended a proposal, it is found in the log by object identity, and gets an index and a term.
-When that index is applied, the proposal is answered. Each proposal is answered exactly once. The batcher limits them to
+When that index is applied, the proposal gets its response, exactly once. The batcher limits them to
 four at a time.
 """
 
@@ -50,7 +50,7 @@ class Proposals:
             waiting[1](None, OutcomeUnknown("another leader's entry took the place of this one"))
 
     def end(self, why: str) -> None:
-        """Answer all proposals, because this node does not lead any more. Those in its log may still be committed."""
+        """Fail all proposals, because this node does not lead any more. Those in its log may still be committed."""
         queue, self.queued = self.queued, []
         by_index, self._by_index = self._by_index, {}
         for _, done in by_index.values():

@@ -3,7 +3,7 @@
 In a *round*, the leader asks its voters whether it still leads. Once a quorum has confirmed, the reads that waited
 before the round began may be served, by any node that has applied the commit index of that moment.
 
-- A read that comes during a round waits for the next one. A newer leader may have answered a write in between.
+- A read that comes during a round waits for the next one. A newer leader may have acknowledged a write in between.
 - No round begins before an entry of the leader's own term is committed. Until then the leader may not know everything
   that earlier leaders committed.
 
@@ -106,10 +106,10 @@ class ReadIndex:
         return not (self._waiting or self._rounds or self._to_ask or self._asked)
 
     def step(self, now: float, commit_index: int, commit_term: int | None, can_reach: Callable[[str], bool]) -> None:
-        """Send the questions that are due. Called once a turn. `commit_term` is the term of the entry at
-        `commit_index`."""
+        """Send the questions that are due. Called once in each loop iteration. `commit_term` is the term of the entry
+        at `commit_index`."""
         if self._engine.is_leader:
-            if self._to_ask:  # they came in the turn in which this node was elected
+            if self._to_ask:  # they came in the iteration in which this node was elected
                 asked, self._to_ask = self._to_ask, []
                 for done in asked:
                     self.request(done)
@@ -123,7 +123,7 @@ class ReadIndex:
             self._take_ready()
             return
         while self._asked and self._asked[0].deadline <= now:
-            self._fail(self._asked.popleft().waiting, "the leader did not answer in time")
+            self._fail(self._asked.popleft().waiting, "the leader did not respond in time")
         if self._to_ask:
             waiting, self._to_ask = self._to_ask, []
             leader = self._engine.leader
@@ -177,7 +177,7 @@ class ReadIndex:
             ready(0)
 
     def leader_lost(self, peer: str = "") -> None:
-        """Fail the questions to a leader that is gone and will not answer. Without a name, this means any leader."""
+        """Fail the questions to a leader that is gone and will not respond. Without a name, this means any leader."""
         if peer in ("", self._asked_of):
             asked, self._asked = self._asked, deque()
             for question in asked:

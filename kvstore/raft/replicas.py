@@ -4,11 +4,11 @@ The engine sends only to peers that it believes to be connected. It is told so o
 snapshot is on its way. So a slow peer cannot put the whole log in memory (fault 20). And a peer that needs entries
 older than our log gets no appends, which it could only refuse.
 
-While a peer receives a snapshot, this module sends it signs of life. Otherwise the peer would start an election.
+While a peer receives a snapshot, this module sends it heartbeats. Otherwise the peer would start an election.
 
-The log keeps the entries after a snapshot until the peer has them. If the peer's link is faster than the writes, less
-is written during the transfer than the snapshot has, and from then on the peer gains. So the log may grow to the size
-of the snapshot, plus a margin. A peer that needs more can never catch up: it loses the entries, and an alarm says why.
+The log keeps the entries after a snapshot until the peer has them. For this, the log may grow by the size of the
+snapshot, plus a margin. Example: if 3 GB are written while a snapshot of 1 GB is sent, the peer's link is slower than
+the writes, and it can never catch up. The leader then drops the entries, and raises an alarm.
 """
 
 from __future__ import annotations
@@ -52,7 +52,8 @@ class _CatchUp(Struct):
 
 
 class Replicas:
-    """The peers of a leader. `send(peer, message)` sends without waiting for the log. `wake()` asks for a turn."""
+    """The peers of a leader. `send(peer, message)` sends without waiting for the log. `wake()` asks for an
+    iteration."""
 
     def __init__(
         self,
@@ -103,7 +104,7 @@ class Replicas:
         self._engine.set_next_index(peer, min(first_unsent, self._engine.next_index(peer)))
 
     def pause(self, peer: str) -> None:
-        """Stop sending to a peer for this turn, because it was sent enough. Continue in the next turn."""
+        """Stop sending to a peer for this iteration, because it was sent enough. Continue in the next iteration."""
         self._engine.set_connected(peer, False)
         self._env.scheduler.call_soon(self._resume, peer)
 
@@ -162,7 +163,7 @@ class Replicas:
         return self._alive_due if self._receiving or self._need_snapshot else None
 
     def step(self, now: float) -> None:
-        """Start the snapshots that are due, and send signs of life. A leader calls this once a turn."""
+        """Start the snapshots that are due, and send heartbeats. A leader calls this once in each loop iteration."""
         if self._alarms:
             for peer in [peer for peer in self._alarms if self._is_up_to_date(peer)]:
                 del self._alarms[peer]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from kvstore.system.env import Environment, Timer
 
-# The turn that sets the alarm has just handled everything that was overdue, so there is no need to wake sooner.
+# The iteration that sets the timer has just handled everything that was overdue, so there is no need to wake sooner.
 SOONEST_S = 0.001
 
 
@@ -23,8 +23,8 @@ class ResettableTimer:
     def set(self, due: float) -> None:
         """Wake the node at `due` at the latest. `due` is in monotonic seconds; infinity means that nothing is due.
 
-        An earlier alarm stays as it is: the node then wakes, looks, and sets the alarm again. This costs less than
-        moving the timer with every message, and most deadlines move with every message.
+        If the timer is set to an earlier time, it stays: the node then wakes early, and sets it again. This costs less
+        than moving the timer with every message, and most deadlines move with every message.
         """
         if self._timer is not None:
             if self._at <= due:
@@ -35,9 +35,9 @@ class ResettableTimer:
             return
         now = self._env.clock.monotonic()
         self._at = max(due, now + SOONEST_S)
-        self._timer = self._env.scheduler.call_later(self._at - now, self._ring)
+        self._timer = self._env.scheduler.call_later(self._at - now, self._fire)
 
-    def _ring(self) -> None:
+    def _fire(self) -> None:
         self._timer = None
         self._wake()
 

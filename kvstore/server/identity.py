@@ -19,7 +19,7 @@ from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
 from kvstore.protocol.model import Member
 from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
-from kvstore.raft.membership.bootstrap import is_founded_with
+from kvstore.raft.membership.bootstrap import was_bootstrapped_with
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.system.env import Chance, Files
@@ -219,7 +219,7 @@ class DataDirectory:
                 f"{self.path} belongs to cluster {meta.cluster_id}, not {cluster_id}: give this node a new directory",
                 code="data_dir_mismatch",
             )
-        if founding_id and not is_founded_with(recorded, founding_id):
+        if founding_id and not was_bootstrapped_with(recorded, founding_id):
             raise StartupError(
                 f"{self.path} belongs to cluster {meta.cluster_id}: the names in --peers or the cluster "
                 "token differ from those it was made with. If it is the right directory, leave --cluster-token "

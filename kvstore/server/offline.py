@@ -19,7 +19,7 @@ from kvstore.protocol import codec, versions
 from kvstore.protocol.errors import Refused, StartupError
 from kvstore.protocol.model import AccessKey, Member, SkipRevisions
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.membership.bootstrap import bootstrapped_id, founding_id, from_backup
+from kvstore.raft.membership.bootstrap import bootstrap_hash, bootstrapped_id, from_backup
 from kvstore.raft.model.fsm import EntryKind
 from kvstore.raft.model.members import Configuration, newest_configuration
 from kvstore.raft.snapshot.state_directory import StateDirectory
@@ -93,7 +93,7 @@ def restore(
                     restored = _fill_by_replay(filling, file, configuration, progress)
                 else:
                     restored = _fill(filling, file, configuration, progress)
-            founding = from_backup(founding_id([member.name for member in members], token), restored.backup_sha256)
+            founding = from_backup(bootstrap_hash([member.name for member in members], token), restored.backup_sha256)
             directory.claim(Meta.of(name, NOT_BOOTSTRAPPED + founding, restored.ancestors, first_members=members))
             _begin_log(files, data_dir, f"{chance.getrandbits(64):016x}", first_index(restored.revision))
         except BaseException as error:
@@ -299,7 +299,7 @@ def recover(files: Files, chance: Chance, open_storage: OpenStorage, data_dir: s
                     code="removed_from_cluster",
                 )
             # Change the id first. After a crash here, no other node talks to this one, and it cannot lead alone.
-            new_id = bootstrapped_id(founding_id([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id])
+            new_id = bootstrapped_id(bootstrap_hash([name], f"recovered {chance.getrandbits(128):032x}"), [wal.node_id])
             directory.claim(Meta.of(name, new_id, ancestors))
             alone = Configuration((Member(name, own.peer_address, own.client_address, wal.node_id, True),))
             wal.set_term(wal.term + 1, None)  # so messages of its old leader are out of date

@@ -1,11 +1,11 @@
 """Copies an open RocksDB database while the loop goes on.
 
-rocksdict's own checkpoint holds the interpreter while it flushes and syncs several files. So even from a thread, it
-stops the loop for as long as the disk needs. Here each call that waits for the disk releases the interpreter.
+rocksdict's own checkpoint holds the GIL while it flushes and syncs several files. So even from a thread, it
+stops the loop for as long as the disk needs. Here each call that waits for the disk releases the GIL.
 
-A database is its manifest, and the tables that the manifest names. The manifest only grows, and every beginning of it
+A database is its manifest, and the tables that the manifest names. The manifest only grows, and every prefix of it
 describes a whole state. Tables never change, and are synced before the manifest names them. So a copy of the manifest,
-with a link to each of these tables, is a database.
+with a hard link to each of these tables, is a database.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lets RocksDB rewrite its files without what was deleted, as soon as that is worth its cost.
+"""Starts RocksDB compactions that drop deleted data, as soon as they are worth their cost.
 
 RocksDB compacts only while new data arrives. So it would keep the files of an emptied store, and the tombstones of a
 queue, for ever. Here each cause of waste has a debt: a range of keys, and the work that was lost in it. Work is counted

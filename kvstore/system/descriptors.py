@@ -1,4 +1,4 @@
-"""Shares out the files and connections that a process may have open at once (`ulimit -n`).
+"""Divides the file descriptors of a process among its parts (`ulimit -n`).
 
 If the clients took all of them, a node could open neither a file of its log nor a connection to a peer. So each part of
 a node has a share, and some are kept for the log, the peers, and Python itself.

@@ -2,13 +2,14 @@
 
 Nodes and clients use this. Rules:
 - A name is looked up again for each connection, because its address may change. Connections that are opened at the same
-  time, or within `FRESH_S` after a look-up, share its response.
+  time, or within `FRESH_S` after a look-up, share its result.
 - Each look-up has a thread of its own. So a slow one delays neither the loop, nor other names, nor the end of the
   process. (The loop has only a few threads, and a process waits for them when it ends.)
 - The time for connecting begins after the look-up. A look-up ends when the system's resolver gives up. The caller may
   stop waiting before.
-- All addresses of a name are tried. The next one follows when one fails, or after `NEXT_ADDRESS_S` (RFC 8305). The next
-  connection begins with the next address. So an address that accepts connections but never answers is soon passed over.
+- All addresses of a name are tried. The next one follows when one fails, or after `NEXT_ADDRESS_S` (Happy Eyeballs, RFC
+  8305). The next connection begins with the next address. So an address that accepts connections but never responds is
+  soon passed over.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class Dialler:
         """Open a connection for the protocol that `factory` makes.
 
         `timeout_s` is for each address, from its first attempt on. Raises OSError, which is a `TimeoutError` if no
-        address answered in time.
+        address responded in time.
         """
         addresses = await self.addresses(host, port)
         if len(addresses) > 1:
@@ -77,7 +78,7 @@ class Dialler:
             async with asyncio.timeout(timeout_s + NEXT_ADDRESS_S * (len(addresses) - 1)):
                 connected = await self._first_connected(addresses)
         except TimeoutError as error:
-            raise TimeoutError(errno.ETIMEDOUT, f"no answer within {timeout_s:g} s") from error
+            raise TimeoutError(errno.ETIMEDOUT, f"no response within {timeout_s:g} s") from error
         # This waits for no peer, and must have no timeout: if it is cancelled after `connection_made`, uvloop closes
         # the connection without `connection_lost`.
         await self._loop.create_connection(factory, sock=connected)
@@ -148,7 +149,7 @@ class Dialler:
             except Exception as error:  # a UnicodeError if the host cannot be a name
                 found = OSError(errno.EINVAL, str(error))
             try:
-                self._loop.call_soon_threadsafe(self._answered, host, port, found)
+                self._loop.call_soon_threadsafe(self._resolved, host, port, found)
             except RuntimeError:  # the loop was closed meanwhile, so nobody waits
                 return
 
@@ -159,7 +160,7 @@ class Dialler:
         self._look_ups[host, port] = response
         return response
 
-    def _answered(self, host: str, port: int, found: Sequence[AddressInfo] | OSError) -> None:
+    def _resolved(self, host: str, port: int, found: Sequence[AddressInfo] | OSError) -> None:
         self._look_ups[host, port].set_result(found)
         if isinstance(found, OSError):
             del self._look_ups[host, port]
@@ -168,6 +169,6 @@ class Dialler:
 
 
 def _close_unused(attempt: asyncio.Task[socket.socket]) -> None:
-    """Close a connection that came second: two addresses may answer at the same time."""
+    """Close a connection that came second: two addresses may respond at the same time."""
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().close()

@@ -1,4 +1,4 @@
-"""The outside world of a node: clock, chance, files, sockets, threads.
+"""The outside world of a node: clock, randomness, files, sockets, threads.
 
 `raft`, `server` and `state` get it as protocols. The real implementations stand below them. Tests pass others: then the
 same code runs in virtual time, on disks that lose what was not synced. A test forbids modules such as `time`, `random`,
@@ -43,7 +43,7 @@ class Clock(Protocol):
         """Return milliseconds since 1970 by this machine's clock, which may jump."""
 
     def cpu_wait_s(self) -> float:
-        """Return how many seconds the calling thread has waited for a processor since it began.
+        """Return how many seconds the calling thread has waited for a CPU since it began.
 
         Returns 0.0 if the system does not tell.
         """
@@ -272,7 +272,7 @@ def connect(
     env.network.connect(address, encrypted, failed, timeout_s)
 
 
-# --- the real implementations ----------------------------------------------------------------------------------------
+# --- the real implementations -----------------------------------------------------------------------------------------
 
 
 class SystemClock:

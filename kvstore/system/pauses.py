@@ -1,8 +1,8 @@
-"""Measures how long the loop pauses, and why.
+"""Measures the lag of the event loop: how long it pauses, and why.
 
-A timer rings every `TICK_S`. If it rings late, the loop has not been idle since it was due. The system tells how long
-the thread has computed since the last tick, and how long it has waited for a processor. For the rest of the delay, it
-was blocked: by the disk, or by another thread that held the interpreter.
+A timer fires every `TICK_S`. If it fires late, the loop has not been idle since it was due. The system tells how long
+the thread has computed since the last tick, and how long it has waited for a CPU. For the rest of the delay, it
+was blocked: by the disk, or by another thread that held the GIL.
 
 The time before the timer was due is not counted. So a pause counts as up to `TICK_S` shorter than it was.
 """
@@ -29,7 +29,7 @@ class LoopPauses:
         self._clocks = clock.monotonic, computed_s, clock.cpu_wait_s
         self._countdown = Countdown(scheduler.call_later)
         self.lengths = Meter()
-        self.by_cause_s = {"blocked": 0.0, "computing": 0.0, "waiting_for_processor": 0.0}
+        self.by_cause_s = {"blocked": 0.0, "computing": 0.0, "waiting_for_cpu": 0.0}
 
     def start(self) -> None:
         self._countdown.start(TICK_S, self._tick, self._read())
@@ -53,4 +53,4 @@ class LoopPauses:
         self.lengths.observe(late_s)
         self.by_cause_s["blocked"] += max(0.0, late_s - computed_s - waited_s)
         self.by_cause_s["computing"] += share * computed_s
-        self.by_cause_s["waiting_for_processor"] += share * waited_s
+        self.by_cause_s["waiting_for_cpu"] += share * waited_s

@@ -1,4 +1,4 @@
-"""Tells a shortage, such as a full disk, from a broken disk.
+"""Tells resource exhaustion (a *shortage*, such as a full disk) from a broken disk.
 
 A shortage of disk space, memory, threads or file descriptors ends at some time, and the disk is sound. A node then
 stops taking part, and comes back by itself (`server/recovery.py`). After any other failure, the disk may have lost what

@@ -1,6 +1,6 @@
-"""Makes a TCP connection notice that its other end is gone: power lost, cable cut, machine replaced.
+"""Sets TCP keepalive, so that a connection notices a dead peer: power lost, cable cut, machine replaced.
 
-By default, a system waits for two hours before it checks an idle connection, and sends unanswered bytes again for a
+By default, a system waits for two hours before it checks an idle connection, and retransmits unacknowledged bytes for a
 quarter of an hour. Until then a dead connection keeps its descriptor, its buffers and its watches, and counts for the
 limits.
 """

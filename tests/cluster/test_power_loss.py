@@ -25,7 +25,7 @@ import pytest
 
 import kvstore
 from kvstore.protocol.model import Member
-from kvstore.raft.membership.bootstrap import founding_id
+from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.server.node import ServerOptions
 from tests.cluster.histories import Ledger, everything, write
 from tests.cluster.programs.power_loss_node import Disk, Report, StartEmbedded, StartNode, Zygote
@@ -81,7 +81,7 @@ def options_of(path: Path, nodes: int) -> list[ServerOptions]:
         ServerOptions(
             name=member.name,
             data_dir=str(path / member.name),
-            founding_id=founding_id(names, "a token for tests"),
+            founding_id=bootstrap_hash(names, "a token for tests"),
             members=members,
             peer_listen=member.peer_address,
             client_listen=member.client_address,

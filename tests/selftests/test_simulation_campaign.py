@@ -492,7 +492,7 @@ def _raising(error: Exception) -> Callable[..., object]:
     ("rule", "owner", "name", "broken"),
     [
         ("liveness", World, "leader", lambda _world: None),
-        ("hand-over", Client, "transfer_leader", _raising(Unavailable("Nobody answers", code="timeout"))),
+        ("leadership transfer", Client, "transfer_leader", _raising(Unavailable("Nobody answers", code="timeout"))),
         ("starts again", ServerNode, "start", _raising(StartupError("It is damaged", code="wal_damaged"))),
         ("no exception", ServerNode, "start", _raising(RuntimeError("a bug"))),
     ],
@@ -501,7 +501,7 @@ def test_each_rule_of_the_run_itself_can_be_broken(
     rule: str, owner: type, name: str, broken: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owner, name, broken)
-    # In a cluster of two, the last check always hands over to the other node.
+    # In a cluster of two, the last check always transfers leadership to the other node.
     without = tuple(kind for kind in FAULTS if kind != "clock jump")
     calm = Options(seed=1, nodes=2, duration_s=1.0, without=without)
     assert run(calm).rule == rule

@@ -28,7 +28,6 @@ from kvstore.raft.reads import ReadIndex
 from kvstore.raft.wire.messages import AppendReply, ReadAck, VoteReply
 from kvstore.server.assembly import open_machine
 from kvstore.state.sessions import Sessions
-from tests.campaigns.simulation.checks.responses import Answers
 from tests.campaigns.simulation.checks.checked_cluster import (
     CheckedCluster,
     breaks,
@@ -39,6 +38,7 @@ from tests.campaigns.simulation.checks.checked_cluster import (
 )
 from tests.campaigns.simulation.checks.ledger import Ledger, check_change
 from tests.campaigns.simulation.checks.process import Watch
+from tests.campaigns.simulation.checks.responses import Responses
 from tests.campaigns.simulation.checks.rules import DIGEST_ENTRIES
 from tests.campaigns.simulation.report.outcome import Counts
 from tests.kvstore.raft.cluster import PayloadList
@@ -51,7 +51,8 @@ from tests.support.fakes.storage import MemoryDisk
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_cluster_under_faults(seed: int) -> None:
-    """Crashes that tear unsynced data, cuts, hand-overs and snapshots: no check fails, and everything is counted."""
+    """Crashes that tear unsynced data, cuts, leadership transfers and snapshots: no check fails, and everything is
+    counted."""
     cluster = CheckedCluster("abc", seed=seed, thread_s=0.003 * (seed % 2))
     cluster.start("a", "b", "c")
     chance, down = random.Random(seed), []
@@ -105,7 +106,7 @@ def test_a_snapshot_an_install_and_a_membership_change_are_counted() -> None:
     cluster.wait(promoted)
     assert (response.error, promoted.error) == (None, None)
     assert cluster.counts.membership_changes == 2
-    assert cluster.counts.hand_overs == (cluster.counts.elections - 1)
+    assert cluster.counts.transfers == (cluster.counts.elections - 1)
     cluster.commit("the end")
     cluster.checks.at_end()
 
@@ -662,7 +663,7 @@ class Requests:
 
     def __init__(self) -> None:
         self.machine = open_machine(MemoryDisk().open, "state")
-        self.answers = Answers()
+        self.answers = Responses()
         self.index = 0
         self.now_ms = 1_000
 
@@ -739,7 +740,7 @@ def test_a_response_is_missing() -> None:
         1, [codec.RawBatchItem(1, 1, 1, Raw(codec.encode_request(model.Put(b"k", b"v"))))], versions.VERSION
     )
     with breaks("exactly once"):
-        Answers().applied(2, payload, [])
+        Responses().applied(2, payload, [])
 
 
 # --- answers to requests ----------------------------------------------------------------------------------------------
@@ -753,7 +754,7 @@ def test_a_response_with_the_result_of_another_entry(monkeypatch: pytest.MonkeyP
 
     cluster = running()
     monkeypatch.setattr(Proposals, "applied", applied)
-    with violates("answers", "another request"):
+    with violates("responses", "another request"):
         cluster.commit("four", "five")
 
 
@@ -761,7 +762,7 @@ def test_a_refused_entry_that_is_in_the_log(monkeypatch: pytest.MonkeyPatch) -> 
     cluster = running()
     monkeypatch.setattr(Proposals, "appended", lambda self, _entries: _refuse(self._queue))
     cluster.propose(cluster.nodes["a"], "four")
-    with violates("answers", "refuses an entry for good"):
+    with violates("responses", "refuses an entry for good"):
         cluster.time.advance(0.1)
 
 
@@ -772,7 +773,7 @@ def test_a_refused_entry_that_is_made_later() -> None:
     cluster.watch("a").answered(entry, None, Unavailable("no"))
     cluster.watch("a").answered(data("five"), None, OutcomeUnknown("who knows"))
     leader._wal.append(entry, leader._wal.last_index + 1, leader.term)
-    with violates("answers", "all the same"):
+    with violates("responses", "all the same"):
         cluster.look()
 
 

@@ -7,7 +7,7 @@ from tests.campaigns.simulation.checks.checked_cluster import running, say, viol
 from tests.kvstore.raft.fixtures import Answer
 
 
-def test_cuts_crashes_and_hand_overs_break_no_rule() -> None:
+def test_cuts_crashes_and_transfers_break_no_rule() -> None:
     cluster = running("abcde")
     for round_number in range(12):
         names = sorted(cluster.nodes)
@@ -50,7 +50,7 @@ def test_a_term_that_is_raised_without_a_pre_vote() -> None:
         say(cluster, "b", "c", RequestVote(cluster.nodes["b"].term + 1, 100, 1))
 
 
-def test_a_hand_over_that_nobody_asked_for() -> None:
+def test_a_transfer_that_nobody_asked_for() -> None:
     cluster = running()
     with violates("pre-vote", "its leader asked"):
         say(cluster, "b", "c", RequestVote(cluster.nodes["b"].term + 1, 100, 1, transfer=True))

@@ -75,7 +75,7 @@ address_option = click.option(
 class Certificate(NamedTuple):
     """A certificate in a file. `addresses` are the host names and IP addresses in it; a client's has none.
 
-    It is valid until the first certificate of its chain ends. If that is a CA above it, `ends_with` has its name.
+    It is valid until the first certificate of its chain expires. If that is a CA above it, `ends_with` has its name.
     """
 
     file: str
@@ -355,7 +355,7 @@ def show(directory: str, output: str) -> None:
     \b
       kvstore certs show --certs /etc/kvstore/certs
 
-    A certificate ends with the first CA above it that ends. The column `ends with` then names that CA.
+    A certificate expires with the first CA above it that expires. The column `ends with` then names that CA.
     """
     now = datetime.now(UTC)
     paths = sorted(Path(directory).glob("*.pem"))

@@ -24,7 +24,7 @@ def group() -> None:
       kvstore put session/ab12 user/1 --lease 7
       kvstore lease keep-alive 7             let it live until you press Ctrl-C, and a minute longer
 
-    A lease ends when somebody revokes it, or when nobody has kept it alive for its time to live.
+    A lease lasts until it is revoked, or until it expires because nobody has kept it alive for its time to live.
     """
 
 
@@ -61,13 +61,13 @@ def revoke(lease: int, output: str, connection: Connection) -> None:
       kvstore lease revoke 7
     """
     ended = connection.call(lambda client: client.revoke_lease(lease))
-    text = f"lease {lease} ended, deleted {ended.count}, revision {ended.revision}"
+    text = f"lease {lease} revoked, deleted {ended.count}, revision {ended.revision}"
     print_result(output, {"revision": ended.revision, "deleted": ended.count}, text)
 
 
 @group.command(name="keep-alive")
 @lease_argument
-@click.option("--once", is_flag=True, help="Renew the lease once, and end.")
+@click.option("--once", is_flag=True, help="Renew the lease once, and exit.")
 @output_option
 @connection_options
 def keep_alive(lease: int, once: bool, output: str, connection: Connection) -> None:
@@ -77,8 +77,8 @@ def keep_alive(lease: int, once: bool, output: str, connection: Connection) -> N
       kvstore lease keep-alive 7
       kvstore lease keep-alive 7 --once
 
-    If the store does not answer, the command tries again until the lease may have ended. Then the exit code is 3. If
-    the store says that the lease has ended, the exit code is 1. --timeout is only for the first attempt.
+    If the store does not respond, the command tries again until the lease may have expired. Then the exit code is 3. If
+    the store says that the lease is gone, the exit code is 1. --timeout is only for the first attempt.
     """
 
     async def keep(client: Client) -> None:

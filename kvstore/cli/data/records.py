@@ -103,7 +103,10 @@ def get(
 @click.argument("key")
 @click.argument("value")
 @click.option(
-    "--lease", type=Integer(0, model.LEASE_ID_MAX), default=0, help="Delete the key when the lease with this id ends."
+    "--lease",
+    type=Integer(0, model.LEASE_ID_MAX),
+    default=0,
+    help="Delete the key when the lease with this id expires or is revoked.",
 )
 @click.option(
     "--ttl", type=Integer(1, model.LEASE_TTL_MS_MAX // 1000), metavar="SECONDS", help="Delete the key after this time."
@@ -168,12 +171,12 @@ def add(
 @click.argument("key")
 @click.argument("end", required=False)
 @click.option("--prefix", is_flag=True, help="Delete every key that starts with KEY.")
-@click.option("--pieces", is_flag=True, help="Delete page by page, without a limit.")
+@click.option("--paged", is_flag=True, help="Delete page by page, without a limit.")
 @encoding_option
 @output_option
 @connection_options
 def delete(
-    key: str, end: str | None, prefix: bool, pieces: bool, encoding: str, output: str, connection: Connection
+    key: str, end: str | None, prefix: bool, paged: bool, encoding: str, output: str, connection: Connection
 ) -> None:
     """Delete a key, a range of keys, or a prefix.
 
@@ -183,20 +186,20 @@ def delete(
       kvstore del user/1 ""                  from user/1 on
       kvstore del user/ --prefix             all keys that start with user/
 
-    At most 25,000 records or 32 MiB are deleted, all at the same moment. For more, add --pieces.
+    At most 25,000 records or 32 MiB are deleted, all at the same moment. For more, add --paged.
     """
     start, stop = bounds(key, end, prefix, encoding)
     try:
-        result = connection.call(lambda client: (delete_pieces if pieces else Client.delete)(client, start, stop))
+        result = connection.call(lambda client: (delete_paged if paged else Client.delete)(client, start, stop))
     except Refused as refusal:
         if refusal.code != "range_too_large":
             raise
-        raise Refused(f"{refusal.message}. To delete page by page, add --pieces", code=refusal.code) from None
+        raise Refused(f"{refusal.message}. To delete page by page, add --paged", code=refusal.code) from None
     document = {"revision": result.revision, "deleted": result.deleted}
     print_result(output, document, f"deleted {result.deleted}, revision {result.revision}")
 
 
-async def delete_pieces(client: Client, start: bytes, end: bytes | None) -> model.DeleteResult:
+async def delete_paged(client: Client, start: bytes, end: bytes | None) -> model.DeleteResult:
     """Delete a range page by page. Returns how many records were deleted.
 
     A page fits into one result, so one request may delete it. Keys that others write meanwhile are also deleted if they
@@ -210,7 +213,7 @@ async def delete_pieces(client: Client, start: bytes, end: bytes | None) -> mode
             if not page.records:
                 return model.DeleteResult(page.revision, deleted)
             after = key_after(page.records[-1].key)
-            piece = await client.delete(start, after)
+            result = await client.delete(start, after)
         except KvError as error:
             if not deleted:
                 raise
@@ -218,9 +221,9 @@ async def delete_pieces(client: Client, start: bytes, end: bytes | None) -> mode
                 f"at least {deleted:,} records are deleted, and others may be left. Run the command again for the "
                 f"rest. It has stopped at this error: [{error.code}] {error.message}"
             ) from error
-        deleted += piece.deleted
+        deleted += result.deleted
         if not page.more:
-            return model.DeleteResult(piece.revision, deleted)
+            return model.DeleteResult(result.revision, deleted)
         start = after
 
 

@@ -301,7 +301,7 @@ def serve(
     listens on its addresses in --peers.
     """
     from kvstore.cli.nodes import serve as serving
-    from kvstore.raft.membership.bootstrap import founding_id
+    from kvstore.raft.membership.bootstrap import bootstrap_hash
 
     name, members = options.name, parse_peers(peers) if peers is not None else ()
     own = next((member for member in members if member.name == name), None)
@@ -310,7 +310,7 @@ def serve(
     options = msgspec.structs.replace(
         options,
         # Without a token, --peers only names addresses. The data directory must then know its cluster already.
-        founding_id=founding_id([member.name for member in members], cluster_token)
+        founding_id=bootstrap_hash([member.name for member in members], cluster_token)
         if members and cluster_token
         else "",
         members=members,

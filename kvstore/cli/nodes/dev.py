@@ -39,7 +39,7 @@ from kvstore.system.files.private import check_private, private
 HOST = "127.0.0.1"
 CLIENT_PORT_ABOVE = defaults.CLIENT_PORT - defaults.PEER_PORT
 HTTP_PORT_ABOVE = 30
-# A node stops within 6 s (hand over 2 s, drain 2 s, close 2 s). After `STOP_S` it is killed.
+# A node stops within 6 s (leadership transfer 2 s, drain 2 s, close 2 s). After `STOP_S` it is killed.
 STOP_S = 8.0
 # Longer lines are printed in parts.
 _LINE_BYTES_MAX = 64 * 1024
@@ -98,7 +98,7 @@ class Supervisor:
 
     @property
     def cluster_id(self) -> str:
-        """The id that the directories of the nodes name. Empty until the cluster is born."""
+        """The id that the directories of the nodes name. Empty until the cluster is bootstrapped."""
         for node in self._nodes:
             with contextlib.suppress(StartupError):  # the node itself reports a damaged directory
                 if (meta := meta_of(SystemFiles(), str(node.data_dir))) is not None and meta.is_bootstrapped:
@@ -269,7 +269,7 @@ class Supervisor:
         self._write(f"export {VARIABLES[0]}={shlex.quote(self.url)}")
 
     def _write_cluster(self) -> None:
-        """Write `cluster.json`, if the cluster is born."""
+        """Write `cluster.json`, if the cluster is bootstrapped."""
         if not self.cluster_id:
             return
         document = {

@@ -3,8 +3,8 @@
 `run_node` does the whole work. A test may replace its environment: the power-loss test uses files that lose everything
 that was not synced.
 
-SIGTERM and SIGINT stop the node cleanly, within a limited time: a leader hands over, and open requests are answered. A
-second signal ends the process at once. That loses no write that was acknowledged.
+SIGTERM and SIGINT stop the node cleanly, within a limited time: a leader transfers leadership, and open requests get
+their responses. A second signal ends the process at once. That loses no write that was acknowledged.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ async def run_node(
         starting = asyncio.ensure_future(node.start())
         either: list[asyncio.Future[Any]] = [starting, ending]
         await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        if node.bootstrap is not None:  # a signal has come, and the birth may never come
+        if node.bootstrap is not None:  # a signal has come, and the bootstrap may never finish
             starting.cancel()
         await asyncio.wait([starting])
         if starting.cancelled():

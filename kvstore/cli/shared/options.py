@@ -212,7 +212,7 @@ endpoints_option = click.option(
     show_default=True,
     show_envvar=True,
     metavar="HOST:PORT,…",
-    help="Addresses of the cluster's nodes for clients. One node that answers is enough.",
+    help="Addresses of the cluster's nodes for clients. One node that responds is enough.",
 )
 
 

@@ -18,9 +18,9 @@ function update(old, fresh) {
 }
 
 async function refresh() {
-  const answer = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
-  if (answer.redirected) return location.replace(answer.url);
-  const page = new DOMParser().parseFromString(await answer.text(), "text/html");
+  const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  if (response.redirected) return location.replace(response.url);
+  const page = new DOMParser().parseFromString(await response.text(), "text/html");
   update(document.getElementById("content"), page.getElementById("content"));
 }
 

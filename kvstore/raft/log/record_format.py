@@ -60,7 +60,7 @@ class RecordKind(IntEnum):
 
 
 RESET_PAYLOAD = b"\x01"
-_ZEROES = bytes(64 * 1024)  # compared in one piece, which is a hundred times faster than byte by byte
+_ZEROES = bytes(64 * 1024)  # compared as a whole, which is a hundred times faster than byte by byte
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):

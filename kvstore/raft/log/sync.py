@@ -1,4 +1,4 @@
-"""Syncs the log: on the loop if the sync will probably be fast, otherwise in a thread.
+"""Calls fsync for the log: on the loop if the sync will probably be fast, otherwise in a thread.
 
 On a good disk, a sync on the loop takes 0.1 to 0.3 ms. A thread beside a busy loop adds as much again, or ten times
 that. But on a slow disk a sync may take 50 ms, and on the loop it would delay heartbeats and reads. So after slow
@@ -8,7 +8,7 @@ Even a good disk is slow while it has other work, and the first slow sync would 
 thread while the node flushes, compacts, or sends or receives a snapshot, and if it has more to do than to overwrite a
 few blocks (`Wal.is_sync_costly`).
 
-Only the time that the disk needs counts. On a busy machine, most long syncs have waited for a processor, and a thread
+Only the time that the disk needs counts. On a busy machine, most long syncs have waited for a CPU, and a thread
 would wait for it as well. Asking the system for that waiting time costs some 20 µs, a tenth of a fast sync. So it is
 asked only for a while after a long sync.
 """
@@ -81,7 +81,7 @@ class LogSync:
         self._judge(*self._timed(wal.sync))
 
     def _timed(self, work: Callable[[], None]) -> tuple[float, float]:
-        """Run `work`. Return the seconds that it took, and how many of them it did not wait for a processor.
+        """Run `work`. Return the seconds that it took, and how many of them it did not wait for a CPU.
 
         After fast syncs the waiting time is not measured. Then the second number is at most `VERY_SLOW_S`.
         """

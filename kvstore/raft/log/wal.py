@@ -176,7 +176,8 @@ class Wal:
         return self.position - self._positions[at] if at < len(self._positions) else 0
 
     def loadable_at_once(self, entries: list[tuple[bytes, int, int]]) -> list[tuple[bytes, int, int]]:
-        """Return the beginning of a slice of `entries` that `loaded` can read in one turn. Mostly that is all of it."""
+        """Return the beginning of a slice of `entries` that `loaded` can read in one iteration. Mostly that is all of
+        it."""
         is_long = len(entries) > LOADED_AT_ONCE_MAX and entries[0][1] < self._loaded_from
         return entries[:LOADED_AT_ONCE_MAX] if is_long else entries
 

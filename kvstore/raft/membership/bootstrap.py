@@ -1,14 +1,17 @@
-"""The birth of a cluster: its first members, the *founders*, agree on an id that no other cluster has.
+"""Cluster bootstrap: the initial members agree on an id that no other cluster has.
 
-The id has two halves. The first is a hash of the founders' names and the cluster token. The second is a hash of their
-node ids, which are random, and are lost with a disk. So empty disks can never give the id of an earlier cluster.
+The id has two halves. The first is a hash of the initial members' names and the cluster token. The second is a hash of
+their node ids, which are random and are lost with a disk. Empty disks can therefore never repeat an earlier id.
 
-1. A founder that has no cluster yet is *unborn*. It connects only to unborn founders with the same settings.
-2. When it has heard the node ids of all founders, it tells them the id that follows from these.
-3. When all of them have told it the same id, the cluster is born. So each founder was still unborn after all these
-   node ids existed. A node that has a cluster never says such a thing, and a node that is down says nothing.
-4. A founder may miss that moment. The others then dial it, and name the founders' node ids in their handshake. If its
-   own is among them, it takes their id. Otherwise it has lost its disk, and it waits for a person.
+1. An initial member that is not bootstrapped connects only to others of that kind with the same settings.
+2. When it has the node ids of all initial members, it computes the cluster id and proposes it to them.
+3. When all of them have proposed the same id, the cluster is bootstrapped. This proves that none of them belonged to a
+   cluster, because a bootstrapped node never proposes an id.
+4. If a member misses that moment, the others dial it and list the initial node ids in their handshake (`founders`). If
+   its own is listed, it takes their cluster id. Otherwise it has lost its disk, and waits for an operator.
+
+Example: a, b and c form a cluster, and c restarts with an empty disk. It has a new node id, which a and b do not list.
+So c neither gets into their cluster nor bootstraps a second one.
 """
 
 from __future__ import annotations
@@ -24,8 +27,8 @@ from kvstore.system.env import Environment, Log
 from kvstore.system.timing.countdown import Countdown
 
 _HALF = 16  # hexadecimal digits
-# Founders are started by hand, one after the other. After this long, and then again and again, the log says who is
-# missing.
+# Initial members are started by hand, one after the other. After this long, and then again and again, the log says who
+# is missing.
 _REMIND_S = 10.0
 
 
@@ -36,52 +39,58 @@ def _hash(*parts: str) -> str:
     return digest.hexdigest()[: 2 * _HALF]
 
 
-def founding_id(names: Iterable[str], token: str) -> str:
-    """Return a hash of the founders' names and the cluster token.
+def bootstrap_hash(names: Iterable[str], token: str) -> str:
+    """Return a hash of the initial members' names and the cluster token.
 
-    A cluster that was born before ids had a random half has this hash as its whole id.
+    A cluster that was bootstrapped before ids had a random half has this hash as its whole id.
     """
     return _hash("kvstore cluster 1", token, *sorted(names))
 
 
-def bootstrapped_id(founding: str, node_ids: Iterable[str]) -> str:
-    """Return the id of the cluster that founders with this `founding_id` and these node ids give birth to."""
-    return founding[:_HALF] + _hash(founding, *sorted(node_ids))[:_HALF]
+def bootstrapped_id(settings_hash: str, node_ids: Iterable[str]) -> str:
+    """Return the id of the cluster that is bootstrapped with this `bootstrap_hash` and these node ids."""
+    return settings_hash[:_HALF] + _hash(settings_hash, *sorted(node_ids))[:_HALF]
 
 
-def from_backup(founding: str, backup_sha256: bytes) -> str:
-    """Return the `founding_id` of restored founders. They meet only if all have restored the same backup."""
-    return founding[:_HALF] + _hash(founding, backup_sha256.hex())[:_HALF]
+def from_backup(settings_hash: str, backup_sha256: bytes) -> str:
+    """Return the `bootstrap_hash` of restored initial members. They meet only if all have restored the same backup."""
+    return settings_hash[:_HALF] + _hash(settings_hash, backup_sha256.hex())[:_HALF]
 
 
-def is_founded_with(cluster_id: str, founding: str) -> bool:
-    """Return whether a cluster began with the names and the token of this `founding_id`."""
-    return cluster_id[:_HALF] == founding[:_HALF]
+def was_bootstrapped_with(cluster_id: str, settings_hash: str) -> bool:
+    """Return whether a cluster began with the names and the token of this `bootstrap_hash`."""
+    return cluster_id[:_HALF] == settings_hash[:_HALF]
 
 
 class Bootstrap:
-    """The part of one unborn founder. It uses the port for nodes until consensus starts."""
+    """One initial member's part in the bootstrap. It uses the port for nodes until consensus starts."""
 
     def __init__(
-        self, env: Environment, log: Log, founding: str, own: Member, founders: Sequence[Member], listen_address: str
+        self,
+        env: Environment,
+        log: Log,
+        settings_hash: str,
+        own: Member,
+        members: Sequence[Member],
+        listen_address: str,
     ) -> None:
-        """`own` has the name and the node id of this founder. The node id must be on the disk already."""
+        """`own` has the name and the node id of this initial member. The node id must be on the disk already."""
         self._log = log
-        self._founding = founding
+        self._settings_hash = settings_hash
         self._own = own
         self._listen_address = listen_address
-        self._others = {member.name: member.peer_address for member in founders if member.name != own.name}
+        self._others = {member.name: member.peer_address for member in members if member.name != own.name}
         self._node_ids = {own.name: own.node_id}
-        self._told: dict[str, bytes] = {}  # founder -> the id that it has named last
-        self._objections: dict[str, str] = {}  # founder -> why it cannot take part
+        self._told: dict[str, bytes] = {}  # initial member -> the id that it has named last
+        self._objections: dict[str, str] = {}  # initial member -> why it cannot take part
         self._bootstrapped: asyncio.Future[tuple[str, ...]] = asyncio.get_running_loop().create_future()
         self._reminder = Countdown(env.scheduler.call_later)
-        identity = Identity(NOT_BOOTSTRAPPED + founding, own.name, own.node_id)
+        identity = Identity(NOT_BOOTSTRAPPED + settings_hash, own.name, own.node_id)
         self._transport = _BootstrapTransport(env, identity, listen_address, self, log)
 
     async def wait(self) -> tuple[str, ...]:
-        """Return the node ids of all founders when the cluster is born. That may be never. Raises `StartupError` if
-        the port for nodes cannot be used."""
+        """Return the node ids of all initial members when the cluster is bootstrapped. That may be never. Raises
+        `StartupError` if the port for nodes cannot be used."""
         try:
             if self._listen_address:
                 await self._transport.start()
@@ -111,7 +120,7 @@ class Bootstrap:
         if name not in self._others or self._bootstrapped.done():
             return
         founders = identity.founders
-        if self._own.node_id in founders and identity.cluster_id == bootstrapped_id(self._founding, founders):
+        if self._own.node_id in founders and identity.cluster_id == bootstrapped_id(self._settings_hash, founders):
             self._bootstrapped.set_result(founders)
             return
         if identity.cluster_id.startswith(NOT_BOOTSTRAPPED):
@@ -151,7 +160,7 @@ class Bootstrap:
             self._transport.send(name, proposed)
 
     def peer_down(self, name: str) -> None:
-        """Do nothing: what a founder has said stays true."""
+        """Do nothing: what an initial member has said stays true."""
 
     def peer_drained(self, name: str) -> None:
         """Do nothing: a few bytes fill no queue."""
@@ -163,9 +172,9 @@ class Bootstrap:
     # --- inside -------------------------------------------------------------------------------------------------------
 
     def _proposed(self) -> bytes:
-        """Return the id that follows from the node ids. Empty until all founders were heard."""
+        """Return the id that follows from the node ids. Empty until all initial members were heard."""
         is_complete = len(self._node_ids) > len(self._others)
-        return bootstrapped_id(self._founding, self._node_ids.values()).encode() if is_complete else b""
+        return bootstrapped_id(self._settings_hash, self._node_ids.values()).encode() if is_complete else b""
 
     def _decide(self) -> None:
         proposed = self._proposed()

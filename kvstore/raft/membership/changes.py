@@ -1,13 +1,13 @@
 """Changes that a leader makes to the cluster itself: who is a member, and who leads.
 
-**Membership.** The leader makes one change at a time, and only after an entry of its own term is committed. This
-answers fault 7, and the bug in single-server changes that Ongaro announced in 2015. A leader does not remove itself: it
-hands leadership over first.
+**Membership.** The leader makes one change at a time, and only after an entry of its own term is committed. This fixes
+fault 7, and the bug in single-server changes that Ongaro announced in 2015. A leader does not remove itself: it
+transfers leadership first.
 
-**Hand-over** (Ongaro's thesis, 3.10). The leader stops taking proposals, waits until the target holds the whole log,
-and tells the target to start an election. If the target does not take over in time, this node stays the leader. The
-engine has a transfer of its own, but it refuses to start while an entry is in flight, so it never succeeds under load
-(fault 19).
+**Leadership transfer** (Ongaro's thesis, 3.10). The leader stops taking proposals, waits until the target holds the
+whole log, and tells the target to start an election. If the target does not take over in time, this node stays the
+leader. The engine has a transfer of its own, but it refuses to start while an entry is in flight, so it never succeeds
+under load (fault 19).
 """
 
 from __future__ import annotations
@@ -59,7 +59,8 @@ class _LeadershipTransfer(Struct):
 
 
 class Changes:
-    """Membership changes and the hand-over. The node keeps `members`, the configuration in force, up to date."""
+    """Changes members, and transfers leadership. The node keeps `members`, the configuration in force, up to
+    date."""
 
     def __init__(
         self,
@@ -84,7 +85,7 @@ class Changes:
         self._hears_within_s = hears_within_s
         self._leads_since: float | None = None
         self._now = 0.0
-        self._hand_over: _LeadershipTransfer | None = None
+        self._transfer: _LeadershipTransfer | None = None
 
     # --- membership ---------------------------------------------------------------------------------------------------
 
@@ -144,7 +145,7 @@ class Changes:
     def remove(self, name: str, done: Done, force: bool = False) -> None:
         """Remove a member. `force` skips the check that a quorum of the others is alive.
 
-        That check comes before the one for the leader: if the removal is refused anyway, no hand-over is needed.
+        That check comes before the one for the leader: if the removal is refused anyway, no transfer is needed.
         """
 
         def change() -> Configuration:
@@ -205,19 +206,19 @@ class Changes:
             return True
         return any(entry[0][0] == EntryKind.MEMBERS for entry in wal.entries[committed + 1 - wal.first_index :])
 
-    # --- hand-over ----------------------------------------------------------------------------------------------------
+    # --- leadership transfer ------------------------------------------------------------------------------------------
 
     @property
-    def handing_over(self) -> bool:
-        return self._hand_over is not None
+    def is_transferring(self) -> bool:
+        return self._transfer is not None
 
     @property
     def due(self) -> float | None:
-        """When to give up the current hand-over, or to tell the target again; None if there is no hand-over."""
-        hand_over = self._hand_over
-        if hand_over is None:
+        """When to give up the current leadership transfer, or to tell the target again; None if there is none."""
+        transfer = self._transfer
+        if transfer is None:
             return None
-        return min(hand_over.deadline, hand_over.next_tell) if hand_over.sent else hand_over.deadline
+        return min(transfer.deadline, transfer.next_tell) if transfer.sent else transfer.deadline
 
     def transfer(self, name: str, deadline: float, done: Done) -> None:
         """Hand leadership to `name`. If `name` is empty, hand it to the voter that holds the longest log.
@@ -245,28 +246,29 @@ class Changes:
                 why = f"the leader, {self._name}, has no contact with any other voter; it stays the leader"
             done(Unavailable(why, code="transfer_failed"))
             return
-        self._hand_over = _LeadershipTransfer(target, deadline, done)
+        self._transfer = _LeadershipTransfer(target, deadline, done)
 
     def step(self, now: float) -> None:
-        """Carry on with the hand-over. A leader calls this once a turn."""
+        """Carry on with the leadership transfer. A leader calls this once in each loop iteration."""
         self._now = now
         if self._leads_since is None:
             self._leads_since = now
-        hand_over = self._hand_over
-        if hand_over is None:
+        transfer = self._transfer
+        if transfer is None:
             return
-        if now > hand_over.deadline:
-            self._hand_over = None
-            why = f"{hand_over.target} did not take over in time; leadership stays here"
-            hand_over.done(Unavailable(why, code="transfer_failed"))
-        elif now >= hand_over.next_tell and self._leader.match_index(hand_over.target) == self._wal.last_index:
-            hand_over.sent, hand_over.next_tell = True, now + TELL_AGAIN_S
-            self._send(hand_over.target, TimeoutNow(self._leader.term))
+        if now > transfer.deadline:
+            self._transfer = None
+            why = f"{transfer.target} did not take over in time; leadership stays here"
+            transfer.done(Unavailable(why, code="transfer_failed"))
+        elif now >= transfer.next_tell and self._leader.match_index(transfer.target) == self._wal.last_index:
+            transfer.sent, transfer.next_tell = True, now + TELL_AGAIN_S
+            self._send(transfer.target, TimeoutNow(self._leader.term))
 
     def leadership_lost(self) -> None:
-        """End the hand-over, because this node does not lead any more. If the target was told, this is a success."""
+        """End the transfer, because this node does not lead any more. If the target was told, this is a
+        success."""
         self._leads_since = None
-        hand_over, self._hand_over = self._hand_over, None
-        if hand_over is not None:
-            why = f"leadership was lost before {hand_over.target} had the whole log"
-            hand_over.done(None if hand_over.sent else Unavailable(why, code="transfer_failed"))
+        transfer, self._transfer = self._transfer, None
+        if transfer is not None:
+            why = f"leadership was lost before {transfer.target} had the whole log"
+            transfer.done(None if transfer.sent else Unavailable(why, code="transfer_failed"))

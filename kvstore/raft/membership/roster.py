@@ -208,7 +208,7 @@ class Roster:
     def other_addresses(self) -> dict[str, list[str]]:
         """Return other addresses to try for each node: from the configuration, and from this node's settings.
 
-        With them, nodes find each other after all of them have moved. A node that answers there must still
+        With them, nodes find each other after all of them have moved. A node that responds there must still
         prove who it is.
         """
         others: dict[str, list[str]] = {}

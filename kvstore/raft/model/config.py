@@ -16,7 +16,8 @@ class RaftConfig(msgspec.Struct, frozen=True, kw_only=True):
     - `members`: the first configuration, for a node whose state and log hold none. For a new cluster these are its
       members; for a node that joins, the members that the cluster has now. Later the node uses only their addresses,
       beside the recorded ones.
-    - `founders`: the node ids from which the cluster was born, if this node was a founder (`membership/bootstrap.py`).
+    - `founders`: the node ids from which the cluster was bootstrapped, if this node was an initial member
+      (`membership/bootstrap.py`).
     - `listen_address`: if it is empty, the node listens for no peers. This is for a cluster of one node.
     - `version`: the version that the state machine here understands. The other nodes are told.
     """

@@ -1,8 +1,8 @@
 """The cluster's configuration, and the rules for changing it. Pure.
 
 A MEMBERS entry holds a *whole* configuration. So the one in force is the last such entry in the log, committed or not.
-If the log holds none, it is the state machine's. Appending, truncating and restarting all lead to the same response.
-With the engine's own entries, which hold only the differences, they do not (fault 17).
+If the log holds none, it is the state machine's. Appending, truncating and restarting all lead to the same
+configuration. With the engine's own entries, which hold only the differences, they do not (fault 17).
 
 Two successive configurations differ by at most one voter. So every majority of one shares a node with every majority of
 the other (Ongaro's thesis, 4.1).

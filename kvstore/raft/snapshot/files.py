@@ -1,6 +1,6 @@
 """Writes a checkpoint to disk, and describes its files. With this, the receiver can prove that it has the same files.
 
-Everything here runs in a thread, and reads files one piece at a time.
+Everything here runs in a thread, and reads files one block at a time.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvstore.raft.snapshot.messages import CHUNK_BYTES, FileInfo, Offer
 from kvstore.system.env import Files
 
 # The size of one read, and of the work for one hop to a thread: four chunks.
-PIECE_BYTES = 4 * CHUNK_BYTES
+BLOCK_BYTES = 4 * CHUNK_BYTES
 
 
 def take(files: Files, machine: StateMachine, path: str, snapshot_id: str) -> Offer:
@@ -42,7 +42,7 @@ def describe(files: Files, path: str, name: str) -> FileInfo:
     with closing(files.open(f"{path}/{name}")) as file:
         size, at, crc = file.size(), 0, 0
         while at < size:
-            data = file.read_at(at, PIECE_BYTES)
+            data = file.read_at(at, BLOCK_BYTES)
             if not data:
                 break
             crc = google_crc32c.extend(crc, data)

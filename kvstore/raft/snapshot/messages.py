@@ -1,7 +1,7 @@
 """The messages between the sender and the receiver of a snapshot, as bytes. Pure.
 
     sender    Offer     the checkpoint, and each file's name, size and checksum
-    receiver  Want      how many bytes of each file it has; sent again after End if a file is damaged
+    receiver  Want      how many bytes of each file it has; repeated after End if a file is damaged
     sender    chunks    the rest of each file, in order, each chunk with its own checksum
     sender    End       everything that was wanted has been sent
     receiver  Done      the snapshot is installed, or an error code and message

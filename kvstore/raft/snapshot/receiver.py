@@ -3,7 +3,7 @@
     receiving   chunks are checked and written, in the order in which they arrive
     verifying   every file is synced, read again and compared with the offer's checksum; damaged files are fetched again
     inspecting  the state machine checks that the directory holds the announced checkpoint
-    handed over the node installs it or refuses; if the node is busy, it is asked again
+    installing  the node installs it or refuses; if the node is busy, it is asked again
 
 Rules:
 
@@ -11,7 +11,7 @@ Rules:
   only a leftover.
 - The stream may break and come back with the same offer. An offer of a newer snapshot replaces the one that is
   arriving, unless that is being verified already.
-- A thread does all work on files, one piece at a time, in order. If more than `WAITING_BYTES_MAX` wait for it, the
+- A thread does all work on files, one task at a time, in order. If more than `WAITING_BYTES_MAX` wait for it, the
   stream is not read until they are fewer.
 - If the disk is full or fails, the snapshot ends and its files are removed.
 """
@@ -45,8 +45,8 @@ SYNC_BYTES = 2 * 1024 * 1024
 KEPT_S = 60.0
 # A node cannot install while it flushes or syncs in a thread. Asking the node again is cheap; sending the snapshot
 # again is not. After 10 s it is more than a flush, and the sender should know.
-HAND_OVER_AGAIN_S = 0.2
-HAND_OVERS_MAX = 50
+INSTALL_RETRY_S = 0.2
+INSTALL_ATTEMPTS_MAX = 50
 
 
 class SnapshotHandler(Protocol):
@@ -70,11 +70,11 @@ class SnapshotHandler(Protocol):
 
 
 class Worker:
-    """Does work on files in a thread, one piece after the other. Then it calls `done(result, error)` on the loop."""
+    """Does work on files in a thread, one task after the other. Then it calls `done(result, error)` on the loop."""
 
     def __init__(self, env: Environment) -> None:
         self._env = env
-        # Bounded by its users: one piece for the chunks of each stream, and one for each state of a snapshot.
+        # Bounded by its users: one task for the chunks of each stream, and one for each state of a snapshot.
         self._waiting: deque[tuple[Callable[[], Any], Callable[[Any, BaseException | None], None]]] = deque()
         self.is_busy = False
         self._idle: asyncio.Event | None = None
@@ -112,7 +112,7 @@ class Worker:
 class _State(Enum):
     RECEIVING = "receiving"
     VERIFYING = "verifying"
-    HANDED_OVER = "handed over"
+    INSTALLING = "installing"
     OVER = "over"
 
 
@@ -131,7 +131,7 @@ class _Partial(Struct, eq=False):
     unsynced: set[int] = set()  # the numbers of files
     unsynced_bytes: int = 0
     is_writing: bool = False
-    hand_overs: int = 0
+    install_attempts: int = 0
 
     def drop_chunks(self) -> None:
         """Forget the chunks that are not being written yet."""
@@ -231,8 +231,8 @@ class SnapshotReceiver:
         # Otherwise `_written` sends it, when the positions are known.
 
     def chunk_received(self, partial: _Partial, chunk: Chunk) -> None:
-        if partial.state is not _State.RECEIVING or not partial.inbound or not partial.inbound.has_been_answered:
-            self._out_of_turn(partial, "a chunk")
+        if partial.state is not _State.RECEIVING or not partial.inbound or not partial.inbound.has_sent_want:
+            self._out_of_order(partial, "a chunk")
             return
         partial.chunks.append(chunk)
         partial.waiting_bytes += len(chunk.data)
@@ -241,15 +241,15 @@ class SnapshotReceiver:
         self._write(partial)
 
     def end_received(self, partial: _Partial) -> None:
-        if partial.state is not _State.RECEIVING or not partial.inbound or not partial.inbound.has_been_answered:
-            self._out_of_turn(partial, "an end")
+        if partial.state is not _State.RECEIVING or not partial.inbound or not partial.inbound.has_sent_want:
+            self._out_of_order(partial, "an end")
             return
         partial.inbound.has_ended = True
         self._verify_when_written(partial)
 
-    def _out_of_turn(self, partial: _Partial, what: str) -> None:
+    def _out_of_order(self, partial: _Partial, what: str) -> None:
         if partial.inbound is not None:
-            partial.inbound.break_off(Refused(f"{what} out of turn ({partial.state.value})", code="malformed_frame"))
+            partial.inbound.break_off(Refused(f"{what} out of order ({partial.state.value})", code="malformed_frame"))
 
     def stream_lost(self, inbound: _Inbound) -> None:
         partial = inbound.partial
@@ -329,7 +329,7 @@ class SnapshotReceiver:
         if isinstance(error, Unavailable):
             # The chunks before it are written. The sender comes back for the rest.
             partial.drop_chunks()
-            if inbound is not None and inbound.has_been_answered:
+            if inbound is not None and inbound.has_sent_want:
                 inbound.break_off(error)
                 return
         elif error is not None:
@@ -339,7 +339,7 @@ class SnapshotReceiver:
         self._write(partial)  # even if their stream is lost: then they need not be sent again
         if inbound is None:
             return
-        if not inbound.has_been_answered:
+        if not inbound.has_sent_want:
             if not partial.is_writing:
                 inbound.send(Want(tuple(partial.positions)))
             return
@@ -399,21 +399,21 @@ class SnapshotReceiver:
         if error is not None:
             self._failed(partial, error)
             return
-        partial.state = _State.HANDED_OVER
-        self._hand_over(partial)
+        partial.state = _State.INSTALLING
+        self._request_install(partial)
 
-    def _hand_over(self, partial: _Partial) -> None:
-        partial.hand_overs += 1
+    def _request_install(self, partial: _Partial) -> None:
+        partial.install_attempts += 1
         self._handler.snapshot_received(
-            partial.peer, partial.offer.checkpoint, partial.path, lambda refusal: self._answered(partial, refusal)
+            partial.peer, partial.offer.checkpoint, partial.path, lambda refusal: self._install_ended(partial, refusal)
         )
 
-    def _answered(self, partial: _Partial, refusal: KvError | None) -> None:
-        assert partial.state in (_State.HANDED_OVER, _State.OVER), "a snapshot is answered once"
+    def _install_ended(self, partial: _Partial, refusal: KvError | None) -> None:
+        assert partial.state in (_State.INSTALLING, _State.OVER), "an install ends once"
         if partial.state is _State.OVER:
             return  # the receiver was stopped meanwhile
-        if refusal is not None and refusal.code == "unavailable" and partial.hand_overs < HAND_OVERS_MAX:
-            partial.countdown.start(HAND_OVER_AGAIN_S, self._hand_over, partial)
+        if refusal is not None and refusal.code == "unavailable" and partial.install_attempts < INSTALL_ATTEMPTS_MAX:
+            partial.countdown.start(INSTALL_RETRY_S, self._request_install, partial)
             return
         if refusal is None:
             self._installed = partial.offer.id
@@ -468,7 +468,7 @@ class _Inbound:
         self._receiver = receiver
         self.peer = peer
         self.partial: _Partial | None = None
-        self.has_been_answered = False  # a Want was sent on this stream
+        self.has_sent_want = False  # a Want was sent on this stream
         self.has_ended = False
         self._stream: Connection | None = None
 
@@ -501,7 +501,7 @@ class _Inbound:
 
     def send(self, message: wire.Message) -> None:
         if isinstance(message, Want):
-            self.has_been_answered = True
+            self.has_sent_want = True
         if self._stream is not None:
             self._stream.send(wire.encode(message))
             self._stream.flush()

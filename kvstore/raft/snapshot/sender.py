@@ -4,14 +4,14 @@ The states of an attempt, and what each waits for:
 
     opening     a stream to the peer
     offered     the peer's Want
-    streaming   the next piece from the disk, room in the stream, or the allowed rate
+    streaming   the next block from the disk, room in the stream, or the rate limit
     ended       the peer's Done; or another Want, for files that arrived damaged
     pausing     the time of the next attempt
 
 If the stream is lost, or the peer is silent for too long, the attempt ends. The next attempt continues with the bytes
 that the peer still lacks. After `ATTEMPTS_MAX` attempts without progress, the sender gives up.
 
-Memory: one piece of `PIECE_BYTES`, and the bytes that wait in the stream. These are kept below its low mark.
+Memory: one block of `BLOCK_BYTES`, and the bytes that wait in the stream. These are kept below its low mark.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from enum import Enum
 
 from kvstore.protocol.errors import InternalError, KvError, Unavailable, error_for
 from kvstore.raft.snapshot import messages as wire
-from kvstore.raft.snapshot.files import PIECE_BYTES
+from kvstore.raft.snapshot.files import BLOCK_BYTES
 from kvstore.raft.snapshot.messages import CHUNK_BYTES, Done, End, Offer, Want
 from kvstore.raft.wire.transport import Connection, Purpose, Transport
 from kvstore.system.env import Environment
@@ -34,14 +34,14 @@ ATTEMPTS_MAX = 8
 PAUSE_MIN_S, PAUSE_MAX_S = 0.1, 5.0
 # Each chunk's checksum detects damage on the way. If a file arrives damaged again and again, it is damaged on our disk.
 REFETCHES_MAX = 3
-# A living peer answers an offer at once, unless it is still writing chunks from an earlier attempt.
+# A living peer responds to an offer at once, unless it is still writing chunks from an earlier attempt.
 WANT_TIMEOUT_S = 60.0
 # The peer syncs, reads and checks every file, then installs them. At 50 MB/s, this is enough for 30 GB.
 DONE_TIMEOUT_S = 600.0
 
 
 class Pace:
-    """Limits the rate of all snapshots together to `bytes_per_s`. So the disk, the network and the loop stay free
+    """Limits the throughput of all snapshots together to `bytes_per_s`. So the disk, the network and the loop stay free
     for requests."""
 
     def __init__(self, env: Environment, bytes_per_s: int) -> None:
@@ -125,7 +125,7 @@ class Sending:
         elif self._state is _State.STREAMING:
             self._send_next()
         else:
-            error = Unavailable(f"{self._peer} did not answer in time ({self._state.value})", code="timeout")
+            error = Unavailable(f"{self._peer} did not respond in time ({self._state.value})", code="timeout")
             self._end_attempt(error)
             self._try_again(error)
 
@@ -199,7 +199,7 @@ class Sending:
     # --- streaming ----------------------------------------------------------------------------------------------------
 
     def _send_next(self) -> None:
-        """Send the next piece, if it is time for it."""
+        """Send the next block, if it is time for it."""
         if self._state is not _State.STREAMING or self._reading or self._countdown.runs:
             return
         assert self._attempt is not None
@@ -210,24 +210,24 @@ class Sending:
         if wait_s > 0:
             self._enter(_State.STREAMING, wait_s)
             return
-        pieces = self._next_pieces()
-        if not pieces:
+        blocks = self._next_blocks()
+        if not blocks:
             self._enter(_State.ENDED, DONE_TIMEOUT_S)
             self._send(End())
             return
-        # The pace counts this piece now, so all snapshots wait for it together.
-        self._pace.sent(sum(size for _, _, size in pieces))
+        # The pace counts this block now, so all snapshots wait for it together.
+        self._pace.sent(sum(size for _, _, size in blocks))
         self._reading = True
         attempt = self._attempt
         self._env.scheduler.run_in_thread(
-            lambda: self._read(pieces), lambda bodies, error: self._read_done(attempt, bodies, error)
+            lambda: self._read(blocks), lambda bodies, error: self._read_done(attempt, bodies, error)
         )
 
     drained = _send_next
 
-    def _next_pieces(self) -> list[tuple[int, int, int]]:
-        """Return the next pieces as (file, offset, size), together at most `PIECE_BYTES`, and count them as sent."""
-        pieces, room = [], PIECE_BYTES
+    def _next_blocks(self) -> list[tuple[int, int, int]]:
+        """Return the next blocks as (file, offset, size), together at most `BLOCK_BYTES`, and count them as sent."""
+        blocks, room = [], BLOCK_BYTES
         files = self._offer.files
         while room > 0 and self._next_file < len(files):
             number = self._next_file
@@ -236,15 +236,15 @@ class Sending:
                 self._next_file += 1
                 continue
             size = min(room, end - at)
-            pieces.append((number, at, size))
+            blocks.append((number, at, size))
             self._positions[number] += size
             room -= size
-        return pieces
+        return blocks
 
-    def _read(self, pieces: list[tuple[int, int, int]]) -> list[bytes]:
-        """Read the pieces and return them as encoded chunks. Runs in a thread."""
+    def _read(self, blocks: list[tuple[int, int, int]]) -> list[bytes]:
+        """Read the blocks and return them as encoded chunks. Runs in a thread."""
         bodies = []
-        for number, at, size in pieces:
+        for number, at, size in blocks:
             name = self._offer.files[number].name
             with closing(self._env.files.open(f"{self._path}/{name}")) as file:
                 for offset in range(at, at + size, CHUNK_BYTES):
@@ -270,7 +270,7 @@ class Sending:
         connection = attempt.connection
         assert connection is not None
         for body in bodies:
-            # A piece is read only when the stream has room for far more, and nothing else is sent on it.
+            # A block is read only when the stream has room for far more, and nothing else is sent on it.
             sent = connection.send(body)
             assert sent or not connection.is_open
         connection.flush()

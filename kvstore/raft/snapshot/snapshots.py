@@ -26,7 +26,7 @@ from kvstore.system.env import Environment, Log
 
 __all__ = ["SnapshotHandler", "Snapshots", "StateDirectory"]
 
-# Half of the rate of a gigabit link or a modest disk, so that requests have the other half.
+# Half of the throughput of a gigabit link or a modest disk, so that requests have the other half.
 BYTES_PER_S = 64 * 1024 * 1024
 
 Done = Callable[[KvError | None, Checkpoint | None], None]

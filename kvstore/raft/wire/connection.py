@@ -1,4 +1,4 @@
-"""One connection between two nodes: frames, handshake, signs of life, limits. Does not look into the bodies.
+"""One connection between two nodes: frames, handshake, keepalives, limits. Does not look into the bodies.
 
 A frame is a 4-byte big-endian body length, a kind byte, and the body. The node that dialled speaks first:
 
@@ -46,9 +46,9 @@ FRAME_BYTES_MAX = 8 * 1024 * 1024
 # For names, ids and addresses, and for a chain of admissions.
 HANDSHAKE_BYTES_MAX = 4 * 1024
 HANDSHAKE_TICKS_MAX = 5
-# A living peer is heard every second. A busy loop may lose three signs of life before the peer counts as gone.
+# A living peer is heard every second. A busy loop may lose three keepalives before the peer counts as gone.
 SILENT_TICKS_MAX = 4
-# The peer sends signs of life, but reads nothing of what it is sent. Its queue would hold memory for nothing.
+# The peer sends keepalives, but reads nothing of what it is sent. Its queue would hold memory for nothing.
 STUCK_TICKS_MAX = 10
 TICK_S = 1.0
 
@@ -83,11 +83,11 @@ class Identity(msgspec.Struct, array_like=True, frozen=True, gc=False):
     - `cluster_id`: the cluster that the node belongs to. `name`: its name there. `node_id`: the random id of its data
       directory.
     - `peer_address`, `client_address`: where nodes and clients reach it. A node whose log is behind needs this to
-      answer members that it does not know yet.
+      respond to members that it does not know yet.
     - `member_at`: the place (term, index) in the log since which it is a member under this name and id. (0, 0) if its
       own log and state do not say so.
     - `version`: the version that its state machine understands.
-    - `founders`: the node ids from which its cluster was born. Empty if this node was not a founder.
+    - `founders`: the node ids from which its cluster was bootstrapped. Empty if this node was not an initial member.
     - `key`, `signature`, `admissions`: its public key, and its proofs (`proofs.py`).
     """
 
@@ -221,7 +221,7 @@ class Connection(asyncio.Protocol):
         self._error: KvError | None = None
         self._is_closed = False
         self._is_reading = True
-        # in: pieces of frames that are not complete yet
+        # in: parts of frames that are not complete yet
         self._frame_bytes_max = frame_bytes_max
         self._buffered: list[bytes] = []
         self._buffered_bytes = 0
@@ -407,7 +407,7 @@ class Connection(asyncio.Protocol):
         self._write(kind, _PREFIX.pack(MAGIC, PROTOCOL_VERSION) + _encoder.encode(hello))
 
     def _control(self, kind: int, body: bytes) -> None:
-        """Handle a frame that is neither a body nor a sign of life."""
+        """Handle a frame that is neither a body nor a keepalive."""
         if kind == _Kind.REFUSE:
             refusal = self._decode(_refusal_decoder, body)
             if refusal is not None:
@@ -463,7 +463,7 @@ class Connection(asyncio.Protocol):
     # --- time ---------------------------------------------------------------------------------------------------------
 
     def tick(self) -> None:
-        """Close the connection if the other side is silent or stuck. Otherwise send a sign of life if nothing
+        """Close the connection if the other side is silent or stuck. Otherwise send a keepalive if nothing
         else was sent.
 
         The owner must call this every `TICK_S`, even while the connection is being dialled.

@@ -93,13 +93,13 @@ class TermNotice(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
 
 class TimeoutNow(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=8):
-    """You have all entries, so start an election at once. The last step of a hand-over (thesis, 3.10)."""
+    """You have all entries, so start an election at once. The last step of a leadership transfer (thesis, 3.10)."""
 
     term: Number
 
 
 class ReadProbe(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=9):
-    """Am I still your leader? Round 0 is only a sign of life, for a peer that is receiving a snapshot."""
+    """Am I still your leader? Round 0 is only a heartbeat, for a peer that is receiving a snapshot."""
 
     term: Number
     round: Number

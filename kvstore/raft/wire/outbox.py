@@ -3,9 +3,9 @@
 A message waits until everything that it promises is on disk. For this, it comes with the log position that it needs. An
 append to several peers is encoded once.
 
-**Limits.** In one turn, a peer gets appends of at most `PEER_TURN_BYTES_MAX`. Then the caller tells the engine that the
-peer is not connected. So one slow peer cannot put the whole log in memory (fault 20). This also limits what waits for a
-slow disk; a follower's few replies come on top.
+**Limits.** In one iteration, a peer gets appends of at most `PEER_ITERATION_BYTES_MAX`. Then the caller tells the
+engine that the peer is not connected. So one slow peer cannot put the whole log in memory (fault 20). This also limits
+what waits for a slow disk; a follower's few replies come on top.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, Message
 
 # One full append. To encode and send it takes some milliseconds, and all requests wait while a peer catches up.
-PEER_TURN_BYTES_MAX = 2 * 1024 * 1024
+PEER_ITERATION_BYTES_MAX = 2 * 1024 * 1024
 
 
 class _Waiting(Struct, eq=False):
@@ -35,8 +35,8 @@ class Outbox:
     def __init__(self, send: Callable[[str, bytes], bool]) -> None:
         self._send = send
         self._waiting: list[_Waiting] = []
-        self._turn_bytes: dict[str, int] = {}  # size of this turn's appends with entries, for each peer
-        self._turn_empty: dict[str, _Waiting] = {}  # this turn's append without entries, for each peer
+        self._iteration_bytes: dict[str, int] = {}  # size of this iteration's appends with entries, for each peer
+        self._iteration_empty: dict[str, _Waiting] = {}  # this iteration's append without entries, for each peer
         self._last: tuple[AppendEntries, bytes] | None = None  # the last encoded append
 
     def add(self, peer: str, message: Message, needs: int) -> None:
@@ -44,7 +44,7 @@ class Outbox:
         self._waiting.append(_Waiting(peer, message, None, needs))
 
     def add_append(self, peer: str, m: dict[str, Any], needs: int) -> bool:
-        """Add an append in the engine's form. Return False if this peer should get no more in this turn."""
+        """Add an append in the engine's form. Return False if this peer should get no more in this iteration."""
         entries = m["entries"]
         append = AppendEntries(
             m["term"],
@@ -53,19 +53,19 @@ class Outbox:
             m["prevLogTerm"],
             tuple([(term, payload) for payload, _, term in entries]),
         )
-        if not entries and peer in self._turn_bytes:
-            return True  # an append with entries goes in this turn, and says the same
+        if not entries and peer in self._iteration_bytes:
+            return True  # an append with entries says the same
         waiting = _Waiting(peer, None, append, needs)
         self._waiting.append(waiting)
         if not entries:
-            self._turn_empty[peer] = waiting
+            self._iteration_empty[peer] = waiting
             return True
-        empty = self._turn_empty.pop(peer, None)
+        empty = self._iteration_empty.pop(peer, None)
         if empty in self._waiting:
             self._waiting.remove(empty)
-        size = self._turn_bytes.get(peer, 0) + sum(len(entry[0]) for entry in entries)
-        self._turn_bytes[peer] = size
-        return size < PEER_TURN_BYTES_MAX
+        size = self._iteration_bytes.get(peer, 0) + sum(len(entry[0]) for entry in entries)
+        self._iteration_bytes[peer] = size
+        return size < PEER_ITERATION_BYTES_MAX
 
     def send_ready(self, synced_position: int) -> dict[str, int]:
         """Send the messages that need not wait any longer.
@@ -94,10 +94,10 @@ class Outbox:
         self._last = (append, body)
         return body
 
-    def end_turn(self) -> None:
-        """Begin a new turn: each peer may get more appends. The last encoded append is freed."""
-        self._turn_bytes.clear()
-        self._turn_empty.clear()
+    def end_iteration(self) -> None:
+        """Begin a new iteration: each peer may get more appends. The last encoded append is freed."""
+        self._iteration_bytes.clear()
+        self._iteration_empty.clear()
         self._last = None
 
     def drop_other_terms(self, term: int) -> None:
@@ -114,7 +114,8 @@ class Outbox:
 
 
 def _same(one: AppendEntries, other: AppendEntries) -> bool:
-    """Return whether two appends are equal. In one turn of one leader, the place in the log determines the payloads."""
+    """Return whether two appends are equal. In one iteration of one leader, the place in the log determines the
+    payloads."""
     return (
         one.prev_index == other.prev_index
         and len(one.entries) == len(other.entries)

@@ -2,7 +2,7 @@
 
 Each node dials every peer. It sends its messages only on the connection that it dialled, and receives only on those
 that it accepted. So two nodes may dial each other at the same time, and each direction keeps its order. A message may
-be lost with its connection. It is not sent again here: Raft does that.
+be lost with its connection. The transport does not retransmit it: Raft does.
 
 Rules:
 
@@ -56,7 +56,7 @@ QUEUE_BYTES_MAX = 16 * 1024 * 1024
 RECONNECT_MIN_S, RECONNECT_MAX_S = 0.05, 2.0
 CONNECT_TIMEOUT_S = 2.0
 # The longest time of a handshake if nothing is wrong. Younger attempts are not replaced; otherwise two nodes that
-# answer each other's dial with a new one could do so for ever.
+# respond to each other's dial with a new one could do so for ever.
 HANDSHAKE_S = 0.25
 # The nodes of a cluster do not start at the same moment. So for this long after its start, a node logs no warning about
 # peers that it cannot reach. It goes on dialling them, so a peer that stays unavailable is logged soon afterwards.
@@ -114,8 +114,8 @@ class StreamHandler(Protocol):
 class _Link(Struct, eq=False):
     """The connection that we dial to one peer, again and again.
 
-    `addresses` are tried in turn until one leads to the peer. The first is its known address. `at` was dialled last.
-    `is_plain` is true while the peer has no TLS, if that is allowed.
+    `addresses` are tried round robin until one leads to the peer. The first is its known address. `at` was dialled
+    last. `is_plain` is true while the peer has no TLS, if that is allowed.
     """
 
     name: str
@@ -262,7 +262,7 @@ class Transport:
     def send(self, peer: str, body: bytes) -> bool:
         """Queue a body for a peer. Return False if the peer is not connected or its queue is full. O(1).
 
-        The next `flush` sends it. That comes by itself at the end of the loop's turn.
+        The next `flush` sends it. That comes by itself at the end of the loop iteration.
         """
         link = self._links.get(peer)
         if link is None or link.connection is None:
@@ -275,7 +275,7 @@ class Transport:
         return True
 
     def promise_flush(self) -> None:
-        """Note that the caller will call `flush` after its next messages. So they need no further turn of the loop."""
+        """Note that the caller will call `flush` after its next messages. So they need no further loop iteration."""
         self._is_flush_due = True
 
     def flush(self) -> None:
@@ -510,13 +510,13 @@ class Transport:
 
 def _other_cluster(one: Identity, other: Identity) -> tuple[str, str]:
     """Return (error code, message) for two nodes whose cluster ids differ."""
-    for unborn, born in ((one, other), (other, one)):
-        if unborn.cluster_id.startswith(NOT_BOOTSTRAPPED) and unborn.node_id in born.founders:
-            return "unavailable", f"{unborn.name} is about to learn that its cluster was born"
-        if unborn.cluster_id.startswith(NOT_BOOTSTRAPPED) and not born.cluster_id.startswith(NOT_BOOTSTRAPPED):
+    for new, old in ((one, other), (other, one)):
+        if new.cluster_id.startswith(NOT_BOOTSTRAPPED) and new.node_id in old.founders:
+            return "unavailable", f"{new.name} is about to learn that its cluster was bootstrapped"
+        if new.cluster_id.startswith(NOT_BOOTSTRAPPED) and not old.cluster_id.startswith(NOT_BOOTSTRAPPED):
             return "wrong_cluster", (
-                f"{born.name} belongs to cluster {born.cluster_id}, and the data directory of {unborn.name} is new. If "
-                f"{unborn.name} has lost its disk, remove it with `kvstore leave {unborn.name}`, then join it again"
+                f"{old.name} belongs to cluster {old.cluster_id}, and the data directory of {new.name} is new. If "
+                f"{new.name} has lost its disk, remove it with `kvstore leave {new.name}`, then join it again"
             )
     return "wrong_cluster", (
         f"{other.name} belongs to cluster {other.cluster_id}, but {one.name} to {one.cluster_id}: they began with "

@@ -13,7 +13,7 @@ import fcntl
 import os
 
 _FULL_SYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
-# The responses of a file system that does not know the command, such as a network share. After any other error the data
+# The errors of a file system that does not know the command, such as a network share. After any other error the data
 # may be lost, and an `fsync` that succeeds would hide that.
 _NOT_SUPPORTED = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL})
 

@@ -1,7 +1,6 @@
-"""How long to wait before the next attempt: twice as long after each failure, up to a maximum, and partly by chance.
+"""Exponential backoff with jitter: the wait before a retry doubles after each failure, up to a maximum.
 
-Chance keeps clients apart that failed at the same moment. Otherwise they would all come back at the same moment as
-well.
+Without jitter, clients that failed at the same moment would all retry at the same moment as well.
 """
 
 from __future__ import annotations

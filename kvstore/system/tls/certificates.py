@@ -2,8 +2,8 @@
 
 - The files are PEM files. Their names are chosen by the operator: `kvstore certs` makes them, and so does any other
   authority.
-- Files are checked before they are used. An error names the file, the reason and the cure.
-- `Kept` takes up renewed files without a restart. New connections use them. `trust.py` decides about open ones.
+- Files are checked before they are used. An error names the file, the reason and what to do.
+- `Kept` reloads renewed files without a restart. New connections use them. `trust.py` decides about open ones.
 
 Nodes and their clients speak only TLS 1.3, because all of them are as new as that.
 """
@@ -63,7 +63,7 @@ def certificate_files(ca: str, certificate: str = "", key: str = "") -> Certific
 
 class NodeContexts(Struct, frozen=True):
     """The TLS contexts of a node, for both ends of its connections, and when its certificate is valid (in seconds since
-    1970). It ends with the first certificate of its chain that ends.
+    1970). It expires with the first certificate of its chain that expires.
 
     Neither context looks at the names in a certificate. `raft/wire/transport.py` does that, because the name of a node
     is not its address.
@@ -142,7 +142,7 @@ def _identity(path: str) -> tuple[int, ...]:
     return ()
 
 
-# --- contexts --------------------------------------------------------------------------------------------------------
+# --- contexts ---------------------------------------------------------------------------------------------------------
 
 
 def client_context(files: CertificateFiles) -> ssl.SSLContext:

@@ -16,8 +16,8 @@ Rules
 - A handshake takes at most `HANDSHAKE_S`. Each listener has a limit on handshakes under way. At the limit, a new one
   replaces the oldest of the host that has most of them.
 - The protocol of a connection is made when the handshake is complete. It never sees a connection that was refused.
-- The certificate of the other side must be for the right purpose. The connection ends when it is not believed any
-  more (`trust.py`).
+- The certificate of the other side must be for the right purpose. The connection is closed when it is no longer trusted
+  (`trust.py`).
 - If a connection is refused, the other side is told why before it is closed.
 """
 
@@ -410,7 +410,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return self._extra[name] if name in self._extra else self._below.get_extra_info(name, default)
 
 
-# --- listeners -------------------------------------------------------------------------------------------------------
+# --- listeners --------------------------------------------------------------------------------------------------------
 
 
 class Acceptor:
@@ -471,7 +471,7 @@ class Acceptor:
             stream.abort()
 
 
-# --- for nodes -------------------------------------------------------------------------------------------------------
+# --- for nodes --------------------------------------------------------------------------------------------------------
 
 
 class Tls:

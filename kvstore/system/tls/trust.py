@@ -1,6 +1,6 @@
-"""Judges the certificate at the other end of a connection: after the handshake, and again as long as it is open.
+"""Validates the peer's certificate: after the handshake, and again as long as it is open.
 
-OpenSSL judges a certificate only once. But a connection may stay open for years. So `Trust` ends it when the
+OpenSSL validates a certificate only once. But a connection may stay open for years. So `Trust` closes it when the
 certificate, or a CA above it, has expired, when that CA is not in the file any more, or when it was revoked.
 """
 

@@ -63,7 +63,7 @@ class Certificate(Struct, frozen=True):
         return (self.name, *sorted(self.node_names - {self.name}))
 
     def ends_s(self, authorities: Authorities) -> int:
-        """Return when the first certificate of the whole chain ends. Returns 0 if one of its CAs is not trusted."""
+        """Return when the first certificate of the whole chain expires. Returns 0 if one of its CAs is not trusted."""
         return min([self.until_s, *(authorities.get(anchor, 0) for anchor in self.anchors)])
 
 

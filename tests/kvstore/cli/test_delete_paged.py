@@ -1,4 +1,4 @@
-"""Deletions that are too large for one request: the store's refusal, and `kvstore del --pieces`."""
+"""Deletions that are too large for one request: the store's refusal, and `kvstore del --paged`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def fill(store: Client, count: int, size_bytes: int) -> None:
         await store.put(b"%03d" % number, bytes(size_bytes))
 
 
-async def test_a_deletion_too_large_for_one_request_works_in_pieces(
+async def test_a_deletion_too_large_for_one_request_works_in_pages(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with embedded_store(tmp_path) as store:
@@ -35,12 +35,12 @@ async def test_a_deletion_too_large_for_one_request_works_in_pieces(
             assert caught.value.code == "range_too_large"
         assert (await store.range(*ALL, count_only=True)).count == 30
         monkeypatch.setattr(model, "RESULT_BYTES_MAX", 10_000)
-        deleted = await data.delete_pieces(store, b"001", b"")
+        deleted = await data.delete_paged(store, b"001", b"")
         assert deleted == DeleteResult(store.revision, 29)
         assert deleted.revision == 30 + 4
         assert [record.key for record in (await store.range(*ALL)).records] == [b"000"]
-        assert await data.delete_pieces(store, b"000", None) == DeleteResult(35, 1)
-        assert await data.delete_pieces(store, *ALL) == DeleteResult(35, 0)
+        assert await data.delete_paged(store, b"000", None) == DeleteResult(35, 1)
+        assert await data.delete_paged(store, *ALL) == DeleteResult(35, 0)
 
 
 async def test_a_large_page_of_large_records_may_be_deleted(tmp_path: Path) -> None:
@@ -52,10 +52,10 @@ async def test_a_large_page_of_large_records_may_be_deleted(tmp_path: Path) -> N
         # The same amount as many writes of single keys is also refused.
         with pytest.raises(Refused, match="smaller ranges"):
             await store.txn(success=[Put(b"%03d" % number, b"") for number in range(40)])
-        assert (await data.delete_pieces(store, *ALL)).deleted == 40
+        assert (await data.delete_paged(store, *ALL)).deleted == 40
 
 
-def test_the_error_of_the_command_suggests_pieces(
+def test_the_error_of_the_command_suggests_paged(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     asked: list[str] = []
@@ -69,14 +69,14 @@ def test_the_error_of_the_command_suggests_pieces(
     monkeypatch.setattr(Connection, "call", call)
     assert run(["del", "--prefix", "a/"]) == 1
     assert (
-        "[range_too_large]: too much; delete smaller ranges, one after the other. To delete page by page, add --pieces"
+        "[range_too_large]: too much; delete smaller ranges, one after the other. To delete page by page, add --paged"
         in capsys.readouterr().err
     )
-    assert run(["del", "--prefix", "a/", "--pieces"]) == 0
+    assert run(["del", "--prefix", "a/", "--paged"]) == 0
     assert capsys.readouterr().out == "deleted 3, revision 9\n"
 
 
-async def test_a_failure_after_the_first_piece_does_not_say_that_nothing_has_changed(
+async def test_a_failure_after_the_first_page_does_not_say_that_nothing_has_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with embedded_store(tmp_path) as store:
@@ -91,4 +91,4 @@ async def test_a_failure_after_the_first_piece_does_not_say_that_nothing_has_cha
 
         monkeypatch.setattr(store, "delete", delete_and_close)
         with pytest.raises(OutcomeUnknown, match=r"at least \d+ records are deleted"):
-            await data.delete_pieces(store, *ALL)
+            await data.delete_paged(store, *ALL)

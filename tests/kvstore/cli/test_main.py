@@ -348,7 +348,7 @@ class Leading:
         self.leader = "n2"
 
 
-async def test_a_leader_hands_over_only_if_its_removal_is_possible() -> None:
+async def test_a_leader_transfers_leadership_only_if_its_removal_is_possible() -> None:
     refused = Leading(Refused("two would be left", code="would_lose_quorum"))
     with pytest.raises(Refused):
         await cluster.remove_member(cast(Client, refused), "n1", 5.0)

@@ -30,9 +30,9 @@ async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path:
         await ops.txn(success=[Put("order/1", "mine"), Put("user/1", "hush")])
         secret = await ops.access_add("shop", read=["order/"])
         for path in PAGES:
-            assert (await visitor.open(path)).answer.url.path == "/sign-in"
+            assert (await visitor.open(path)).response.url.path == "/sign-in"
         for wrong in ("", f"ops:{secret}", secret):
-            assert (await visitor.sign_in(wrong)).answer.status == 403
+            assert (await visitor.sign_in(wrong)).response.status == 403
             assert secret not in str(visitor.page)
 
         await visitor.sign_in(f"shop:{secret}")
@@ -40,12 +40,12 @@ async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path:
         assert (cookie["httponly"], cookie["samesite"], secret in cookie.value) == (True, "Strict", False)
         assert "mine" in (await visitor.open("/keys?prefix=order/")).text()
         for path in ("/keys", "/keys?prefix=user/", "/record?key=user/1", "/download?key=user/1", "/sizes"):
-            assert ((await visitor.open(path)).answer.status, b"hush" in visitor.body) == (403, False)
+            assert ((await visitor.open(path)).response.status, b"hush" in visitor.body) == (403, False)
         await visitor.waits_for("Choose one of its prefixes. order/", "/keys")
         await visitor.waits_for("only to an admin key", "/events")
 
         await ops.access_change("shop", read=["user/"])
-        assert (await visitor.open("/keys?prefix=order/")).answer.status == 403
+        assert (await visitor.open("/keys?prefix=order/")).response.status == 403
         await ops.access_remove("shop")
         assert b"hush" not in (await visitor.open("/record?key=user/1")).body
         await visitor.waits_for("Your session has ended")
@@ -59,7 +59,7 @@ async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path:
 async def test_a_server_on_another_port_gets_nothing_of_a_session(tmp_path: Path) -> None:
     async with one_node(tmp_path) as cluster, console(cluster.address) as url, visiting(url) as visitor:
         await visitor.sign_in("")
-        assert not visitor.session.cookie_jar.filter_cookies(visitor.answer.url.with_port(8000).with_path("/"))
+        assert not visitor.session.cookie_jar.filter_cookies(visitor.response.url.with_port(8000).with_path("/"))
         (cookie,) = visitor.session.cookie_jar
         async with visiting(url) as thief:
             for thief.folder, stolen in ((visitor.folder, ""), ("", cookie.value), ("/" + "a" * 16, cookie.value)):
@@ -69,16 +69,16 @@ async def test_a_server_on_another_port_gets_nothing_of_a_session(tmp_path: Path
 async def test_other_sites_can_neither_read_nor_send(tmp_path: Path) -> None:
     async with one_node(tmp_path) as cluster, console(cluster.address) as url, visiting(url) as visitor:
         assert (await visitor.sign_in("")).is_signed_in
-        assert "default-src 'none'" in visitor.answer.headers["Content-Security-Policy"]
+        assert "default-src 'none'" in visitor.response.headers["Content-Security-Policy"]
         for host in ("rebound.example", "localhost.example:7400", "127.0.0.1.example", "a@localhost", "[::1"):
-            assert (await visitor.open("/", Host=host)).answer.status == 421
+            assert (await visitor.open("/", Host=host)).response.status == 421
         for origin in ("https://example.com", "http://127.0.0.1:8000", "null", ""):
             for path in ("/sign-in", "/sign-out"):
-                assert (await visitor.open(path, {"guest": "yes"}, Origin=origin)).answer.status == 403
+                assert (await visitor.open(path, {"guest": "yes"}, Origin=origin)).response.status == 403
         plain = await visitor.open("/sign-in", {"guest": "yes"}, Host="192.0.2.1", Origin="http://192.0.2.1")
-        assert (plain.answer.status, b"Open this with https" in plain.body) == (403, True)
+        assert (plain.response.status, b"Open this with https" in plain.body) == (403, True)
         embedded = {"Sec-Fetch-Site": "same-site", "Sec-Fetch-Dest": "image"}
-        assert (await visitor.open("/sizes", None, **embedded)).answer.status == 403
+        assert (await visitor.open("/sizes", None, **embedded)).response.status == 403
         assert (await visitor.open("/")).is_signed_in
 
 
@@ -137,10 +137,10 @@ async def test_sessions_attempts_and_connections_are_bounded(tmp_path: Path, mon
             assert (await visitor.sign_in(key)).is_signed_in
         assert [(await one.open("/")).is_signed_in for one in (admin, first, second)] == [True, False, True]
         assert "2 visitors are signed in" in (await first.sign_in(third)).text()
-        assert [(await first.sign_in(f"ops:{'x' * 32}")).answer.status for _ in range(2)] == [403, 429]
+        assert [(await first.sign_in(f"ops:{'x' * 32}")).response.status for _ in range(2)] == [403, 429]
 
         monkeypatch.setattr(app, "CONNECTIONS_MAX", 4)
-        silent = [await asyncio.open_connection("127.0.0.1", admin.answer.url.port) for _ in range(12)]
+        silent = [await asyncio.open_connection("127.0.0.1", admin.response.url.port) for _ in range(12)]
         assert await asyncio.wait_for(silent[0][0].read(), PATIENCE_S) == b""
         for _, writer in silent:
             writer.close()

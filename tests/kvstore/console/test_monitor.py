@@ -93,15 +93,15 @@ async def test_a_hanging_leader_a_lost_majority_and_a_dead_cluster_are_shown(tmp
 
         async with console(cluster.endpoints) as url, visiting(url) as visitor:
             cluster.kill(first.leader)
-            await seen(monitor, lambda view: all(node.lag == 0 for node in view.nodes if node.answers))
+            await seen(monitor, lambda view: all(node.lag == 0 for node in view.nodes if node.responds))
             cluster.kill(view.leader)
             await (await visitor.sign_in("")).waits_for("An election needs 2 of the 3")
             await visitor.waits_for("orders/order/1", "/keys")
             for path in PAGES.keys() - {"/download"}:
                 assert "There is no leader" in (await visitor.open(f"{path}?key=a")).text(), path
-                assert visitor.answer.status == 200, path
+                assert visitor.response.status == 200, path
             cluster.kill_all()
-            assert (await visitor.waits_for("No node answers")).texts(".node.down h3") == ["n1", "n2", "n3"]
+            assert (await visitor.waits_for("No node responds")).texts(".node.down h3") == ["n1", "n2", "n3"]
         view = await seen(monitor, lambda view: view.error and view.nodes)
         assert (view.leader, [node.role for node in view.nodes]) == ("", ["down"] * 3)
         assert all(node.down_for_s > 0 for node in view.nodes)

@@ -39,14 +39,14 @@ async def test_each_key_is_reached_once_in_both_directions(tmp_path: Path, monke
             await visitor.open(link("/record", key=key))
             assert (visitor.texts("#key, #value"), visitor.page.select("script")) == ([show_key(key), SCRIPT], [])
         await visitor.follow("[href^='download']")
-        assert (visitor.body, visitor.answer.content_type) == (SCRIPT.encode(), "application/octet-stream")
+        assert (visitor.body, visitor.response.content_type) == (SCRIPT.encode(), "application/octet-stream")
 
         await visitor.open("/sizes")
         assert {"<script>:", '("order",)'} <= set(visitor.texts("tbody th"))
         for value in ("%00", "%ff", "(", "%22><script>", "x" * 5000, "(" + "9" * 5000 + ")"):
             for path in ("/keys", "/record", "/sizes"):
                 await visitor.open(f"{path}?prefix={value}&key={value}&after={value}&count={value}")
-                assert (visitor.answer.status in (200, 400), visitor.page.select("script")) == (True, [])
+                assert (visitor.response.status in (200, 400), visitor.page.select("script")) == (True, [])
 
 
 def test_a_value_is_shown_as_what_it_is_and_within_bounds() -> None:

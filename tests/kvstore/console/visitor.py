@@ -34,7 +34,7 @@ def console(endpoints: str, **options: Any) -> AbstractAsyncContextManager[str]:
 
 
 class Visitor:
-    """`answer` and `page` are the last ones. `folder` is that of the last session."""
+    """`response` and `page` are the last ones. `folder` is that of the last session."""
 
     def __init__(self, url: str, session: aiohttp.ClientSession) -> None:
         self.url, self.session, self.folder = url, session, ""
@@ -42,15 +42,15 @@ class Visitor:
     async def open(self, path: str, form: dict[str, str] | None = None, **headers: str) -> Visitor:
         method, headers = ("GET", headers) if form is None else ("POST", {"Origin": self.url, **headers})
         address = self.url + (path if path == "/sign-in" else self.folder + path)
-        async with self.session.request(method, address, data=form, headers=headers) as self.answer:
-            self.body = await self.answer.read()
-        self.page = BeautifulSoup(self.body if self.answer.content_type == "text/html" else "", "html.parser")
+        async with self.session.request(method, address, data=form, headers=headers) as self.response:
+            self.body = await self.response.read()
+        self.page = BeautifulSoup(self.body if self.response.content_type == "text/html" else "", "html.parser")
         return self
 
     async def sign_in(self, key: str) -> Visitor:
         await self.open("/sign-in", {"key": key} if key else {"guest": "yes"})
         if self.is_signed_in:
-            self.folder = self.answer.url.path.rstrip("/")
+            self.folder = self.response.url.path.rstrip("/")
         return self
 
     async def follow(self, selector: str) -> Visitor:

@@ -211,7 +211,7 @@ class Lone:
     def flush(self) -> None:
         """Send the messages that are allowed by now."""
         self._outbox.send_ready(self.wal.synced_position)
-        self._outbox.end_turn()
+        self._outbox.end_iteration()
 
     def lead(self, voters: Iterable[str] | None = None) -> None:
         """Become leader. The other voters, or `voters`, vote for it."""

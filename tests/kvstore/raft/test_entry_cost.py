@@ -15,7 +15,7 @@ from tests.support.fakes.network import VirtualTime
 
 ENTRIES = 100
 COUNTED = {
-    RaftNode._turn.__code__: "turns",
+    RaftNode._iterate.__code__: "turns",
     Connection.send.__code__: "messages",
     Wal.sync.__code__: "syncs",
     VirtualTime.call_later.__code__: "timers",

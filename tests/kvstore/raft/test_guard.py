@@ -529,7 +529,7 @@ def test_a_member_that_answered_in_another_term_does_not_count_as_heard() -> Non
     assert pure.guard.heard_since(NOW) == set()
 
 
-# --- elections: votes, pre-votes, leader stickiness, hand-overs, removed members --------------------------------------
+# --- elections: votes, pre-votes, leader stickiness, leadership transfers, removed members ----------------------------
 
 LATER = NOW + 10 * ELECTION_MAX_S
 
@@ -875,7 +875,7 @@ def test_a_member_of_that_name_with_another_node_id_is_not_this_node() -> None:
     assert not pure.guard.was_member
 
 
-# --- terms and hand-over ----------------------------------------------------------------------------------------------
+# --- terms and leadership transfer ------------------------------------------------------------------------------------
 
 
 def test_a_term_notice_is_adopted_if_the_term_is_higher() -> None:
@@ -907,7 +907,7 @@ def test_a_leader_that_hears_no_quorum_steps_down_after_an_election_timeout() ->
     assert lone.engine.leader == ""
 
 
-def test_a_hand_over_starts_a_campaign_at_once() -> None:
+def test_a_transfer_starts_a_campaign_at_once() -> None:
     pure = Pure()
     pure.guard.receive("a", append(5, (5, 1)), NOW)
     assert pure.guard.receive("a", TimeoutNow(5), NOW) == [Campaign(transfer=True)]
@@ -915,21 +915,21 @@ def test_a_hand_over_starts_a_campaign_at_once() -> None:
 
 
 @pytest.mark.parametrize(("peer", "term"), [("c", 5), ("a", 4), ("a", 6)])
-def test_only_the_leader_of_the_term_can_hand_over(peer: str, term: int) -> None:
+def test_only_the_leader_of_the_term_can_transfer_leadership(peer: str, term: int) -> None:
     pure = Pure()
     pure.guard.receive("a", append(5, (5, 1)), NOW)
     assert pure.guard.receive(peer, TimeoutNow(term), NOW) == []
-    assert pure.guard.dropped["stale_hand_over"] == 1
+    assert pure.guard.dropped["stale_transfer"] == 1
 
 
-def test_a_leader_of_an_earlier_term_cannot_hand_over() -> None:
+def test_a_leader_of_an_earlier_term_cannot_transfer_leadership() -> None:
     pure = Pure()
     pure.guard.receive("a", append(5, (5, 1)), NOW)
     pure.engine.term = 6
     assert pure.guard.receive("a", TimeoutNow(5), NOW) == []
 
 
-def test_a_learner_ignores_a_hand_over() -> None:
+def test_a_learner_ignores_a_transfer() -> None:
     pure = Pure()
     pure.guard.members = configuration("ac", "b")
     pure.guard.receive("a", append(5, (5, 1)), NOW)

@@ -124,16 +124,16 @@ def test_a_node_reports_the_address_at_which_others_reach_it() -> None:
 def woken_at(set_all: Callable[[ResettableTimer], None]) -> list[float]:
     """Return the times within 10 s at which an alarm rings that is set at 0."""
     time, rung = VirtualTime(), []
-    alarm = ResettableTimer(environment(time), lambda: rung.append(time.now_s))
-    set_all(alarm)
+    timer = ResettableTimer(environment(time), lambda: rung.append(time.now_s))
+    set_all(timer)
     time.advance(10.0)
     return rung
 
 
 def set_to(*dues: float) -> Callable[[ResettableTimer], None]:
-    def set_all(alarm: ResettableTimer) -> None:
+    def set_all(timer: ResettableTimer) -> None:
         for due in dues:
-            alarm.set(due)
+            timer.set(due)
 
     return set_all
 
@@ -149,9 +149,9 @@ def test_an_alarm_rings_once_at_the_earliest_moment() -> None:
 def test_a_cancelled_or_distant_alarm_does_not_ring() -> None:
     assert woken_at(set_to()) == woken_at(set_to(math.inf)) == []
 
-    def cancelled(alarm: ResettableTimer) -> None:
-        alarm.set(3.0)
-        alarm.cancel()
+    def cancelled(timer: ResettableTimer) -> None:
+        timer.set(3.0)
+        timer.cancel()
 
     assert woken_at(cancelled) == []
 

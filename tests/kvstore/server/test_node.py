@@ -19,7 +19,7 @@ import kvstore
 from kvstore.protocol import codec, model
 from kvstore.protocol.addresses import is_loopback_address
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
-from kvstore.raft.membership.bootstrap import bootstrapped_id, founding_id
+from kvstore.raft.membership.bootstrap import bootstrap_hash, bootstrapped_id
 from kvstore.raft.node import RaftNode
 from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.native import NativeListener
@@ -31,7 +31,7 @@ from kvstore.system.env import Environment, Log, SystemFiles, system_environment
 from tests.kvstore.server.fakes import Answers, FakeRaft, RecordingLog, World, time_shares, virtual_environment
 from tests.support.patience import PATIENCE_S, until
 
-OURS = founding_id(["n1", "n2"], "token")
+OURS = bootstrap_hash(["n1", "n2"], "token")
 
 
 def node_of(path: Path, raft: FakeRaft, log: RecordingLog | None = None, **changed: object) -> ServerNode:
@@ -306,7 +306,7 @@ async def test_a_node_refuses_to_start_and_leaves_nothing_open(tmp_path: Path) -
     for changed in (
         {"name": "n2"},
         {"cluster_id": "another"},
-        {"founding_id": founding_id(["n1", "n2"], "another token")},
+        {"founding_id": bootstrap_hash(["n1", "n2"], "another token")},
     ):
         with pytest.raises(StartupError) as refused:
             await node_of(tmp_path, FakeRaft(), **changed).start()
@@ -333,7 +333,7 @@ async def test_a_first_start_that_failed_leaves_a_directory_that_a_corrected_one
     assert not (tmp_path / "n1" / "META").exists()
     votes = [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()]
     assert votes, "it got as far as its log"
-    corrected = node_of(tmp_path, FakeRaft(), cluster_id=founding_id(["n1", "n2"], "the right token"))
+    corrected = node_of(tmp_path, FakeRaft(), cluster_id=bootstrap_hash(["n1", "n2"], "the right token"))
     await corrected.start()
     assert (tmp_path / "n1" / "META").exists()
     assert [(path, path.read_bytes()) for path in (tmp_path / "n1" / "wal").iterdir()] == votes
@@ -461,13 +461,13 @@ def test_a_directory_of_another_format_or_with_a_damaged_meta_is_refused(tmp_pat
 
 
 def test_the_founding_id_depends_on_names_and_token() -> None:
-    assert founding_id(["b", "a"], "t") == founding_id(["a", "b"], "t")
-    ids = {founding_id(*case) for case in ((["a", "b"], "t"), (["ab"], "t"), (["a"], "bt"), (["a", "b"], "u"))}
+    assert bootstrap_hash(["b", "a"], "t") == bootstrap_hash(["a", "b"], "t")
+    ids = {bootstrap_hash(*case) for case in ((["a", "b"], "t"), (["ab"], "t"), (["a"], "bt"), (["a", "b"], "u"))}
     assert len(ids) == 4
 
 
 def test_the_id_of_an_older_cluster_is_still_that_of_its_settings() -> None:
-    assert founding_id(["n1", "n2", "n3"], "t") == "fafa398cdd6c4cf3dc38bf58bf5c21b1"
+    assert bootstrap_hash(["n1", "n2", "n3"], "t") == "fafa398cdd6c4cf3dc38bf58bf5c21b1"
     assert bootstrapped_id(OURS, ["a", "b"]) == bootstrapped_id(OURS, ["b", "a"]) != bootstrapped_id(OURS, ["a", "c"])
 
 

@@ -16,7 +16,7 @@ from kvstore import PrefixSize
 from kvstore.client import sizes
 from kvstore.protocol import codec, model
 from kvstore.protocol.keys import key_bytes
-from kvstore.raft.membership.bootstrap import founding_id
+from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.server.reads import reads
@@ -37,7 +37,7 @@ HOUR_MS = 3600 * 1000
 async def running(path: Path) -> AsyncIterator[tuple[ServerNode, str]]:
     """Run a cluster of one real node. Yields it, and its address."""
     members = (model.Member("n1", "", "", "", True),)
-    founding = founding_id(["n1"], "token")
+    founding = bootstrap_hash(["n1"], "token")
     options = ServerOptions(
         name="n1", data_dir=str(path / "n1"), founding_id=founding, members=members, client_listen="127.0.0.1:0"
     )

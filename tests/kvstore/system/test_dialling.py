@@ -118,7 +118,7 @@ def test_an_address_that_does_not_answer_is_skipped(on_uvloop: bool) -> None:
 
 
 async def test_the_next_connection_begins_with_the_next_address() -> None:
-    """An address may accept connections and never answer, such as that of a stopped process."""
+    """An address may accept connections and never respond, such as that of a stopped process."""
     async with greeting("127.0.0.2", "127.0.0.3") as port:
         dialler = Dialler(asyncio.get_running_loop(), two)
         assert [await reached(dialler, port) for _ in range(3)] == ["127.0.0.2", "127.0.0.3", "127.0.0.2"]
@@ -255,7 +255,7 @@ def test_the_timeout_never_ends_a_connection_that_its_protocol_has_got() -> None
     class Busy(asyncio.Protocol):
         def connection_made(self, transport: asyncio.BaseTransport) -> None:
             transports.append(transport)
-            time.sleep(0.3)  # the process gets no processor, and the time runs out
+            time.sleep(0.3)  # the process gets no CPU, and the time runs out
 
     async def connect(port: int) -> None:
         try:

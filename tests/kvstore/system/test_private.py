@@ -86,9 +86,7 @@ def makes_an_open_file(call: ast.Call) -> bool:
     if name in {"mkdir", "makedirs", "touch", "copyfile", "copy2", "copytree"}:
         return True
     if name in {"write_text", "write_bytes"}:
-        return isinstance(
-            call.func, ast.Attribute
-        )  # kvstore/cli/shared/text.py has a function of that name, which prints
+        return isinstance(call.func, ast.Attribute)  # cli/shared/text.py has a function of that name, which prints
     if name == "open" and ast.unparse(call.func) == "os.open":
         return "O_CREAT" in ast.unparse(call) and [ast.unparse(mode) for mode in call.args[2:]] != ["384"]
     modes = [value.value for value in [*call.args[:2], *(one.value for one in call.keywords)] if is_mode(value)]

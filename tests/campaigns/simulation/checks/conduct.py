@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from tests.campaigns.simulation.checks.process import Watch
 
 RULES = {
-    "leader stickiness": "a node that hears a living leader grants no vote and no pre-vote, except in a hand-over",
+    "leader stickiness": "a node that hears a living leader grants no vote and no pre-vote, except in a transfer",
     "pre-vote": "a node raises the term only after a majority granted its pre-vote, or when the leader asked for it",
     "deaf leader": "a leader steps down if it hears no majority for an election timeout",
     "appends in order": (

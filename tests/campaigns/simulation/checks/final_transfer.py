@@ -1,14 +1,15 @@
 """The last check of a run: a healthy cluster must be able to hand leadership over.
 
-During a run, faults make many hand-overs fail, and rightly so. At the end nothing is broken, so a failure is the
-product's fault. The seed chooses one of these for each run:
+During a run, faults make many leadership transfers fail, and rightly so. At the end nothing is broken, so a failure is
+the product's fault. The seed chooses one of these for each run:
 
-- **hand over under load** to every other voter in turn; each must take over quickly;
-- **hand over to a node that lags**: it was down and needs a snapshot, and must take over as soon as it has caught up;
+- **transfer leadership under load** to every other voter in turn; each must take over quickly;
+- **transfer leadership to a node that lags**: it was down and needs a snapshot, and must take over as soon as it has
+  caught up;
 - **a replacement while a node is down**: a member is replaced by a new one of the same name and becomes leader. When
   the absent node comes back, it must follow that leader;
-- **hand over to a node that does not answer**, because its machine is paused: the leader must give up, and take writes
-  again while the other node still sleeps.
+- **transfer leadership to a node that does not answer**, because its machine is paused: the leader must give up, and
+  take writes again while the other node still sleeps.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 WRITERS = 8
 # After this time in office, a leader has all its connections.
 CALM_S, CALM_WITHIN_S = 2.0, 10.0
-# A hand-over is tried for two election timeouts. The election at its end takes one or two round trips.
+# A leadership transfer is tried for two election timeouts. The election at its end takes one or two round trips.
 TAKEN_OVER_S, ELECTED_S = 3.0, 0.3
 # The target sleeps longer than the leader's attempt and a write can take together.
 SLEEP_S, WRITTEN_S = 8.0, 4.5
@@ -44,13 +45,13 @@ async def check_final_transfer(world: World, chance: Random) -> None:
         return
     kind = chance.random() if len(others) > 1 else 0.0  # in a cluster of two, nobody can write while one is down
     if kind < 0.4:
-        await _hand_over_to_each(world, others)
+        await _transfer_to_each(world, others)
     elif kind < 0.6:
-        await _hand_over_to_a_lagging_node(world, chance.choice(others))
+        await _transfer_to_a_lagging_node(world, chance.choice(others))
     elif kind < 0.8 and len(others) > 3:  # with two nodes away, the others must still be a quorum
         await _replace_while_away(world, *chance.sample(others, 2))
     else:
-        await _hand_over_to_a_sleeper(world, leader, chance.choice(others))
+        await _transfer_to_a_sleeper(world, leader, chance.choice(others))
 
 
 async def _calm(world: World) -> Machine:
@@ -88,7 +89,7 @@ def _all_connected(world: World) -> bool:
     )
 
 
-async def _hand_over_to_each(world: World, names: list[str]) -> None:
+async def _transfer_to_each(world: World, names: list[str]) -> None:
     is_over = False
 
     async def write(number: int) -> None:
@@ -97,17 +98,19 @@ async def _hand_over_to_each(world: World, names: list[str]) -> None:
 
     writers = [world.loop.create_task(write(number)) for number in range(WRITERS)]
     for name in names:
-        world.story.tell("final", "hand over under load", name=name)
-        await _hand_over(world, name)
+        world.story.tell("final", "transfer leadership under load", name=name)
+        await _transfer(world, name)
     is_over = True
     await asyncio.wait(writers)
     for writer in writers:
         if writer.exception() is not None:
-            world.violation("hand-over", f"a write during the hand-overs failed: {writer.exception()!r}")
+            world.violation(
+                "leadership transfer", f"a write during the leadership transfers failed: {writer.exception()!r}"
+            )
 
 
-async def _hand_over_to_a_lagging_node(world: World, name: str) -> None:
-    world.story.tell("final", "hand over to a node that lags", name=name)
+async def _transfer_to_a_lagging_node(world: World, name: str) -> None:
+    world.story.tell("final", "transfer leadership to a node that lags", name=name)
     machine, put = world.machines[name], world.operator.client.put
     machine.kill()
     for _ in range(MISSED_ROUNDS):
@@ -118,7 +121,7 @@ async def _hand_over_to_a_lagging_node(world: World, name: str) -> None:
                     "liveness", f"only one of {len(world.machines)} nodes is down, but a write failed: {outcome!r}"
                 )
     _boot(machine)
-    await _hand_over(world, name)
+    await _transfer(world, name)
 
 
 async def _replace_while_away(world: World, absent: str, replaced: str) -> None:
@@ -128,7 +131,7 @@ async def _replace_while_away(world: World, absent: str, replaced: str) -> None:
     sleeper.kill()
     world.machines[replaced].switch_off()
     await world.operator.replace_under_its_name(replaced)
-    await _hand_over(world, replaced, hears=set(world.machines) - {absent})
+    await _transfer(world, replaced, hears=set(world.machines) - {absent})
     _boot(sleeper)
 
     def has_caught_up() -> bool:
@@ -153,13 +156,13 @@ async def _until_the_leader_hears(world: World, names: set[str]) -> None:
     await world.wait(hears_them, CALM_WITHIN_S, f"the leader hears {' '.join(sorted(names))}")
 
 
-async def _hand_over(world: World, name: str, hears: set[str] | None = None) -> None:
+async def _transfer(world: World, name: str, hears: set[str] | None = None) -> None:
     """Hand leadership to `name`, and wait until it leads. `hears`: the nodes that can answer; None means all."""
     await _until_the_leader_hears(world, hears or set(world.machines))
     try:
         await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
     except KvError as error:
-        world.violation("hand-over", f"nothing is broken, but {name} could not be made the leader: {error!r}")
+        world.violation("leadership transfer", f"nothing is broken, but {name} could not be made the leader: {error!r}")
 
     def leads() -> bool:
         leader = world.leader()
@@ -171,24 +174,25 @@ async def _hand_over(world: World, name: str, hears: set[str] | None = None) -> 
             leader = world.leader()
             who = leader.name if leader is not None else "nobody"
             world.violation(
-                "hand-over", f"the hand-over to {name} was reported as done, but {ELECTED_S} s later {who} leads"
+                "leadership transfer",
+                f"the leadership transfer to {name} was reported as done, but {ELECTED_S} s later {who} leads",
             )
         await asyncio.sleep(0.01)
 
 
-async def _hand_over_to_a_sleeper(world: World, leader: Machine, name: str) -> None:
-    world.story.tell("final", "hand over to a node that sleeps", name=name)
+async def _transfer_to_a_sleeper(world: World, leader: Machine, name: str) -> None:
+    world.story.tell("final", "transfer leadership to a node that sleeps", name=name)
     world.machines[name].block(SLEEP_S)
     try:
         await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)
     except KvError as error:
-        world.story.tell("final", "hand-over ended", code=error.code)
+        world.story.tell("final", "leadership transfer ended", code=error.code)
     try:
         await world.operator.client.put(b"last", b"%f" % world.time.now_s, timeout=WRITTEN_S)
     except KvError as error:
         message = (
-            f"{leader.name} tried to hand over to {name}, which sleeps; {WRITTEN_S} s "
+            f"{leader.name} tried to transfer leadership to {name}, which sleeps; {WRITTEN_S} s "
             "after it gave up, writes still fail"
         )
-        world.violation("hand-over", f"{message}: {error!r}")
+        world.violation("leadership transfer", f"{message}: {error!r}")
     world.machines[name].ready_at_s = world.time.now_s

@@ -196,7 +196,7 @@ class Watch:
                 )
             if self._refused and id(payload) in self._refused:
                 raise Broken(
-                    "answers", f"{self.name} refused entry {index} for good, but proposes it all the same", index
+                    "responses", f"{self.name} refused entry {index} for good, but proposes it all the same", index
                 )
             if self.ledger.appended(self.name, payload, index, term, previous_term):
                 raise Broken("log matching", f"{self.name} makes entry {index} of term {term} a second time", index)
@@ -322,7 +322,7 @@ class Watch:
         self.led_term = term
         ledger.elected(self.name, self.node_id, term)
         if self.raft._elections.transfer_term == term:
-            ledger.counts.hand_overs += 1
+            ledger.counts.transfers += 1
         configuration = self.configuration()
         votes = [self.name] if configuration.is_voter(self.name) else []
         for member in configuration.members:
@@ -563,13 +563,13 @@ class Watch:
             known = ledger.entries.get((index, committed)) if committed is not None else None
             if known is None or (known[0] is not entry and known[0] != entry):
                 message = f"{self.name} answers a request with the result of entry {index}, which is another request"
-                raise Broken("answers", f"{message}: proposed was {text(entry)}", index)
+                raise Broken("responses", f"{message}: proposed was {text(entry)}", index)
             ledger.has_applied(self.name, index, result)
         elif not isinstance(error, OutcomeUnknown):
             # The entry is not in the log and never will be. Keep the object, so that Python does not use its id again.
             self._refused[id(entry)] = entry
             if any(held[0] is entry for held in self.entries[-16:]):
-                raise Broken("answers", f"{self.name} refuses an entry for good, but it is in its log: {text(entry)}")
+                raise Broken("responses", f"{self.name} refuses an entry for good, but it is in its log: {text(entry)}")
 
     def read_too_early(self, needed: int) -> None:
         applied = self.raft.machine.applied_index

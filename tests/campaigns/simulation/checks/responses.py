@@ -19,7 +19,7 @@ _ERROR_TAG = 127
 _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 
 
-class Answers:
+class Responses:
     def __init__(self) -> None:
         self._executed: dict[tuple[int, int], tuple[int, bytes]] = {}  # (session, seq) -> (index, answer)
         self._acked_below: dict[int, int] = {}

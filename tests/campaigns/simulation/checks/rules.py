@@ -26,7 +26,7 @@ from tests.campaigns.simulation.checks.disk_log import DurableLog
 from tests.campaigns.simulation.checks.ledger import Broken, Ledger, describe_members, shortened, text
 from tests.campaigns.simulation.checks.process import Watch
 from tests.campaigns.simulation.checks.redis_time import RedisTimeCheck
-from tests.campaigns.simulation.checks.responses import Answers
+from tests.campaigns.simulation.checks.responses import Responses
 from tests.campaigns.simulation.report.outcome import Violation
 
 if TYPE_CHECKING:
@@ -70,15 +70,15 @@ RULES = {
         "Redis time never goes back; with at most one wrong clock, it is not ahead of real time, and not further "
         "behind than it admits"
     ),
-    "answers": "a request gets the result of its own entry; a request that was refused for good is never executed",
+    "responses": "a request gets the result of its own entry; a request that was refused for good is never executed",
     "linearizable reads": "a read sees everything that was acknowledged before it began",
     "configuration": (
         "a node and its engine work with the newest configuration in its log; a change adds or removes at most one "
         "voter, and there is one change at a time"
     ),
     "one identity": (
-        "all founders get the same cluster id; a node with an empty disk never gets it, and begins another cluster "
-        "only if all founders are empty; nodes of two clusters do not talk"
+        "all initial members get the same cluster id; a node with an empty disk never gets it, and begins another "
+        "cluster only if all initial members are empty; nodes of two clusters do not talk"
     ),
     "node stopped": "a node stops taking part only because of an injected fault, or because it was removed",
     "whole at the end": (
@@ -99,7 +99,7 @@ class Checks:
     def __init__(self, world: World) -> None:
         self.world = world
         self.ledger = Ledger(world.counts)
-        self.answers = Answers()
+        self.answers = Responses()
         self.redis_time = RedisTimeCheck(world)
         self.watches: dict[str, Watch] = {}  # by machine name; also those of processes that are gone
         self._disks: dict[str, DurableLog] = {}  # by node id

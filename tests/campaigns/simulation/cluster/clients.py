@@ -161,10 +161,11 @@ class Operator:
         return self.task is not None and not self.task.done()
 
     def begin(self, what: str, name: str) -> None:
-        """Start an operation: "join", "leave", "replace" or "hand over"."""
+        """Start an operation: "join", "leave", "replace" or "graceful transfer"."""
         assert not self.is_busy
         self._world.story.tell("operator", what, name=name)
-        work = {"join": self.join, "leave": self.leave, "replace": self.replace, "hand over": self.hand_over}[what]
+        works = {"join": self.join, "leave": self.leave, "replace": self.replace, "graceful transfer": self.transfer}
+        work = works[what]
         self.task = self._world.spawn(self._bounded(what, name, work(name)))
 
     async def _bounded(self, what: str, name: str, work: object) -> None:
@@ -177,7 +178,7 @@ class Operator:
         except KvError as error:
             self._world.story.tell("operator", f"{what}: refused", name=name, code=error.code)
 
-    async def hand_over(self, name: str) -> None:
+    async def transfer(self, name: str) -> None:
         await self.client.transfer_leader(name)
 
     async def leave(self, name: str) -> None:

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.model import Member
-from kvstore.raft.membership.bootstrap import founding_id
+from kvstore.raft.membership.bootstrap import bootstrap_hash
 from kvstore.server.assembly import build_node
 from kvstore.server.node import ServerNode, ServerOptions
 from kvstore.system.env import Environment
@@ -333,12 +333,12 @@ class Machine:
         self.process: Process | None = None
         self.node: ServerNode | None = None
         self.starting: ServerNode | None = None
-        # It starts with the line of a founder, `serve --peers`, also if its disk is empty.
-        self.is_founder = False
+        # It starts with the line of an initial member, `serve --peers`, also if its disk is empty.
+        self.is_initial_member = False
         # The node that runs while the real disk is unavailable (`nemesis.py`). The checks do not look into it.
         self.on_empty_disk: ServerNode | None = None
-        # The starts that wait for a birth. Keep them: to collect one would run the code of a dead process.
-        self._births: list[asyncio.Task[None]] = []
+        # The starts that wait for a bootstrap. Keep them: to collect one would run the code of a dead process.
+        self._bootstraps: list[asyncio.Task[None]] = []
         # Error codes with which this machine's node may stop taking part. A fault adds them when it strikes.
         self.expected_failures: set[str] = set()
         # Why the disk is lost for good: the machine must not be used again, and its node is to be replaced.
@@ -377,7 +377,7 @@ class Machine:
 
     def boot(self, members: tuple[Member, ...] | None = None) -> bool:
         """Start the node. `members` are the first members of a new cluster. Returns False if the node refuses to start
-        or dies while it starts. A founder without a cluster is not up until the cluster is born."""
+        or dies while it starts. An initial member without a cluster is not up until the cluster is bootstrapped."""
         assert self.process is None
         if members is not None:
             self.members = members
@@ -386,8 +386,8 @@ class Machine:
         world.nemesis.booting(self)
         node = build_node(options, process.env, StoryLog(self), self._open_storage)
         self._listen_to_recovery(node)
-        if self.is_founder and not self.files.exists(f"{DATA_DIR}/META"):
-            self._found(process, node, partial(self._bootstrapped, node))
+        if self.is_initial_member and not self.files.exists(f"{DATA_DIR}/META"):
+            self._bootstrap(process, node, partial(self._bootstrapped, node))
             return True
         self.starting = node
         outer = asyncio._get_running_loop()
@@ -422,7 +422,7 @@ class Machine:
         files = FaultyFiles(Random(self.chance.getrandbits(64)))
         process, options = self._new_process(files)
         self.on_empty_disk = build_node(options, process.env, _Silent(), partial(FileStorage, files))
-        self._found(process, self.on_empty_disk, lambda: None)
+        self._bootstrap(process, self.on_empty_disk, lambda: None)
 
     def _new_process(self, files: FaultyFiles) -> tuple[Process, ServerOptions]:
         world = self.world
@@ -432,15 +432,17 @@ class Machine:
         return self.process, ServerOptions(
             name=self.name,
             data_dir=DATA_DIR,
-            founding_id=founding_id([member.name for member in self.members], "simulated") if self.is_founder else "",
-            cluster_id="" if self.is_founder else world.cluster_id,
+            founding_id=bootstrap_hash([member.name for member in self.members], "simulated")
+            if self.is_initial_member
+            else "",
+            cluster_id="" if self.is_initial_member else world.cluster_id,
             members=self.members,
             peer_listen=self.peer_address,
             client_listen=self.client_address,
         )
 
-    def _found(self, process: Process, node: ServerNode, born: Callable[[], None]) -> None:
-        """Start a node that has to wait for the birth of its cluster."""
+    def _bootstrap(self, process: Process, node: ServerNode, bootstrapped: Callable[[], None]) -> None:
+        """Start a node that has to wait for the bootstrap of its cluster."""
 
         async def start() -> None:
             try:
@@ -448,17 +450,17 @@ class Machine:
             except Exception as error:
                 if process.is_alive:  # otherwise `abandon` has closed it, and it tried to clean up without a loop
                     rule = "starts again" if isinstance(error, StartupError) else "no exception"
-                    self.world.violation(rule, f"{self.name} raised {error!r} at the birth", error)
+                    self.world.violation(rule, f"{self.name} raised {error!r} during the bootstrap", error)
             else:
-                born()
+                bootstrapped()
 
-        process.enter(lambda: self._births.append(process.loop.create_task(start())))
+        process.enter(lambda: self._bootstraps.append(process.loop.create_task(start())))
 
     def abandon(self) -> None:
         """End the process at the end of the run. Starts that still wait are closed now, not during another run."""
         if self.process is not None:
             self.process.is_alive = False
-        for bootstrap in self._births:
+        for bootstrap in self._bootstraps:
             bootstrap._log_destroy_pending = False  # type: ignore[attr-defined]
             bootstrap.get_coro().close()
 
@@ -498,7 +500,9 @@ class Machine:
         assert self.process is None
         self.files = self._new_disk(Random(self.chance.getrandbits(64)))
         self.is_broken = "wiped"
-        self.is_founder = False  # it will start with the id of the cluster, so that only its node id gives it away
+        self.is_initial_member = (
+            False  # it will start with the id of the cluster, so that only its node id gives it away
+        )
 
     def _new_disk(self, chance: Random) -> _Disk:
         disk = _Disk(chance)

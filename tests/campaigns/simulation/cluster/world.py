@@ -77,8 +77,8 @@ LONGER_MAX = 5
 # Time limits after everything is healed: a few times the slowest of a hundred runs (0.9 s to the first leader, 2 s to
 # another one, 4 s until all replicas are equal, 7 s until lost nodes are replaced).
 FIRST_LEADER_S = 5.0
-# A founder that dies during the birth is back within 7.5 s. The others dial it at least every two seconds.
-BORN_S = 12.0
+# An initial member that dies during the bootstrap is back within 7.5 s. The others dial it at least every two seconds.
+BOOTSTRAPPED_S = 12.0
 PROGRESS_S = 10.0
 REPAIR_S = 30.0
 # Often enough to see each of the shortest elections a few times.
@@ -192,7 +192,7 @@ class World:
         self.story = Story(lambda: self.time.now_s, print_line)
         self.counts = Counts(runs=1)
         self.found: Violation | None = None
-        self.cluster_id = ""  # until the cluster is born
+        self.cluster_id = ""  # until the cluster is bootstrapped
         # Some runs have patient clients: their session may expire while they still retry a call.
         self.call_timeout_s = chance.choice([CALL_TIMEOUT_S, 4.0 * CALL_TIMEOUT_S])
         self.is_over = False  # clients and faults stop
@@ -248,11 +248,15 @@ class World:
     async def _main(self) -> None:
         initial = tuple(machine.endpoint for machine in self.machines.values())
         for machine in self.machines.values():
-            machine.is_founder = True
+            machine.is_initial_member = True
             machine.boot(initial)
-        await asyncio.sleep(0.0)  # each founder makes its log, and waits
-        self.nemesis.disturb_birth()
-        await self.wait(lambda: all(one.is_up for one in self.machines.values()), BORN_S, "all founders have a cluster")
+        await asyncio.sleep(0.0)  # each initial member makes its log, and waits
+        self.nemesis.disturb_bootstrap()
+        await self.wait(
+            lambda: all(one.is_up for one in self.machines.values()),
+            BOOTSTRAPPED_S,
+            "all initial members have a cluster",
+        )
         for machine in self.machines.values():
             machine.files.stop_after = None
         await self.wait(lambda: self.leader() is not None, FIRST_LEADER_S, "a first leader")
@@ -363,7 +367,7 @@ class World:
             status = await self.operator.client.status(timeout=PROGRESS_S)
         except KvError as error:
             self.violation("liveness", f"no status within {PROGRESS_S:.0f} s though everything is healed: {error!r}")
-        # A node that lags may answer, and not know the newest members yet.
+        # A node that lags may respond, and not know the newest members yet.
         leader = self.leader()
         known = status.members if leader is None or leader.node is None else leader.node.raft.members
         members = {member.name: member for member in known}
@@ -461,7 +465,7 @@ class World:
         assert machine.node is not None
         self.cluster_id = self.cluster_id or machine.node.options.cluster_id
         if machine.node.options.cluster_id != self.cluster_id:
-            self.violation("one identity", f"{machine.name} has another cluster id than the first founder")
+            self.violation("one identity", f"{machine.name} has another cluster id than the first initial member")
         self.checks.booted(machine)
         self.nemesis.booted(machine)
 

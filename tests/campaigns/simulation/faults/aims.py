@@ -60,17 +60,17 @@ AIMS: dict[str, Aim] = {
     "conflicting logs": _short("lonely leader, echo", 15, 1.0, nodes=(5,), limits={"APPEND_BYTES_MAX": 4096}),
     "votes that come twice": _short("echo", 10, 1.5, nodes=(5,)),
     "mute successors": _short("mute successor", 2, 1.0, nodes=(5,)),
-    "stalled leaders": _short("stall, hand over, lonely leader", 15, 0.3),
+    "stalled leaders": _short("stall, graceful transfer, lonely leader", 15, 0.3),
     "reads at a lonely leader": _short("burst of reads, lonely leader, delay", 6, 0.5, nodes=(5,)),
-    "reads at a new leader": _short("kill, hand over, burst of reads, slow disk", 6, 0.3),
+    "reads at a new leader": _short("kill, graceful transfer, burst of reads, slow disk", 6, 0.3),
     "slow reads": _short("burst of reads, delay, slow apply", 4, 0.3),
     # These are about the last check of a run (`checks/final_transfer.py`), so they go there at once.
-    "last hand-over": _short("hand over", 1, 1.0, limits=_SHORT_LOG),
-    "last replacement": _short("hand over", 1, 1.0, nodes=(5,)),
+    "last transfer": _short("graceful transfer", 1, 1.0, limits=_SHORT_LOG),
+    "last replacement": _short("graceful transfer", 1, 1.0, nodes=(5,)),
     # --- members
-    "births": _short("kill", 1, 1.0),
+    "bootstraps": _short("kill", 1, 1.0),
     "empty disks": Aim(("empty disks", "kill", "delay", "reset")),
-    "intruders": Aim(("intruder", "join and leave", "hand over")),
+    "intruders": Aim(("intruder", "join and leave", "graceful transfer")),
     "first starts": _short("join and leave, stop in its start", 15, 0.4, weights={"stop in its start": 0.1}),
     "slow voters": _short("join and leave, slow disk, pause", 12, 0.3, weights={"pause": 0.5}),
     "absent members": _short("join and leave, isolate, reset", 6, 0.2, weights={"isolate": 1}),
@@ -78,7 +78,7 @@ AIMS: dict[str, Aim] = {
     # --- snapshots
     "needless snapshots": _short("needless snapshot, delay, slow link", 8, 0.2),
     "snapshots of a new term": _short(
-        "kill, hand over, needless snapshot", 12, 0.1, weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG
+        "kill, graceful transfer, needless snapshot", 12, 0.1, weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG
     ),
     "damaged snapshots": _short("flip in a snapshot, kill", 10, 0.7, limits=_SHORT_LOG),
     "stopped installs": _short("stop in an install, stop behind a rename, power loss", 20, 0.5, limits=_SHORT_LOG),
@@ -94,8 +94,8 @@ AIMS: dict[str, Aim] = {
     "flipped bytes": _short("flipped byte", 20, 0.3, limits=_NO_FLUSH),
     "flipped headers": _short("flipped byte", 15, 0.3, limits=_NO_FLUSH, flips_headers=True),
     # --- time
-    "wrong clocks": Aim(("clock jump", "hand over", "kill", "restart")),
-    "leases and wrong clocks": _short("clock jump, hand over", 30, 0.7, "leases", weights={"hand over": 3}),
+    "wrong clocks": Aim(("clock jump", "graceful transfer", "kill", "restart")),
+    "leases and wrong clocks": _short("clock jump, graceful transfer", 30, 0.7, "leases", weights={"graceful transfer": 3}),
     # A request must reach a new leader before it has replayed its log. The many requests make large entries.
     "writes after a power loss": _short(
         "power loss of all, late request, slow disk, slow apply, clock jump", 4, 0.008,
@@ -114,7 +114,7 @@ AIMS: dict[str, Aim] = {
     "slow scripts": _short(
         "slow apply, delay", 12, 0.15, "redis keys", weights={"delay": 6}, limits={"SMALL_MEMBERS_MAX": 2}
     ),
-    "expiring locks": _short("clock jump, delay, hand over", 12, 0.3, "redis locks"),
+    "expiring locks": _short("clock jump, delay, graceful transfer", 12, 0.3, "redis locks"),
     "calm locks": _short("compaction", 20, 5.0, "redis locks"),  # scripts travel as effects only if the time is sure
     "cleanup": _short("delay", 4, 2.0, "redis expiry"),
 }  # fmt: skip

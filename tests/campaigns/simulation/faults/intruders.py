@@ -44,7 +44,7 @@ class Intruders:
         if victim.node is None or self._world.is_over:
             return
         raft = cast("Any", victim.node.raft)
-        raft._turn()  # messages that wait could change its members
+        raft._iterate()  # messages that wait could change its members
         if raft.failure is not None or not raft.machine.members:
             return
         applied = Configuration.decode(raft.machine.members)
@@ -59,7 +59,7 @@ class Intruders:
             # The first is too high. The second is the highest that earlier programs took, and the cluster goes on.
             term = messages.NUMBER_MAX - 1 if self._chance.random() < 0.9 else (1 << 62) - 1
             raft.received(self._chance.choice(voters), messages.encode(messages.TermNotice(term)))
-        raft._turn()
+        raft._iterate()
 
     def _strangers(self, raft: Any, applied: Configuration) -> list[tuple[Identity, NodeKey]]:
         """Return one that has made up its admission, and one that uses the name and the id of a member."""

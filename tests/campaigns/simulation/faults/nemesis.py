@@ -58,7 +58,7 @@ FAULTS: dict[str, float] = {
     "slow apply": 1,
     "clock jump": 1,
     "compaction": 1,
-    "hand over": 2,
+    "graceful transfer": 2,
     "join and leave": 2,
     "replace": 1,
     "empty disks": 1,
@@ -86,8 +86,8 @@ FAULTS: dict[str, float] = {
 KINDS_MIN = 8
 # These kinds count when they strike, not when they begin.
 STRIKE_LATER = frozenset({"stall", "hasty removal"})
-# Kinds that need at least two nodes: for links, for a hand-over, or for another copy of the data.
-NEED_TWO = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "hand over", "replace"})
+# Kinds that need at least two nodes: for links, for a leadership transfer, or for another copy of the data.
+NEED_TWO = frozenset({"delay", "slow link", "reset", "duplicate", "one way", "graceful transfer", "replace"})
 # After the planned duration of the run, faults are this many times rarer.
 PEACE = 4.0
 # An ambush waits for a log line with one of these words.
@@ -189,8 +189,8 @@ class _CutReceivers:
 
 
 RULE = "one identity"
-# A birth takes a few round trips.
-BIRTH_S = 0.1
+# A bootstrap takes a few round trips.
+BOOTSTRAP_S = 0.1
 _LOOK_S = 0.05
 
 
@@ -704,11 +704,11 @@ class Nemesis:
         victim.process.run(self._intruders.attack, victim)
         return True
 
-    def _hand_over(self) -> bool:
+    def _graceful_transfer(self) -> bool:
         up = self._up()
         if self.world.operator.is_busy or not up:
             return False
-        self.world.operator.begin("hand over", self.chance.choice(["", self.chance.choice(up).name]))
+        self.world.operator.begin("graceful transfer", self.chance.choice(["", self.chance.choice(up).name]))
         return True
 
     def _join_and_leave(self) -> bool:
@@ -886,13 +886,13 @@ class Nemesis:
 
         if self.chance.random() < 0.5:
             # Meanwhile the others change their leader. So the log of the last one differs from further back.
-            world.later((0.3 + 0.6 * self.chance.random()) * for_s, self._hand_over_among_others, leader)
+            world.later((0.3 + 0.6 * self.chance.random()) * for_s, self._transfer_among_others, leader)
         world.later(for_s, heal)
         if slow:
             world.later(for_s + SLOW_AFTER_S, fast)
         return company
 
-    def _hand_over_among_others(self, marooned: Machine) -> None:
+    def _transfer_among_others(self, marooned: Machine) -> None:
         leader = self.world.leader()
         if leader is not None and leader is not marooned and leader.process is not None and leader.node is not None:
             leader.process.run(leader.node.raft.transfer, "", lambda _error: None)
@@ -1272,22 +1272,22 @@ class Nemesis:
         leader.process.run(want)
         return True
 
-    # --- the identity of a cluster: a birth that is disturbed, and disks that come back empty -------------------------
+    # --- the identity of a cluster: a bootstrap that is disturbed, and disks that come back empty ---------------------
     # A machine with an empty disk starts its node with its usual line. Nobody can bring back data that a majority has
     # lost, and the run could not go on without it. So each real disk returns after a while, like a volume that was not
     # mounted. The disks return one by one. Therefore nodes with the real data meet nodes that are empty, or have begun
     # a new cluster.
 
-    def disturb_birth(self) -> None:
-        """Let a founder die during the birth of the cluster, in half of the runs."""
+    def disturb_bootstrap(self) -> None:
+        """Let an initial member die during the bootstrap of the cluster, in half of the runs."""
         machine = self.chance.choice(list(self.world.machines.values()))
         if self.chance.random() < 0.25:
-            self.world.later(BIRTH_S * self.chance.random() ** 2, self._kill_founder, machine)
+            self.world.later(BOOTSTRAP_S * self.chance.random() ** 2, self._kill_initial_member, machine)
         elif self.chance.random() < 0.33 and not machine.is_up:
             machine.stops_by_power_loss = self.chance.random() < 0.6
             machine.files.stop_after = machine.files.operation_count + self.chance.randrange(3)  # while it writes META
 
-    def _kill_founder(self, machine: Machine) -> None:
+    def _kill_initial_member(self, machine: Machine) -> None:
         machine.lose_power()
         self._boot_later(machine, 0.3 * self.chance.random())
 
@@ -1301,11 +1301,15 @@ class Nemesis:
         for machine in victims:
             machine.kill()
         for machine in victims:
-            if machine.is_founder:  # the usual line of a node that has joined does not start with an empty disk
+            if machine.is_initial_member:  # the usual line of a node that has joined does not start with an empty disk
                 machine.boot_with_empty_disk()
             world.later(0.3 + self._some_time_s(), self.return_disk, machine)
-        founders = {member.name for machine in victims if machine.is_founder for member in machine.members}
-        self._look_at_empty(victims, founders <= {machine.name for machine in victims if machine.is_founder})
+        initial_members = {
+            member.name for machine in victims if machine.is_initial_member for member in machine.members
+        }
+        self._look_at_empty(
+            victims, initial_members <= {machine.name for machine in victims if machine.is_initial_member}
+        )
         return True
 
     def return_disk(self, machine: Machine) -> None:
@@ -1321,7 +1325,7 @@ class Nemesis:
             if node.options.cluster_id == world.cluster_id:
                 world.violation(RULE, f"{name} has an empty disk, and the id of the cluster that has the data")
             if node.options.cluster_id and not are_all_empty:
-                world.violation(RULE, f"{name} has begun a new cluster, although not all founders were empty")
+                world.violation(RULE, f"{name} has begun a new cluster, although not all initial members were empty")
             for other in world.machines.values():
                 raft: Any = other.node and other.node.raft
                 if raft is not None and raft.transport.connected(name) and node.options.cluster_id:

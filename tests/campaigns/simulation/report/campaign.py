@@ -74,7 +74,7 @@ class Summary(Struct, kw_only=True):
     is_product: bool = True  # no mutant, no fault left out, both sizes
     counts: dict[int, Counts] = field(default_factory=dict)  # nodes -> sum of the counts
     real_s: dict[int, float] = field(default_factory=dict)  # nodes -> real seconds, summed over the processes
-    cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> processor seconds of them
+    cpu_s: dict[int, float] = field(default_factory=dict)  # nodes -> CPU seconds of them
     runs_with: Counter[str] = field(default_factory=Counter)  # kind of fault -> runs in which it happened
     virtual_s: Least = field(default_factory=Least)
     operations: Least = field(default_factory=Least)

@@ -124,7 +124,7 @@ class _Worker:
     def _hangs(self, options: Options) -> Outcome:
         pid = self._process.pid
         assert pid is not None
-        # Ask the process for its stack. If it does not answer within a second, it hangs in native code.
+        # Ask the process for its stack. If it does not respond within a second, it hangs in native code.
         os.kill(pid, signal.SIGUSR1)
         self._process.join(1.0)
         message = f"seed {options.seed}, {options.nodes} nodes: not done within {self._bound(options):.0f} real seconds"

@@ -32,7 +32,7 @@ ROWS = (
     ("crashes", "crashes"),
     ("snapshot_installs", "snapshot installs"),
     ("membership_changes", "membership changes"),
-    ("hand_overs", "hand-overs of leadership"),
+    ("transfers", "leadership transfers"),
     ("entries", "committed entries"),
     ("client_operations", "client operations"),
     ("acknowledged", "  acknowledged"),

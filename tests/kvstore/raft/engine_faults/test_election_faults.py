@@ -1,4 +1,4 @@
-"""Faults 12, 13 and 19 of pysyncobj 0.3.17: elections and hand-overs. The stock engine fails, ours holds."""
+"""Faults 12, 13 and 19 of pysyncobj 0.3.17: elections and leadership transfers. The stock engine fails, ours holds."""
 
 from __future__ import annotations
 
@@ -88,10 +88,10 @@ def test_fault_13_ours_counts_each_voter_once() -> None:
     assert lone.engine.is_leader
 
 
-# --- 19: hand-over ----------------------------------------------------------------------------------------------------
+# --- 19: leadership transfer ------------------------------------------------------------------------------------------
 
 
-def test_fault_19_stock_refuses_a_hand_over_while_an_entry_is_in_flight() -> None:
+def test_fault_19_stock_refuses_a_transfer_while_an_entry_is_in_flight() -> None:
     stock = Stock("a", "bc")
     stock.lead(1)
     for peer in "bc":
@@ -104,7 +104,7 @@ def test_fault_19_stock_refuses_a_hand_over_while_an_entry_is_in_flight() -> Non
     assert stock.said("timeout_now") == []
 
 
-def test_fault_19_ours_hands_over_under_load() -> None:
+def test_fault_19_ours_transfers_leadership_under_load() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")
@@ -129,7 +129,7 @@ def test_fault_19_ours_hands_over_under_load() -> None:
     cluster.until(lambda: len(responses) >= 200 and all(response.is_done for response in responses))
     assert handed.is_ok
     assert cluster.nodes["b"].term == term + 1
-    # Requests during the hand-over were refused. No outcome is unknown, and everything acknowledged is there.
+    # Requests during the leadership transfer were refused. No outcome is unknown, and everything acknowledged is there.
     assert {response.error.code for response in responses if response.error} <= {"not_leader"}
     stored = {int(payload) for payload in cluster.machine("b").payloads}
     assert stored == {number for number, response in enumerate(responses) if response.is_ok}
@@ -144,7 +144,7 @@ def test_fault_19_ours_goes_on_leading_if_the_target_does_not_take_over() -> Non
     cluster.propose(leader, "b does not hold this")
     handed = Answer()
     leader.transfer("b", handed)
-    refused = cluster.propose(leader, "refused during the hand-over")
+    refused = cluster.propose(leader, "refused during the leadership transfer")
     assert refused.error is not None
     assert refused.error.code == "not_leader"
     cluster.wait(handed)

@@ -58,7 +58,7 @@ def test_fault_07_stock_leader_cannot_leave() -> None:
     assert not stock.peek("changeCluster")(["rem", "a", Node("a")])
 
 
-def test_fault_07_ours_leader_hands_over_and_leaves() -> None:
+def test_fault_07_ours_leader_transfers_leadership_and_leaves() -> None:
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leaving = cluster.lead("a")

@@ -15,7 +15,7 @@ from pysyncobj.node import Node
 from kvstore.protocol.errors import OutcomeUnknown
 from kvstore.raft.model.fsm import Checkpoint
 from kvstore.raft.wire.messages import AppendReply
-from kvstore.raft.wire.outbox import PEER_TURN_BYTES_MAX
+from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX
 from tests.kvstore.raft.cluster import Cluster, ScriptedPeer, image_of
 from tests.kvstore.raft.fixtures import NOOP, Answer, Lone, acked, append, configuration, data
 from tests.support.fakes.stock_engine import NOOP as STOCK_NOOP
@@ -267,7 +267,7 @@ def test_fault_20_ours_sends_a_lagging_peer_a_bounded_part_per_turn(monkeypatch:
     for _ in range(50):
         cluster.wait(cluster.propose(leader, "x" * size))
     sent: list[list[int]] = [[]]
-    transport_send, end_turn = leader._transport.send, leader._outbox.end_turn
+    transport_send, end_iteration = leader._transport.send, leader._outbox.end_iteration
 
     def counted(peer: str, body: bytes) -> bool:
         taken = transport_send(peer, body)
@@ -276,23 +276,23 @@ def test_fault_20_ours_sends_a_lagging_peer_a_bounded_part_per_turn(monkeypatch:
         return taken
 
     def turn_ended() -> None:
-        end_turn()
+        end_iteration()
         sent.append([])
 
     monkeypatch.setattr(leader._transport, "send", counted)
-    monkeypatch.setattr(leader._outbox, "end_turn", turn_ended)
+    monkeypatch.setattr(leader._outbox, "end_iteration", turn_ended)
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").applied_index == leader.machine.applied_index)
     assert sum(map(sum, sent)) > 50 * size
     # The last append of a turn may exceed the limit.
-    assert max(map(sum, sent)) < PEER_TURN_BYTES_MAX + 5 * 1024 * 1024
+    assert max(map(sum, sent)) < PEER_ITERATION_BYTES_MAX + 5 * 1024 * 1024
     assert [message for turn in sent if len(turn) > 4 for message in turn] == []
 
 
 def test_a_lagging_peer_does_not_wait_for_a_heartbeat_after_each_part(monkeypatch: pytest.MonkeyPatch) -> None:
     """If the majority needs this peer, nothing is committed meanwhile. So no new entry takes the next part along."""
     monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
-    monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_TURN_BYTES_MAX", 4096)
+    monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 4096)
     cluster = Cluster()
     cluster.start("a", "b", "c")
     leader = cluster.lead("a")

@@ -23,7 +23,7 @@ from tests.support.fakes.network import FakeNetwork, VirtualTime
 
 
 class Bench:
-    """A log on a disk whose syncs take `sync_s`. After that the thread waits `processor_s` for a processor. Work in
+    """A log on a disk whose syncs take `sync_s`. After that the thread waits `processor_s` for a CPU. Work in
     threads ends only with `finish_thread`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,7 +218,7 @@ def test_fast_syncs_do_not_ask_for_the_processor_time(bench: Bench, monkeypatch:
 
 
 def test_the_time_that_a_thread_waited_for_a_processor_is_known() -> None:
-    """Two threads share one processor, so each waits about half of the time."""
+    """Two threads share one CPU, so each waits about half of the time."""
     if not os.path.exists("/proc/thread-self/schedstat"):
         pytest.skip("only Linux tells")
     before = SystemClock.cpu_wait_s()

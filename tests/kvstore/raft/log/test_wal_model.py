@@ -76,7 +76,7 @@ class WalMachine(RuleBasedStateMachine):
         self.wal = Wal.open(self.files, DIRECTORY, node_id="node-a", segment_bytes=self.segment_bytes)
         self.in_flight = 0
 
-    # --- changes ----------------------------------------------------------------------------------------------------
+    # --- changes ------------------------------------------------------------------------------------------------------
 
     @rule(count=st.integers(1, 5), size_bytes=st.sampled_from([0, 1, 30, 200, 1500]), term_step=st.integers(0, 1))
     def append(self, count: int, size_bytes: int, term_step: int) -> None:
@@ -130,7 +130,7 @@ class WalMachine(RuleBasedStateMachine):
         # This is not a change that a crash could undo: afterwards the entries may be back or not.
         self.states[-1] = state._replace(dropped=state.dropped + count)
 
-    # --- syncs ------------------------------------------------------------------------------------------------------
+    # --- syncs --------------------------------------------------------------------------------------------------------
 
     @precondition(lambda self: not self.in_flight)
     @rule()
@@ -157,7 +157,7 @@ class WalMachine(RuleBasedStateMachine):
         del self.states[: self.in_flight - 1]
         self.in_flight = 0
 
-    # --- ends -------------------------------------------------------------------------------------------------------
+    # --- ends ---------------------------------------------------------------------------------------------------------
 
     def crash(self, keep: Keep) -> None:
         self.files.crash(keep)

@@ -217,7 +217,7 @@ def test_a_node_joins_a_recovered_cluster_whose_log_begins_without_the_survivor(
 ) -> None:
     """On its way through the log, the new node meets the keys of the ancestor. Nothing of today leads back to them."""
     monkeypatch.setattr("kvstore.raft.engine.APPEND_BYTES_MAX", 4096)
-    monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_TURN_BYTES_MAX", 8192)
+    monkeypatch.setattr("kvstore.raft.wire.outbox.PEER_ITERATION_BYTES_MAX", 8192)
     cluster, leader = identified()
     cluster.commit(*["x" * 1000] * 30)  # more than a node gets in one turn
     own = join(cluster, leader, "d").members[-1]

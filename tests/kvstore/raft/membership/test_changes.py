@@ -1,4 +1,4 @@
-"""Membership changes and hand-overs by a leader, with a real log and no network."""
+"""Membership changes and leadership transfers by a leader, with a real log and no network."""
 
 from __future__ import annotations
 
@@ -171,7 +171,7 @@ def test_a_refused_change_does_not_block_the_next_one(bench: Bench) -> None:
     assert len(bench.leader.proposed) == 1
 
 
-def test_a_leader_that_cannot_be_removed_is_refused_before_a_hand_over(bench: Bench) -> None:
+def test_a_leader_that_cannot_be_removed_is_refused_before_a_transfer(bench: Bench) -> None:
     """Otherwise `kvstore leave` would move leadership first, and then be refused."""
     bench.leader.connected = set("ab")
     bench.changes.step(5.0)
@@ -311,14 +311,14 @@ def test_recording_a_node_id_waits_for_other_changes(bench: Bench) -> None:
     assert bench.leader.proposed == []
 
 
-# --- hand-over --------------------------------------------------------------------------------------------------------
+# --- leadership transfer ----------------------------------------------------------------------------------------------
 
 
-def test_the_target_of_a_hand_over_is_told_when_it_has_the_whole_log(bench: Bench) -> None:
+def test_the_target_of_a_transfer_is_told_when_it_has_the_whole_log(bench: Bench) -> None:
     bench.wal.append(data("x"), 3, 2)
     response = Answer()
     bench.changes.transfer("b", 110.0, response)
-    assert bench.changes.handing_over
+    assert bench.changes.is_transferring
     bench.changes.step(100.0)
     assert bench.leader.told == []
     bench.leader.matched["b"] = 3
@@ -330,26 +330,26 @@ def test_the_target_of_a_hand_over_is_told_when_it_has_the_whole_log(bench: Benc
     assert bench.leader.told == ["b", "b"]
     bench.changes.leadership_lost()
     assert response.is_ok
-    assert not bench.changes.handing_over
+    assert not bench.changes.is_transferring
 
 
-def test_a_hand_over_fails_if_leadership_is_lost_before_the_target_is_told(bench: Bench) -> None:
+def test_a_transfer_fails_if_leadership_is_lost_before_the_target_is_told(bench: Bench) -> None:
     bench.wal.append(data("x"), 3, 2)
     response = Answer()
     bench.changes.transfer("b", 110.0, response)
     bench.changes.step(100.0)
     bench.changes.leadership_lost()
     assert code_of(response) == "transfer_failed"
-    assert not bench.changes.handing_over
+    assert not bench.changes.is_transferring
 
 
-def test_a_hand_over_that_takes_too_long_is_given_up(bench: Bench) -> None:
+def test_a_transfer_that_takes_too_long_is_given_up(bench: Bench) -> None:
     response = Answer()
     bench.changes.transfer("b", 110.0, response)
     assert bench.changes.due == 110.0
     bench.changes.step(110.1)
     assert code_of(response) == "transfer_failed"
-    assert not bench.changes.handing_over
+    assert not bench.changes.is_transferring
     assert bench.changes.due is None
 
 
@@ -372,7 +372,7 @@ def test_only_another_reachable_voter_can_take_over(bench: Bench, target: str, c
     bench.changes.transfer(target, 110.0, response)
     assert code_of(response) == code
     assert isinstance(response.error, Unavailable) == (code == "transfer_failed")
-    assert not bench.changes.handing_over
+    assert not bench.changes.is_transferring
 
 
 def test_leadership_stays_if_no_other_voter_is_reachable(bench: Bench) -> None:
@@ -382,14 +382,14 @@ def test_leadership_stays_if_no_other_voter_is_reachable(bench: Bench) -> None:
     assert code_of(response) == "transfer_failed"
 
 
-def test_only_a_leader_can_hand_over(bench: Bench) -> None:
+def test_only_a_leader_can_transfer_leadership(bench: Bench) -> None:
     bench.leader.accepting = False
     response = Answer()
     bench.changes.transfer("b", 110.0, response)
     assert code_of(response) == "not_leader"
 
 
-def test_without_a_hand_over_a_step_does_nothing(bench: Bench) -> None:
+def test_without_a_transfer_a_step_does_nothing(bench: Bench) -> None:
     bench.changes.step(100.0)
     bench.changes.leadership_lost()
     assert bench.leader.told == []

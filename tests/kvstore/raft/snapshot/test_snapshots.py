@@ -139,14 +139,14 @@ def test_one_turn_reads_few_entries_from_the_disk(monkeypatch: pytest.MonkeyPatc
     for number in range(30):
         cluster.commit(str(number))
     wal.unload_before(leader.machine.applied_index)
-    read, end_turn = [0], leader._outbox.end_turn
+    read, end_iteration = [0], leader._outbox.end_iteration
 
     def counted(seed: int, record: bytes, position: int) -> bytes | None:
         read[-1] += 1
         return payload_of(seed, record, position)
 
     monkeypatch.setattr("kvstore.raft.log.wal.payload_of", counted)
-    monkeypatch.setattr(leader._outbox, "end_turn", lambda: (end_turn(), read.append(0)))
+    monkeypatch.setattr(leader._outbox, "end_iteration", lambda: (end_iteration(), read.append(0)))
     cluster.start("c")
     cluster.until(lambda: cluster.machine("c").payloads == cluster.machine("a").payloads)
     assert max(read) == 4

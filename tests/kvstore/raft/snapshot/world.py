@@ -22,7 +22,7 @@ MIB = 1024 * 1024
 
 
 def some_files(size_bytes: int, seed: int = 1) -> dict[str, bytes]:
-    """Return files of different sizes, also an empty one and one that is larger than a piece."""
+    """Return files of different sizes, also an empty one and one that is larger than a block."""
     chance = random.Random(seed)
     return {
         "000001.sst": chance.randbytes(size_bytes // 2 + 1),

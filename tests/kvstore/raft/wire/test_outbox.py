@@ -6,7 +6,7 @@ from typing import Any
 
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, Message, ReadProbe, TermNotice, VoteReply
-from kvstore.raft.wire.outbox import PEER_TURN_BYTES_MAX, Outbox
+from kvstore.raft.wire.outbox import PEER_ITERATION_BYTES_MAX, Outbox
 from tests.kvstore.raft.fixtures import data
 
 
@@ -107,13 +107,13 @@ def test_an_append_that_begins_elsewhere_is_encoded_separately() -> None:
 
 def test_the_data_for_one_peer_in_a_turn_is_bounded() -> None:
     sent = Sent()
-    big = bytes(PEER_TURN_BYTES_MAX // 2)
+    big = bytes(PEER_ITERATION_BYTES_MAX // 2)
     assert sent.outbox.add_append("a", engine_append(7, big), 0)
     assert not sent.outbox.add_append("a", engine_append(8, big), 0)
     assert sent.outbox.add_append("b", engine_append(7, big), 0)
     sent.outbox.send_ready(0)
     assert len(sent.bodies) == 3
-    sent.outbox.end_turn()
+    sent.outbox.end_iteration()
     assert sent.outbox.add_append("a", engine_append(9, big), 0)
 
 

@@ -99,7 +99,7 @@ def below_intermediate(pki: Pki, days: int) -> None:
     pki.write("n1", Issued(leaf.certificate + made[1].certificate, leaf.key))
 
 
-# --- purposes --------------------------------------------------------------------------------------------------------
+# --- purposes ---------------------------------------------------------------------------------------------------------
 
 
 async def test_only_the_certificate_of_a_client_opens_the_port_for_clients(tmp_path: Path, pki: Pki) -> None:
@@ -139,7 +139,7 @@ def test_a_server_with_the_key_of_a_node_is_warned(pki: Pki, caplog: pytest.LogC
     assert "kvstore certs server" in caplog.text
 
 
-# --- revocation ------------------------------------------------------------------------------------------------------
+# --- revocation -------------------------------------------------------------------------------------------------------
 
 
 async def test_revoked_certificates_end_at_once_and_stay_revoked(
@@ -231,7 +231,7 @@ def test_a_revoked_node_is_cut_off_in_both_directions(pki: Pki) -> None:
     assert second.transport.refused["certificate_revoked"]
 
 
-# --- open connections end with their certificate ---------------------------------------------------------------------
+# --- open connections end with their certificate ----------------------------------------------------------------------
 
 
 async def test_a_connection_ends_when_its_ca_is_taken_out_but_not_when_it_is_renewed(tmp_path: Path, own: Pki) -> None:
@@ -283,7 +283,7 @@ def test_a_node_gives_no_ticket_with_which_a_session_could_be_resumed(pki: Pki) 
     assert dialler.session is None or not dialler.session.has_ticket
 
 
-# --- an issuing CA without its root ---------------------------------------------------------------------------------
+# --- an issuing CA without its root -----------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("form", ["issuing", "issuing-alone"])
@@ -331,7 +331,7 @@ def test_init_does_not_replace_the_ca_of_another_pki(own: Pki, capsys: pytest.Ca
     assert (own.path / "ca.pem").read_text() == (own.path / "issuing.pem").read_text()
 
 
-# --- the end of a chain ----------------------------------------------------------------------------------------------
+# --- the end of a chain -----------------------------------------------------------------------------------------------
 
 
 async def test_a_certificate_ends_with_the_first_of_its_chain(

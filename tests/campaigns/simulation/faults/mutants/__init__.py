@@ -7,9 +7,9 @@ Within the context `MUTANTS[name].applied()` the product lacks one rule. A simul
 searches for another one if it is stale.
 
 The modules are named after the broken part: `of_messages` (the guard's rules about replication), `of_elections` (votes,
-hand-overs, members), `of_reads`, `of_seams` (the connections between the engine and our code), `of_the_log` and
-`of_the_state` (durability), `of_requests` (exactly once, in the state machine, the server and the client), `of_leases`,
-`of_watches`, `of_locks`, `of_bootstrap`, `of_access`, and `of_commands` (those of Redis).
+leadership transfers, members), `of_reads`, `of_seams` (the connections between the engine and our code), `of_the_log`
+and `of_the_state` (durability), `of_requests` (exactly once, in the state machine, the server and the client),
+`of_leases`, `of_watches`, `of_locks`, `of_bootstrap`, `of_access`, and `of_commands` (those of Redis).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Mutants of a cluster's birth and identity (D30)."""
+"""Mutants of a cluster's bootstrap and identity (D30)."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ def cluster_id_without_a_random_half(patches: Patches) -> None:
 
 
 @mutant("D30b", aim="empty disks")
-def majority_founds_a_cluster(patches: Patches) -> None:
-    """A cluster is born when a majority of its founders is empty."""
+def majority_bootstraps_a_cluster(patches: Patches) -> None:
+    """A cluster is bootstrapped when a majority of its initial members is empty."""
 
     def decide(self: Bootstrap) -> None:
         if 2 * len(self._node_ids) > len(self._others) + 1:
@@ -34,14 +34,14 @@ def majority_founds_a_cluster(patches: Patches) -> None:
 
 
 @mutant("D30c", aim="empty disks")
-def wiped_founder_takes_the_id(patches: Patches) -> None:
-    """A founder that has lost its disk takes the id that the others name."""
+def wiped_initial_member_takes_the_id(patches: Patches) -> None:
+    """An initial member that has lost its disk takes the id that the others name."""
     patches.rewrite(Bootstrap, "met_other", ("self._own.node_id in founders and ", ""))
 
 
-@mutant("D30d", aim="births")
-def late_founder_stays_out(patches: Patches) -> None:
-    """A founder that has missed the birth never learns the id."""
+@mutant("D30d", aim="bootstraps")
+def late_initial_member_stays_out(patches: Patches) -> None:
+    """An initial member that has missed the bootstrap never learns the id."""
     patches.rewrite(Bootstrap, "met_other", ("founders = identity.founders", "founders = ()"))
 
 
@@ -53,7 +53,7 @@ def other_clusters_are_accepted(patches: Patches) -> None:
         "judge",
         (
             "them.cluster_id != us.cluster_id",
-            "them.cluster_id != us.cluster_id and UNBORN in them.cluster_id + us.cluster_id",
+            "them.cluster_id != us.cluster_id and NOT_BOOTSTRAPPED in them.cluster_id + us.cluster_id",
         ),
     )
     patches.replace(Roster, "judge", lambda _self, _identity: None)

@@ -1,4 +1,4 @@
-"""Mutants of the guard's rules about votes, terms, hand-overs and membership changes (G5 to G7, G9)."""
+"""Mutants of the guard's rules about votes, terms, leadership transfers and membership changes (G5 to G7, G9)."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ def no_leader_stickiness(patches: Patches) -> None:
     patches.replace(Elections, "sticks_to_leader", lambda _self, _now: False)
 
 
-@mutant("G5f", aim="last hand-over")
-def voters_stick_to_the_leader_in_a_hand_over(patches: Patches) -> None:
+@mutant("G5f", aim="last transfer")
+def voters_stick_to_the_leader_in_a_transfer(patches: Patches) -> None:
     """Voters stick to their leader even if the leader itself asked for the election."""
     patches.rewrite(
         Guard,
@@ -76,40 +76,41 @@ def higher_term_is_not_adopted(patches: Patches) -> None:
     patches.replace(Engine, "adopt_term", lambda _self, _term: None)
 
 
-# --- G7: hand-over ----------------------------------------------------------------------------------------------------
+# --- G7: leadership transfer ------------------------------------------------------------------------------------------
 
 
-@mutant("G7a", aim="last hand-over")
-def proposals_go_on_in_a_hand_over(patches: Patches) -> None:
-    """A leader that is handing over still accepts proposals."""
+@mutant("G7a", aim="last transfer")
+def proposals_go_on_in_a_transfer(patches: Patches) -> None:
+    """A leader that transfers leadership still accepts proposals."""
     patches.rewrite(
-        RaftNode, "accepting", ("return self.is_leader and not self._changes.handing_over", "return self.is_leader")
+        RaftNode, "accepting", ("return self.is_leader and not self._changes.is_transferring", "return self.is_leader")
     )
 
 
-@mutant("G7b", aim="last hand-over")
-def hand_over_to_a_lagging_node(patches: Patches) -> None:
-    """The target of a hand-over is told to take over before it has all entries."""
+@mutant("G7b", aim="last transfer")
+def transfer_to_a_lagging_node(patches: Patches) -> None:
+    """The target of a leadership transfer is told to take over before it has all entries."""
     patches.rewrite(
         Changes,
         "step",
         (
-            "elif now >= hand_over.next_tell and self._leader.match_index(hand_over.target) == self._wal.last_index:",
-            "elif now >= hand_over.next_tell:",
+            "elif now >= transfer.next_tell and self._leader.match_index(transfer.target) == self._wal.last_index:",
+            "elif now >= transfer.next_tell:",
         ),
     )
 
 
-@mutant("G7c", aim="last hand-over")
-def hand_over_without_an_end(patches: Patches) -> None:
-    """A hand-over that fails is never given up, and blocks proposals for ever."""
-    patches.rewrite(Changes, "step", ("if now > hand_over.deadline:", "if False:"))
+@mutant("G7c", aim="last transfer")
+def transfer_without_an_end(patches: Patches) -> None:
+    """A leadership transfer that fails is never given up, and blocks proposals for ever."""
+    patches.rewrite(Changes, "step", ("if now > transfer.deadline:", "if False:"))
 
 
-@mutant("G7d", aim="last hand-over")
-def hand_over_is_told_once(patches: Patches) -> None:
-    """The target of a hand-over is told only once, though it may miss the message or not know the leader yet."""
-    patches.rewrite(Changes, "step", ("elif now >= hand_over.next_tell and", "elif not hand_over.sent and"))
+@mutant("G7d", aim="last transfer")
+def transfer_is_told_once(patches: Patches) -> None:
+    """The target of a leadership transfer is told only once, though it may miss the message or not know the leader
+    yet."""
+    patches.rewrite(Changes, "step", ("elif now >= transfer.next_tell and", "elif not transfer.sent and"))
 
 
 # --- G9: membership ---------------------------------------------------------------------------------------------------

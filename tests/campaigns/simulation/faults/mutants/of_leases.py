@@ -12,7 +12,7 @@ mutant = catalogue.mutant
 
 @mutant("X14a")
 def keep_alive_adds_nothing(patches: Patches) -> None:
-    """A keep-alive is answered, but does not extend the lease."""
+    """A keep-alive succeeds, but does not extend the lease."""
     patches.rewrite(
         LeaseChanges,
         "keep",

@@ -107,7 +107,7 @@ def leader_counts_unsynced_entries(patches: Patches) -> None:
 
 @mutant("G4d", aim="one node")
 def sole_voter_commits_unsynced_entries(patches: Patches) -> None:
-    """A sole voter ticks, commits and answers before its disk has the entries."""
+    """A sole voter ticks, commits and responds before its disk has the entries."""
     patches.rewrite(RaftNode, "_waits_for_disk", ("return self._sole_voter and", "return False and"))
     patches.rewrite(
         RaftNode,

@@ -22,7 +22,7 @@ mutant = catalogue.mutant
 
 @mutant("X1")
 def repeated_requests_run_again(patches: Patches) -> None:
-    """The state machine does not check whether it has already answered a request."""
+    """The state machine does not check whether it has already applied a request."""
     patches.rewrite(Sessions, "admit", ("answer = session.answers.get(seq)", "answer = None"))
 
 
