@@ -202,7 +202,7 @@ class Replay:
         if unseen:
             self.warnings.append(
                 f"{unseen} leases were gone before the follower of backups saw how long they last. Their records are "
-                f"restored, but expire within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s after the nodes start"
+                f"restored, but expire within {max(0, self._seen_ms - self.time_ms) // 1000 + 1} s after the start"
             )
         return tuple(leases)
 

@@ -500,9 +500,7 @@ class Machine:
         assert self.process is None
         self.files = self._new_disk(Random(self.chance.getrandbits(64)))
         self.is_broken = "wiped"
-        self.is_initial_member = (
-            False  # it will start with the id of the cluster, so that only its node id gives it away
-        )
+        self.is_initial_member = False  # it starts with the cluster's id, so only its node id gives it away
 
     def _new_disk(self, chance: Random) -> _Disk:
         disk = _Disk(chance)

@@ -78,7 +78,7 @@ AIMS: dict[str, Aim] = {
     # --- snapshots
     "needless snapshots": _short("needless snapshot, delay, slow link", 8, 0.2),
     "snapshots of a new term": _short(
-        "kill, graceful transfer, needless snapshot", 12, 0.1, weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG
+        "kill, graceful transfer, needless snapshot", 12, 0.1, weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG,
     ),
     "damaged snapshots": _short("flip in a snapshot, kill", 10, 0.7, limits=_SHORT_LOG),
     "stopped installs": _short("stop in an install, stop behind a rename, power loss", 20, 0.5, limits=_SHORT_LOG),

@@ -34,7 +34,7 @@ def reads_are_judged_when_they_come(patches: Patches) -> None:
             "    self._collecting.append(read)",
         ),
     )
-    patches.rewrite(Reads, "_answer", ("self._machine().refusal(request, actor)", "None"))
+    patches.rewrite(Reads, "_respond", ("self._machine().refusal(request, actor)", "None"))
 
 
 @mutant("X17c", aim="changing rights")

@@ -23,7 +23,7 @@ mutant = catalogue.mutant
 @mutant("X1")
 def repeated_requests_run_again(patches: Patches) -> None:
     """The state machine does not check whether it has already applied a request."""
-    patches.rewrite(Sessions, "admit", ("answer = session.answers.get(seq)", "answer = None"))
+    patches.rewrite(Sessions, "admit", ("response = session.answers.get(seq)", "response = None"))
 
 
 @mutant("X2")
@@ -33,7 +33,7 @@ def stale_requests_run(patches: Patches) -> None:
         Sessions,
         "admit",
         (
-            "            answer = _STALE if seq > 0 else _BAD_SEQUENCE\n",
+            "            response = _STALE if seq > 0 else _BAD_SEQUENCE\n",
             "            return session\n",
         ),
     )
@@ -43,7 +43,7 @@ def stale_requests_run(patches: Patches) -> None:
 def responses_are_lost_at_a_restart(patches: Patches) -> None:
     """After a restart the sessions are there, but not the responses to their requests."""
     patches.rewrite(Sessions, "load", ("session.answers = dict(record.answers)", "session.answers = {}"))
-    patches.rewrite(Sessions, "_replay", ("if isinstance(answer, bytes):", "if False:"))
+    patches.rewrite(Sessions, "_replay", ("if isinstance(response, bytes):", "if False:"))
 
 
 @mutant("X4", aim="expiring sessions")
