@@ -1,5 +1,5 @@
 """Consensus: elections, log replication, linearizable reads and membership. It does not look inside the entries.
 
-Begin with `node.py`. `guard.py` checks each message before `engine.py` (pysyncobj) sees it. `fsm.py` is the interface
-to the state machine.
+Begin with `node.py`. `guard.py` checks each message before `engine.py` (pysyncobj) sees it. `model/fsm.py` is the
+interface to the state machine.
 """

@@ -146,7 +146,7 @@ async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pyte
     await site.catch_up()
     restored, replay = site.restore(revision=revision)
     assert (restored.leases, restored.access_keys) == (7, ("ops",))
-    assert any(warning.startswith("1 leases had ended") for warning in replay.warnings)
+    assert any(warning.startswith("1 leases were gone") for warning in replay.warnings)
     async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as again:
         (shared,) = (await again.range(b"with a ttl")).records
         assert (await again.lease_status(shared.lease)).remaining_ms > 10**11 - 300_000

@@ -194,7 +194,7 @@ def restored(
 
 async def test_a_restored_store_holds_the_same(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.backup.format.CHUNK_BYTES", 1000)
-    monkeypatch.setattr("kvstore.backup.format.DIGEST_RECORDS_MAX", 64)
+    monkeypatch.setattr("kvstore.protocol.digests.DIGEST_RECORDS_MAX", 64)
     monkeypatch.setattr("kvstore.protocol.model.DIGEST_RECORDS_MAX", 64)
     monkeypatch.setattr("kvstore.client.client.model.DIGEST_RECORDS_MAX", 64)
     await fill(tmp_path / "old", Random(1))
@@ -270,7 +270,7 @@ async def test_a_backup_under_writes_shows_a_single_revision(tmp_path: Path, mon
 
 
 async def test_a_page_of_a_digest_is_bounded_by_its_bytes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.backup.format.DIGEST_BYTES_MAX", 1000)
+    monkeypatch.setattr("kvstore.protocol.digests.DIGEST_BYTES_MAX", 1000)
     async with kvstore.open_embedded(tmp_path / "store") as kv:
         for number in range(20):
             await kv.put(b"%02d" % number, bytes(300))

@@ -176,7 +176,7 @@ def test_a_backup_with_a_log_time_far_ahead_gives_a_warning(tmp_path: Path, caps
             writer.leases(())
             writer.end()
         assert run(["restore", str(tmp_path / "file"), "--name", "n1", "--data-dir", str(tmp_path / f"{number}")]) == 0
-        assert ("until then no lease ends" in capsys.readouterr().err) is (ahead_ms > 0)
+        assert ("until then no lease expires" in capsys.readouterr().err) is (ahead_ms > 0)
 
 
 @pytest.mark.parametrize("arguments", [["restore", "FILE", "--name", "n1", "--data-dir", "NEW"], ["inspect", "DIR"]])

@@ -29,7 +29,7 @@ PAGE_BYTES = 1000
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvstore.backup.format.DIGEST_BYTES_MAX", PAGE_BYTES)
+    monkeypatch.setattr("kvstore.protocol.digests.DIGEST_BYTES_MAX", PAGE_BYTES)
 
 
 class Replica:

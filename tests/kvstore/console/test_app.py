@@ -42,7 +42,7 @@ async def test_a_visitor_has_the_rights_of_the_key_until_it_is_removed(tmp_path:
         for path in ("/keys", "/keys?prefix=user/", "/record?key=user/1", "/download?key=user/1", "/sizes"):
             assert ((await visitor.open(path)).response.status, b"hush" in visitor.body) == (403, False)
         await visitor.waits_for("Choose one of its prefixes. order/", "/keys")
-        await visitor.waits_for("only to an admin key", "/events")
+        await visitor.waits_for("Only an admin key", "/events")
 
         await ops.access_change("shop", read=["user/"])
         assert (await visitor.open("/keys?prefix=order/")).response.status == 403

@@ -198,7 +198,7 @@ async def test_a_look_up_without_a_thread_fails_and_can_be_repeated(monkeypatch:
 async def test_connecting_ends_at_its_timeout() -> None:
     with deaf() as port:
         dialler = Dialler(asyncio.get_running_loop(), lambda _host, port: [info("127.0.0.2", port)])
-        with pytest.raises(TimeoutError, match=r"no answer within 0\.05 s"):
+        with pytest.raises(TimeoutError, match=r"no response within 0\.05 s"):
             await reached(dialler, port, timeout_s=0.05)
 
 

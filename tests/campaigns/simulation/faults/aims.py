@@ -78,7 +78,8 @@ AIMS: dict[str, Aim] = {
     # --- snapshots
     "needless snapshots": _short("needless snapshot, delay, slow link", 8, 0.2),
     "snapshots of a new term": _short(
-        "kill, graceful transfer, needless snapshot", 12, 0.1, weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG,
+        "kill, graceful transfer, needless snapshot", 12, 0.1,
+        weights={"kill": 0.5, "needless snapshot": 6}, limits=_SHORT_LOG,
     ),
     "damaged snapshots": _short("flip in a snapshot, kill", 10, 0.7, limits=_SHORT_LOG),
     "stopped installs": _short("stop in an install, stop behind a rename, power loss", 20, 0.5, limits=_SHORT_LOG),
@@ -95,7 +96,9 @@ AIMS: dict[str, Aim] = {
     "flipped headers": _short("flipped byte", 15, 0.3, limits=_NO_FLUSH, flips_headers=True),
     # --- time
     "wrong clocks": Aim(("clock jump", "graceful transfer", "kill", "restart")),
-    "leases and wrong clocks": _short("clock jump, graceful transfer", 30, 0.7, "leases", weights={"graceful transfer": 3}),
+    "leases and wrong clocks": _short(
+        "clock jump, graceful transfer", 30, 0.7, "leases", weights={"graceful transfer": 3}
+    ),
     # A request must reach a new leader before it has replayed its log. The many requests make large entries.
     "writes after a power loss": _short(
         "power loss of all, late request, slow disk, slow apply, clock jump", 4, 0.008,
