@@ -663,7 +663,7 @@ class Requests:
 
     def __init__(self) -> None:
         self.machine = open_machine(MemoryDisk().open, "state")
-        self.answers = Responses()
+        self.responses = Responses()
         self.index = 0
         self.now_ms = 1_000
 
@@ -672,7 +672,7 @@ class Requests:
         item = codec.RawBatchItem(session, seq, acked_below, Raw(codec.encode_request(request)))
         payload = codec.encode_batch(self.now_ms, [item], versions.VERSION)
         results = self.machine.apply(self.index, 1, EntryKind.DATA, payload)
-        self.answers.applied(self.index, payload, results)
+        self.responses.applied(self.index, payload, results)
         return codec.decode_result(results[0])
 
     def open(self) -> int:

@@ -1,4 +1,4 @@
-"""What the commands share: options and the connection (`options.py`), output (`text.py`), and logs (`logs.py`)."""
+"""The shared parts of the commands: options (`options.py`), output (`text.py`), and logs (`logs.py`)."""
 
 # Fewer garbage collections. Imports leave hardly any garbage. Almost no object on a node's hot path is cyclic, and the
 # collector does not track messages and responses at all.

@@ -1,1 +1,1 @@
-"""What Redis's clients see: replies in RESP (`reply.py`), errors (`errors.py`), and number formats (`numbers.py`)."""
+"""Redis's protocol: replies in RESP (`reply.py`), errors (`errors.py`), and number formats (`numbers.py`)."""

@@ -1,1 +1,1 @@
-"""What reads and writes share: how a response reaches its client (`replies.py`), and the log of slow requests."""
+"""Shared by reads and writes: the way of a response to its client (`replies.py`), and the log of slow requests."""

@@ -8,7 +8,7 @@ the product's fault. The seed chooses one of these for each run:
   caught up;
 - **a replacement while a node is down**: a member is replaced by a new one of the same name and becomes leader. When
   the absent node comes back, it must follow that leader;
-- **transfer leadership to a node that does not answer**, because its machine is paused: the leader must give up, and
+- **transfer leadership to a node that does not respond**, because its machine is paused: the leader must give up, and
   take writes again while the other node still sleeps.
 """
 
@@ -157,7 +157,7 @@ async def _until_the_leader_hears(world: World, names: set[str]) -> None:
 
 
 async def _transfer(world: World, name: str, hears: set[str] | None = None) -> None:
-    """Hand leadership to `name`, and wait until it leads. `hears`: the nodes that can answer; None means all."""
+    """Transfer leadership to `name`, and wait until it leads. `hears`: the nodes that can respond; None means all."""
     await _until_the_leader_hears(world, hears or set(world.machines))
     try:
         await world.operator.client.transfer_leader(name, timeout=TAKEN_OVER_S)

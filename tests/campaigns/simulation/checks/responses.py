@@ -2,7 +2,7 @@
 
 Each committed entry is checked once, when the first node applies it. (Another check compares the results of the
 replicas.) A request is identified by (session, seq). The log may hold it several times, because clients send requests
-again. It must execute at most once. Every later copy must get the same bytes as answer. There are two exceptions:
+again. It must execute at most once. Every later copy must get the same response. There are two exceptions:
 `stale_sequence` after the client has acknowledged the response, and `session_expired` after the session has ended. An
 expired session must not come back. A second execution would be visible, because the result of a mutation contains the
 revision that it made.
@@ -21,25 +21,25 @@ _SESSION_REQUESTS = frozenset({KeepSession, CloseSession})
 
 class Responses:
     def __init__(self) -> None:
-        self._executed: dict[tuple[int, int], tuple[int, bytes]] = {}  # (session, seq) -> (index, answer)
+        self._executed: dict[tuple[int, int], tuple[int, bytes]] = {}  # (session, seq) -> (index, response)
         self._acked_below: dict[int, int] = {}
-        self._gone: dict[int, int] = {}  # session -> index of the first entry that answered `session_expired`
+        self._gone: dict[int, int] = {}  # session -> index of the first entry that returned `session_expired`
 
-    def applied(self, index: int, payload: bytes, answers: list[bytes]) -> None:
+    def applied(self, index: int, payload: bytes, responses: list[bytes]) -> None:
         """Check a DATA entry that was applied for the first time. `payload` lacks the byte for
         the kind. O(requests)."""
         items = codec.decode_batch(payload).items
-        if len(items) != len(answers):
+        if len(items) != len(responses):
             raise Broken(
-                "exactly once", f"entry {index} holds {len(items)} requests and got {len(answers)} answers", index
+                "exactly once", f"entry {index} holds {len(items)} requests and got {len(responses)} responses", index
             )
-        for item, response in zip(items, answers, strict=True):
+        for item, response in zip(items, responses, strict=True):
             if item.session:
                 self._item(index, item, response)
 
-    def _item(self, index: int, item: codec.BatchItem, answer: bytes) -> None:
+    def _item(self, index: int, item: codec.BatchItem, response: bytes) -> None:
         session, seq = item.session, item.seq
-        refusal = _refusal(answer) if answer[1] == _ERROR_TAG else ""
+        refusal = _refusal(response) if response[1] == _ERROR_TAG else ""
         if refusal == "unauthenticated":
             return  # its access key has ended, so nobody looked at the session
         if refusal == "session_expired":
@@ -66,19 +66,19 @@ class Responses:
                 f"entry {index} executes request {seq} of session {session} again, though all "
                 f"below {acked} are acknowledged"
             )
-            raise Broken("exactly once", f"{message}: {shortened(answer)}", index)
+            raise Broken("exactly once", f"{message}: {shortened(response)}", index)
         elif known is not None:
-            if known[1] != answer:
+            if known[1] != response:
                 message = (
-                    f"request {seq} of session {session} was answered {shortened(known[1])} by entry {known[0]} and "
-                    f"{shortened(answer)} by entry {index}"
+                    f"request {seq} of session {session} got {shortened(known[1])} by entry {known[0]} and "
+                    f"{shortened(response)} by entry {index}"
                 )
                 raise Broken("exactly once", message, known[0], index)
         elif refusal != "session_full":
-            self._executed[session, seq] = (index, answer)
+            self._executed[session, seq] = (index, response)
 
 
-def _refusal(answer: bytes) -> str:
-    result = codec.decode_result(answer)
+def _refusal(response: bytes) -> str:
+    result = codec.decode_result(response)
     assert isinstance(result, ErrorResult)
     return result.code

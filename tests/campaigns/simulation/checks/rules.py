@@ -5,7 +5,7 @@ process is gone (`crashed`), and at the end of the run (`at_end`). Only these me
 
 - `process.py` listens to one process, so that it also sees changes within a callback;
 - `ledger.py` holds the truth about the whole run: entries, leaders, votes, commits, results;
-- `answers.py` checks exactly-once, entry by entry;
+- `responses.py` checks exactly-once, entry by entry;
 - `conduct.py` checks how nodes behave towards each other, beyond safety;
 - `disk_log.py` reads from the fake disk which log a node would have after a power loss.
 
@@ -64,7 +64,7 @@ RULES = {
     "replicas equal": (
         "an entry has the same results on every node; after the same entry, all nodes have the same state"
     ),
-    "exactly once": "a request of a session executes once; when it is sent again, it gets the same answer",
+    "exactly once": "a request of a session executes once; a retry gets the same response",
     "log time": "log time never goes back, and runs at most 1 % ahead of real time, whatever the clocks say",
     "redis time": (
         "Redis time never goes back; with at most one wrong clock, it is not ahead of real time, and not further "
@@ -99,7 +99,7 @@ class Checks:
     def __init__(self, world: World) -> None:
         self.world = world
         self.ledger = Ledger(world.counts)
-        self.answers = Responses()
+        self.responses = Responses()
         self.redis_time = RedisTimeCheck(world)
         self.watches: dict[str, Watch] = {}  # by machine name; also those of processes that are gone
         self._disks: dict[str, DurableLog] = {}  # by node id
