@@ -22,19 +22,19 @@ import threading
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Any
 
-from kvstore.client.forks import tell_of_forks
-from kvstore.client.loop_state import LoopState, at_end_of_loop
+from kvstore.client.checks.forks import tell_of_forks
 from kvstore.client.loop_thread import dropped_are_closed
 from kvstore.client.sync import DualClient, SyncClient
 from kvstore.client.transport.connection import ConnectionEvents
+from kvstore.client.transport.loop_state import LoopState, at_end_of_loop
 from kvstore.client.transport.receivers import Receiver, Receivers
 from kvstore.protocol import defaults
 from kvstore.protocol.codec import ClientFrame, RawWatchEvents, SentFrame, ServerFrame, WatchEvents, decode_events
 from kvstore.protocol.errors import StartupError, Unavailable
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.protocol.model import Member
+from kvstore.system.files.paths import absolute_path
 from kvstore.system.installed import not_installed
-from kvstore.system.paths import absolute_path
 
 if TYPE_CHECKING:
     from kvstore.server.node import ServerNode
@@ -216,7 +216,7 @@ class EmbeddedClient(DualClient):
             from kvstore.server.assembly import build_node
         except ModuleNotFoundError as missing:
             raise not_installed(missing) or missing from missing
-        from kvstore.raft.membership.bootstrap import founding_id
+        from kvstore.raft.membership.bootstrap import bootstrap_hash
         from kvstore.server.node import ServerOptions
 
         loop = asyncio.get_running_loop()
@@ -228,7 +228,7 @@ class EmbeddedClient(DualClient):
         options = ServerOptions(
             name=EMBEDDED_NODE,
             data_dir=self._path,
-            founding_id=founding_id([EMBEDDED_NODE], "") if is_new else "",
+            founding_id=bootstrap_hash([EMBEDDED_NODE], "") if is_new else "",
             # Used until the log names the members. The log of a store that was closed right after its creation does
             # not.
             members=(Member(EMBEDDED_NODE, "", "", "", True),),

@@ -1,9 +1,10 @@
-"""`kvstore backup --follow`: polls a cluster for its changes, and saves them beside bases (`directory.py`).
+"""Continuous backup (`kvstore backup --follow`): saves a cluster's changes beside base backups (`directory.py`).
 
 A base is read while the polls go on. So a large base does not delay the changes.
 
 A revision does not prove one history: if the disks of a cluster are rolled back to an earlier copy, it uses the lost
-revisions again. So each poll shows the fingerprint of the poll before, and each base must show its own.
+revisions again. To detect this, each poll has the cluster check the fingerprint of the previous poll. The fingerprint
+of each base is checked too.
 
 The time of a commit is its log time, plus how far log time is behind the clock. That lag grows when the whole cluster
 is down, and then shrinks slowly. If it has changed since the follower last had everything, the commits in between get
@@ -16,15 +17,15 @@ import asyncio
 import secrets
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from kvstore.backup.access import SavedAccess, access_digest
+from kvstore.backup.access import SavedAccess
 from kvstore.backup.changes import Step, TimedCommit, show_time
 from kvstore.backup.directory import Base, DirectoryWriter, file_sha256
-from kvstore.backup.take import back_up_to
-from kvstore.client.client import Client
+from kvstore.backup.take import Listener, Source, back_up_to
+from kvstore.protocol.digests import access_digest
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.protocol.model import INT64_MAX, ChangesPage, Fingerprint, ReadChanges, Renewal
 from kvstore.system.env import Log, SystemClock
@@ -41,7 +42,7 @@ _NOTE_S = 10.0
 _NOTE_TIMEOUT_S = 0.5
 # A base that failed has kept a node busy. Do not repeat it at once.
 _BASE_RETRY_S = 5.0
-# A restart of all nodes in turn may end a few bases. If more fail in a row, the alarm comes: without a new base,
+# A rolling restart may interrupt a few bases. If more fail in a row, the alarm comes: without a new base,
 # nothing old is dropped.
 _BASE_FAILURES_MAX = 5
 # Log time loses a few milliseconds at each change of leader. A lag that differs by less than this is the same.
@@ -64,9 +65,16 @@ class _Making(NamedTuple):
     link: bytes
 
 
+class Followed(Source, Listener, Protocol):
+    """The calls of the client that a follower uses."""
+
+    async def changes(self, request: ReadChanges) -> tuple[str, ChangesPage]: ...
+    async def note_backup_failure(self, problem: str, *, timeout: float | None = None) -> None: ...
+
+
 class Follower:
     def __init__(
-        self, client: Client, writer: DirectoryWriter, log: Log, *, keep_s: float, base_every_s: float
+        self, client: Followed, writer: DirectoryWriter, log: Log, *, keep_s: float, base_every_s: float
     ) -> None:
         self._client, self._writer, self._log = client, writer, log
         self._keep_ms, self._base_every_ms = int(keep_s * 1000), int(base_every_s * 1000)
@@ -96,7 +104,7 @@ class Follower:
                     is_unavailable = has_all = True
                 else:
                     if is_unavailable:
-                        self._log.info("the cluster answers again")
+                        self._log.info("the cluster is available again")
                     is_unavailable = False
                 if has_all:
                     await asyncio.sleep(POLL_S)

@@ -28,11 +28,11 @@ from kvstore.protocol.model import (
     Record,
 )
 from kvstore.protocol.packing import HEADER_BYTES
-from kvstore.system import disk
 from kvstore.system.env import SystemClock, SystemFiles
+from kvstore.system.files import disk
+from kvstore.system.files.paths import absolute_path
+from kvstore.system.files.private import private
 from kvstore.system.installed import version
-from kvstore.system.paths import absolute_path
-from kvstore.system.private import private
 
 # Requests for the status of leases at one time. They keep a node busy between two round trips.
 _LEASES_AT_ONCE = 64
@@ -161,7 +161,9 @@ async def noted(client: Listener, making: Awaitable[BackupResult]) -> BackupResu
 
 
 class Listener(Protocol):
-    async def note_backup(self, revision: int, age_s: float = 0.0, *, timeout: float | None = None) -> None: ...
+    async def note_backup(
+        self, revision: int, age_s: float = 0.0, following: bool = False, *, timeout: float | None = None
+    ) -> None: ...
 
 
 class _ForwardOnly:
@@ -175,8 +177,7 @@ class _ForwardOnly:
 
 
 class Source(Protocol):
-    """The calls of the client that a backup uses. (`Client` imports this module, so this module cannot import
-    `Client`.)"""
+    """The calls of the client that a backup uses."""
 
     async def status(self, address: str = "") -> NodeStatus: ...
     async def access_list(self) -> tuple[AccessKey, ...]: ...
@@ -291,8 +292,8 @@ async def _write(
         if listing is not None:
             _give_up(listing)
     for lease in leased - leases.keys():
-        # This lease ended after the revision and before it was read. Its records are to be deleted soon after a
-        # restore.
+        # This lease expired or was revoked after the revision and before it was read. Its records are to be deleted
+        # soon after a restore.
         leases[lease] = SavedLease(lease, LEASE_TTL_MS_MIN, 0)
     writer.leases(tuple(leases[lease] for lease in sorted(leases)))
     end = writer.end()
@@ -309,7 +310,7 @@ async def _leases(client: Source) -> dict[int, SavedLease]:
         except Refused as error:
             if error.code != "lease_not_found":
                 raise
-            return  # it has ended since it was listed
+            return  # it is gone since it was listed
         leases[lease] = SavedLease(lease, status.ttl_ms, status.remaining_ms, status.owner)
 
     for at in range(0, len(ids), _LEASES_AT_ONCE):

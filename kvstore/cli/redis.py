@@ -13,9 +13,9 @@ import click
 from click.core import ParameterSource
 
 from kvstore import accept_tls
-from kvstore.cli.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
 from kvstore.cli.redis_import import import_
-from kvstore.cli.text import say
+from kvstore.cli.shared.options import REDIS_ADDRESS, AbsolutePath, endpoints_option
+from kvstore.cli.shared.text import say
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import cannot_listen, is_loopback, split_address
 from kvstore.protocol.errors import StartupError
@@ -39,7 +39,7 @@ from kvstore.system.descriptors import current_limit, raise_limit, shares_of
 )
 @click.option("--key", type=AbsolutePath(), help="Its private key. Default: the same name, ending in .key.")
 @click.option("--auth", "needs_auth", is_flag=True, help="Clients on this machine also need an access key.")
-@click.option("--http-listen", metavar="HOST:PORT", help="Answer /livez, /readyz and /metrics here, without TLS.")
+@click.option("--http-listen", metavar="HOST:PORT", help="Serve /livez, /readyz and /metrics here, without TLS.")
 @click.pass_context
 def redis(
     context: click.Context,

@@ -15,13 +15,11 @@ from collections.abc import Callable
 import google_crc32c
 import msgspec
 
-from kvstore.protocol import addresses
-from kvstore.protocol.addresses import split_address
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE, is_node_name
 from kvstore.protocol.model import Member
 from kvstore.raft.log.wal import SEGMENT_BYTES, Wal
-from kvstore.raft.membership.bootstrap import is_founded_with
+from kvstore.raft.membership.bootstrap import was_bootstrapped_with
 from kvstore.raft.snapshot.state_directory import StateDirectory
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.system.env import Chance, Files
@@ -49,18 +47,6 @@ def check_name(name: str) -> str:
     if not is_node_name(name):
         raise StartupError(f"{name!r} is not a node name: use 1 to 64 letters, digits, '.', '_', '-'")
     return name
-
-
-def is_loopback(address: str) -> bool:
-    """Return whether only this machine can reach a listener at this address.
-
-    Raises `StartupError(startup_failed)` if it is not an address.
-    """
-    try:
-        host, _ = split_address(address, port_min=0)
-    except ValueError as error:
-        raise StartupError(f"{error}; give an address as host:port") from None
-    return addresses.is_loopback(host)
 
 
 def _parent(path: str) -> str:
@@ -233,7 +219,7 @@ class DataDirectory:
                 f"{self.path} belongs to cluster {meta.cluster_id}, not {cluster_id}: give this node a new directory",
                 code="data_dir_mismatch",
             )
-        if founding_id and not is_founded_with(recorded, founding_id):
+        if founding_id and not was_bootstrapped_with(recorded, founding_id):
             raise StartupError(
                 f"{self.path} belongs to cluster {meta.cluster_id}: the names in --peers or the cluster "
                 "token differ from those it was made with. If it is the right directory, leave --cluster-token "

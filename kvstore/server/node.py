@@ -42,7 +42,7 @@ import msgspec
 from msgspec import Struct
 
 from kvstore.protocol import codec, defaults, limits, model, versions
-from kvstore.protocol.addresses import cannot_listen
+from kvstore.protocol.addresses import cannot_listen, is_loopback_address
 from kvstore.protocol.errors import KvError, Refused, StartupError, Unavailable
 from kvstore.raft.log.storage_failure import StorageFailure, check_room
 from kvstore.raft.membership.bootstrap import Bootstrap, bootstrapped_id
@@ -50,7 +50,7 @@ from kvstore.raft.node import RaftNode
 from kvstore.raft.wire.connection import NOT_BOOTSTRAPPED
 from kvstore.server.access.admin_keys import AdminKeys
 from kvstore.server.access.authentication import Admission, key_revoked
-from kvstore.server.identity import DataDirectory, Meta, check_name, is_loopback
+from kvstore.server.identity import DataDirectory, Meta, check_name
 from kvstore.server.listeners.certificate import NodeCertificate
 from kvstore.server.listeners.native import NativeListener, NativeStats
 from kvstore.server.listeners.relay import Relay
@@ -58,8 +58,8 @@ from kvstore.server.reads.long_reads import Job
 from kvstore.server.reads.reads import Reads, Waiting
 from kvstore.server.reads.watch import WatchHub
 from kvstore.server.recovery import Recovery
-from kvstore.server.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
-from kvstore.server.slow_requests import SlowRequests
+from kvstore.server.requests.replies import ClientConnection, Reply, not_leading, refusal, shutting_down, starting
+from kvstore.server.requests.slow_requests import SlowRequests
 from kvstore.server.telemetry.recent_logs import RecentEvents
 from kvstore.server.upgrade import upgrade
 from kvstore.server.writes.batcher import Batcher, operations_in, queue_of
@@ -77,7 +77,7 @@ from kvstore.state.machine import Machine
 from kvstore.state.mvcc import Retention
 from kvstore.state.storage.storage import OpenStorage, RocksStorage
 from kvstore.system.env import Environment, Log
-from kvstore.system.meters import Meter
+from kvstore.system.timing.meters import Meter
 from kvstore.system.tls.certificates import CertificateFiles
 from kvstore.work import pause
 
@@ -771,7 +771,7 @@ class ServerNode:
             ("clients", options.client_listen),
             ("http", options.http_listen),
         ):
-            if not address or is_loopback(address):
+            if not address or is_loopback_address(address):
                 continue
             if options.insecure:
                 self._log.warning(

@@ -1,4 +1,4 @@
-"""The state machine: it applies log entries and returns their results. Raft calls it through `kvstore/raft/fsm.py`.
+"""The state machine: it applies log entries and returns their results. Raft calls it through `kvstore/raft/model/fsm.py`.
 
 To follow a put, read `apply`, `_apply_batch` and `_commit`. An entry holds a batch of requests. Each request runs on an
 `Overlay`, which collects the entry's changes in memory (`txn.execute`). At the end, one write batch stores them all.
@@ -95,7 +95,7 @@ from kvstore.state.storage.storage import OpenStorage, Storage, StorageFailed
 from kvstore.state.txn import RETRY_LATER
 from kvstore.work import Slices, TooMuchWork, pace, paced
 
-# The kinds of log entries, as in `raft/fsm.py`. A test compares the two, because `state` does not import `raft`.
+# The kinds of log entries, as in `raft/model/fsm.py`. A test compares the two, because `state` does not import `raft`.
 NOOP = 1
 DATA = 16
 MEMBERS = 17

@@ -26,15 +26,15 @@ from cryptography.utils import CryptographyDeprecationWarning
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.cli.certs.authority import CA_DAYS, COMMON_NAMES, DAYS, Issued, issue, new_authority
-from kvstore.cli.options import AbsolutePath, Connection, Integer, connection_options, output_option
-from kvstore.cli.text import print_json, print_result, print_table, say
+from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, connection_options, output_option
+from kvstore.cli.shared.text import print_json, print_result, print_table, say
 from kvstore.client.client import Client
 from kvstore.client.transport.url import parse_cluster
 from kvstore.protocol.addresses import check_address, split_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
 from kvstore.protocol.limits import is_node_name
-from kvstore.system import disk
-from kvstore.system.private import make_private_directories, private
+from kvstore.system.files import disk
+from kvstore.system.files.private import make_private_directories, private
 from kvstore.system.tls.transport import HANDSHAKE_S
 from kvstore.system.tls.x509 import BACKDATED_S, OWN_CA, purpose_of
 
@@ -75,7 +75,7 @@ address_option = click.option(
 class Certificate(NamedTuple):
     """A certificate in a file. `addresses` are the host names and IP addresses in it; a client's has none.
 
-    It is valid until the first certificate of its chain ends. If that is a CA above it, `ends_with` has its name.
+    It is valid until the first certificate of its chain expires. If that is a CA above it, `ends_with` has its name.
     """
 
     file: str
@@ -355,7 +355,7 @@ def show(directory: str, output: str) -> None:
     \b
       kvstore certs show --certs /etc/kvstore/certs
 
-    A certificate ends with the first CA above it that ends. The column `ends with` then names that CA.
+    A certificate expires with the first CA above it that expires. The column `ends with` then names that CA.
     """
     now = datetime.now(UTC)
     paths = sorted(Path(directory).glob("*.pem"))

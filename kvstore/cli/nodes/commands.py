@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 import msgspec
 
-from kvstore.cli.logs import FORMATS, LEVELS, server_log
-from kvstore.cli.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
-from kvstore.cli.text import say
+from kvstore.cli.shared.logs import FORMATS, LEVELS, server_log
+from kvstore.cli.shared.options import AbsolutePath, Connection, Integer, Number, Size, connection_options
+from kvstore.cli.shared.text import say
 from kvstore.protocol import defaults
 from kvstore.protocol.addresses import check_address
 from kvstore.protocol.errors import KvError, Refused, StartupError
@@ -19,8 +19,8 @@ from kvstore.protocol.limits import check_mutation
 from kvstore.protocol.model import Member, SetAccess
 from kvstore.protocol.secret import check_secret, hash_of
 from kvstore.system.env import Log
+from kvstore.system.files.private import read_private
 from kvstore.system.installed import version
-from kvstore.system.private import read_private
 from kvstore.system.tls.certificates import certificate_files
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def parse_peers(text: str) -> tuple[Member, ...]:
     """Return the members in `name=peer_address[/client_address],…`. Raises `click.BadParameter`."""
-    from kvstore.raft.members import MEMBERS_MAX
+    from kvstore.raft.model.members import MEMBERS_MAX
     from kvstore.server.identity import check_name
 
     members = []
@@ -301,7 +301,7 @@ def serve(
     listens on its addresses in --peers.
     """
     from kvstore.cli.nodes import serve as serving
-    from kvstore.raft.membership.bootstrap import founding_id
+    from kvstore.raft.membership.bootstrap import bootstrap_hash
 
     name, members = options.name, parse_peers(peers) if peers is not None else ()
     own = next((member for member in members if member.name == name), None)
@@ -310,7 +310,7 @@ def serve(
     options = msgspec.structs.replace(
         options,
         # Without a token, --peers only names addresses. The data directory must then know its cluster already.
-        founding_id=founding_id([member.name for member in members], cluster_token)
+        founding_id=bootstrap_hash([member.name for member in members], cluster_token)
         if members and cluster_token
         else "",
         members=members,

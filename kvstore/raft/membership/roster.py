@@ -28,9 +28,9 @@ from collections.abc import Iterable
 import msgspec
 
 from kvstore.protocol.model import Member
-from kvstore.raft.config import RaftConfig
-from kvstore.raft.members import MEMBERS_MAX, Configuration
 from kvstore.raft.membership import proofs
+from kvstore.raft.model.config import RaftConfig
+from kvstore.raft.model.members import MEMBERS_MAX, Configuration
 from kvstore.raft.wire.messages import AppendReply, Message, PreVote, PreVoteReply, ReadAck, ReadRequest, TermNotice
 from kvstore.raft.wire.transport import Identity
 
@@ -208,7 +208,7 @@ class Roster:
     def other_addresses(self) -> dict[str, list[str]]:
         """Return other addresses to try for each node: from the configuration, and from this node's settings.
 
-        With them, nodes find each other after all of them have moved. A node that answers there must still
+        With them, nodes find each other after all of them have moved. A node that responds there must still
         prove who it is.
         """
         others: dict[str, list[str]] = {}

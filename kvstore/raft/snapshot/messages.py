@@ -1,7 +1,7 @@
 """The messages between the sender and the receiver of a snapshot, as bytes. Pure.
 
     sender    Offer     the checkpoint, and each file's name, size and checksum
-    receiver  Want      how many bytes of each file it has; sent again after End if a file is damaged
+    receiver  Want      how many bytes of each file it has; repeated after End if a file is damaged
     sender    chunks    the rest of each file, in order, each chunk with its own checksum
     sender    End       everything that was wanted has been sent
     receiver  Done      the snapshot is installed, or an error code and message
@@ -23,7 +23,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from kvstore.protocol.errors import Refused
-from kvstore.raft.fsm import Checkpoint
+from kvstore.raft.model.fsm import Checkpoint
 
 CHUNK_BYTES = 256 * 1024
 # RocksDB makes files of 64 MiB. Ten thousand of them are far more than one node should hold.

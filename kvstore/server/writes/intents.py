@@ -47,14 +47,14 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused
 from kvstore.protocol.intents import IntentBegin, IntentEnd, decode_intent, written_keys
 from kvstore.server.access.authentication import key_revoked
-from kvstore.server.replies import ClientConnection, Reply, refusal, share_used
+from kvstore.server.requests.replies import ClientConnection, Reply, refusal, share_used
 from kvstore.server.writes.batcher import Batcher
 from kvstore.shares import Usage
 from kvstore.state.access.keys import NOBODY
 from kvstore.state.access.rights import Rights
 from kvstore.state.machine import Machine
-from kvstore.system.countdown import Countdown
 from kvstore.system.env import Environment
+from kvstore.system.timing.countdown import Countdown
 
 # An intent counts as at least 1 KiB, so there are at most 1,024. More would not be granted within the default timeout.
 ALL_INTENTS_BYTES_MAX, _INTENT_BYTES_MIN = 1024 * 1024, 1024

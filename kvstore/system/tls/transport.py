@@ -16,8 +16,8 @@ Rules
 - A handshake takes at most `HANDSHAKE_S`. Each listener has a limit on handshakes under way. At the limit, a new one
   replaces the oldest of the host that has most of them.
 - The protocol of a connection is made when the handshake is complete. It never sees a connection that was refused.
-- The certificate of the other side must be for the right purpose. The connection ends when it is not believed any
-  more (`trust.py`).
+- The certificate of the other side must be for the right purpose. The connection is closed when it is no longer trusted
+  (`trust.py`).
 - If a connection is refused, the other side is told why before it is closed.
 """
 
@@ -33,7 +33,7 @@ from itertools import islice
 from typing import Any, NamedTuple, TypeVar, cast
 
 from kvstore.protocol.errors import KvError, Refused, Unavailable
-from kvstore.system.countdown import Cancellable, Countdown
+from kvstore.system.timing.countdown import Cancellable, Countdown
 from kvstore.system.tls.certificates import CertificateFiles, Kept, NodeContexts, time_of
 from kvstore.system.tls.trust import Trust
 from kvstore.system.tls.x509 import Certificate, Purpose, shown_by
@@ -410,7 +410,7 @@ class TlsStream(asyncio.Transport, asyncio.Protocol):
         return self._extra[name] if name in self._extra else self._below.get_extra_info(name, default)
 
 
-# --- listeners -------------------------------------------------------------------------------------------------------
+# --- listeners --------------------------------------------------------------------------------------------------------
 
 
 class Acceptor:
@@ -471,7 +471,7 @@ class Acceptor:
             stream.abort()
 
 
-# --- for nodes -------------------------------------------------------------------------------------------------------
+# --- for nodes --------------------------------------------------------------------------------------------------------
 
 
 class Tls:

@@ -22,9 +22,10 @@ from kvstore.backup import follow as backup_follower
 from kvstore.backup.changes import Replay, show_time
 from kvstore.backup.directory import DirectoryReader, DirectoryWriter
 from kvstore.backup.follow import Follower
-from kvstore.backup.format import BackupWriter, Header, PagedHash
+from kvstore.backup.format import BackupWriter, Header
 from kvstore.cli.main import run
 from kvstore.protocol import model
+from kvstore.protocol.digests import PagedHash
 from kvstore.protocol.errors import StartupError
 from kvstore.protocol.limits import EMBEDDED_NODE
 from kvstore.redis.storage.database import REDIS_ROOT, Kind
@@ -32,8 +33,8 @@ from kvstore.server import offline
 from kvstore.server.reads import backup_followers
 from kvstore.state import machine
 from kvstore.state.storage.storage import RocksStorage
-from kvstore.system import disk
 from kvstore.system.env import SystemChance, SystemClock, SystemFiles
+from kvstore.system.files import disk
 from tests.kvstore.backup.test_take import restored as restored_file
 from tests.support.patience import PATIENCE_S
 from tests.support.rig.cluster import until
@@ -145,7 +146,7 @@ async def test_leases_and_access_keys_are_restored(site: Site, monkeypatch: pyte
     await site.catch_up()
     restored, replay = site.restore(revision=revision)
     assert (restored.leases, restored.access_keys) == (7, ("ops",))
-    assert any(warning.startswith("1 leases had ended") for warning in replay.warnings)
+    assert any(warning.startswith("1 leases were gone") for warning in replay.warnings)
     async with kvstore.open_embedded(site.restored, timeout_s=PATIENCE_S) as again:
         (shared,) = (await again.range(b"with a ttl")).records
         assert (await again.lease_status(shared.lease)).remaining_ms > 10**11 - 300_000

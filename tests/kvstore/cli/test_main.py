@@ -20,8 +20,8 @@ from kvstore.cli.data import locks, txn_text
 from kvstore.cli.data.records import put
 from kvstore.cli.main import exit_code, run
 from kvstore.cli.nodes.commands import check_addresses, parse_peers
-from kvstore.cli.options import Connection
-from kvstore.cli.text import as_json, to_bytes, to_text
+from kvstore.cli.shared.options import Connection
+from kvstore.cli.shared.text import as_json, to_bytes, to_text
 from kvstore.client.client import Client
 from kvstore.protocol import model
 from kvstore.protocol.errors import (
@@ -348,7 +348,7 @@ class Leading:
         self.leader = "n2"
 
 
-async def test_a_leader_hands_over_only_if_its_removal_is_possible() -> None:
+async def test_a_leader_transfers_leadership_only_if_its_removal_is_possible() -> None:
     refused = Leading(Refused("two would be left", code="would_lose_quorum"))
     with pytest.raises(Refused):
         await cluster.remove_member(cast(Client, refused), "n1", 5.0)

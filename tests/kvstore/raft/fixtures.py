@@ -19,10 +19,10 @@ from kvstore.protocol.model import Member
 from kvstore.raft import guard as actions
 from kvstore.raft.elections import Elections
 from kvstore.raft.engine import Engine
-from kvstore.raft.fsm import EntryKind
 from kvstore.raft.guard import Guard
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.fsm import EntryKind
+from kvstore.raft.model.members import Configuration
 from kvstore.raft.wire import messages
 from kvstore.raft.wire.messages import AppendEntries, AppendReply, Message
 from kvstore.raft.wire.outbox import Outbox
@@ -211,7 +211,7 @@ class Lone:
     def flush(self) -> None:
         """Send the messages that are allowed by now."""
         self._outbox.send_ready(self.wal.synced_position)
-        self._outbox.end_turn()
+        self._outbox.end_iteration()
 
     def lead(self, voters: Iterable[str] | None = None) -> None:
         """Become leader. The other voters, or `voters`, vote for it."""

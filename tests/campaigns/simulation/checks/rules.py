@@ -5,7 +5,7 @@ process is gone (`crashed`), and at the end of the run (`at_end`). Only these me
 
 - `process.py` listens to one process, so that it also sees changes within a callback;
 - `ledger.py` holds the truth about the whole run: entries, leaders, votes, commits, results;
-- `answers.py` checks exactly-once, entry by entry;
+- `responses.py` checks exactly-once, entry by entry;
 - `conduct.py` checks how nodes behave towards each other, beyond safety;
 - `disk_log.py` reads from the fake disk which log a node would have after a power loss.
 
@@ -21,16 +21,16 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.raft.node import RaftNode
 from tests.campaigns.simulation.checks import conduct
-from tests.campaigns.simulation.checks.answers import Answers
 from tests.campaigns.simulation.checks.conduct import Conduct
 from tests.campaigns.simulation.checks.disk_log import DurableLog
 from tests.campaigns.simulation.checks.ledger import Broken, Ledger, describe_members, shortened, text
 from tests.campaigns.simulation.checks.process import Watch
 from tests.campaigns.simulation.checks.redis_time import RedisTimeCheck
+from tests.campaigns.simulation.checks.responses import Responses
 from tests.campaigns.simulation.report.outcome import Violation
 
 if TYPE_CHECKING:
-    from kvstore.raft.members import Configuration
+    from kvstore.raft.model.members import Configuration
     from tests.campaigns.simulation.cluster.machine import Machine
     from tests.campaigns.simulation.cluster.world import World
 
@@ -64,21 +64,21 @@ RULES = {
     "replicas equal": (
         "an entry has the same results on every node; after the same entry, all nodes have the same state"
     ),
-    "exactly once": "a request of a session executes once; when it is sent again, it gets the same answer",
+    "exactly once": "a request of a session executes once; a retry gets the same response",
     "log time": "log time never goes back, and runs at most 1 % ahead of real time, whatever the clocks say",
     "redis time": (
         "Redis time never goes back; with at most one wrong clock, it is not ahead of real time, and not further "
         "behind than it admits"
     ),
-    "answers": "a request gets the result of its own entry; a request that was refused for good is never executed",
+    "responses": "a request gets the result of its own entry; a request that was refused for good is never executed",
     "linearizable reads": "a read sees everything that was acknowledged before it began",
     "configuration": (
         "a node and its engine work with the newest configuration in its log; a change adds or removes at most one "
         "voter, and there is one change at a time"
     ),
     "one identity": (
-        "all founders get the same cluster id; a node with an empty disk never gets it, and begins another cluster "
-        "only if all founders are empty; nodes of two clusters do not talk"
+        "all initial members get the same cluster id; a node with an empty disk never gets it, and begins another "
+        "cluster only if all initial members are empty; nodes of two clusters do not talk"
     ),
     "node stopped": "a node stops taking part only because of an injected fault, or because it was removed",
     "whole at the end": (
@@ -99,7 +99,7 @@ class Checks:
     def __init__(self, world: World) -> None:
         self.world = world
         self.ledger = Ledger(world.counts)
-        self.answers = Answers()
+        self.responses = Responses()
         self.redis_time = RedisTimeCheck(world)
         self.watches: dict[str, Watch] = {}  # by machine name; also those of processes that are gone
         self._disks: dict[str, DurableLog] = {}  # by node id

@@ -23,8 +23,8 @@ from random import Random
 from types import ModuleType
 from typing import Any, NoReturn
 
-from kvstore.client import watch as client_watch
 from kvstore.client.client import Client
+from kvstore.client.coordination import watch as client_watch
 from kvstore.client.transport.url import Credentials
 from kvstore.protocol import model
 from kvstore.protocol.errors import KvError
@@ -34,7 +34,7 @@ from kvstore.raft import node as raft_node
 from kvstore.raft.log import wal as write_ahead_log
 from kvstore.raft.log.storage_failure import StorageFailure
 from kvstore.raft.log.wal import Wal
-from kvstore.raft.members import Configuration
+from kvstore.raft.model.members import Configuration
 from kvstore.redis.gateway.scripts import mirror
 from kvstore.redis.storage import counts as redis_counts
 from kvstore.redis.storage import elements as redis_elements
@@ -44,7 +44,7 @@ from kvstore.server.reads import watch as watch_hub
 from kvstore.server.writes import batcher
 from kvstore.state import feed, sessions
 from kvstore.state import machine as state_machine
-from tests.campaigns.simulation.checks.final_hand_over import check_final_hand_over
+from tests.campaigns.simulation.checks.final_transfer import check_final_transfer
 from tests.campaigns.simulation.checks.rules import Checks
 from tests.campaigns.simulation.cluster.clients import CALL_TIMEOUT_S, Operator, SimulatedConnector, Worker
 from tests.campaigns.simulation.cluster.loop import VirtualLoop
@@ -77,8 +77,8 @@ LONGER_MAX = 5
 # Time limits after everything is healed: a few times the slowest of a hundred runs (0.9 s to the first leader, 2 s to
 # another one, 4 s until all replicas are equal, 7 s until lost nodes are replaced).
 FIRST_LEADER_S = 5.0
-# A founder that dies during the birth is back within 7.5 s. The others dial it at least every two seconds.
-BORN_S = 12.0
+# An initial member that dies during the bootstrap is back within 7.5 s. The others dial it at least every two seconds.
+BOOTSTRAPPED_S = 12.0
 PROGRESS_S = 10.0
 REPAIR_S = 30.0
 # Often enough to see each of the shortest elections a few times.
@@ -192,7 +192,7 @@ class World:
         self.story = Story(lambda: self.time.now_s, print_line)
         self.counts = Counts(runs=1)
         self.found: Violation | None = None
-        self.cluster_id = ""  # until the cluster is born
+        self.cluster_id = ""  # until the cluster is bootstrapped
         # Some runs have patient clients: their session may expire while they still retry a call.
         self.call_timeout_s = chance.choice([CALL_TIMEOUT_S, 4.0 * CALL_TIMEOUT_S])
         self.is_over = False  # clients and faults stop
@@ -248,11 +248,15 @@ class World:
     async def _main(self) -> None:
         initial = tuple(machine.endpoint for machine in self.machines.values())
         for machine in self.machines.values():
-            machine.is_founder = True
+            machine.is_initial_member = True
             machine.boot(initial)
-        await asyncio.sleep(0.0)  # each founder makes its log, and waits
-        self.nemesis.disturb_birth()
-        await self.wait(lambda: all(one.is_up for one in self.machines.values()), BORN_S, "all founders have a cluster")
+        await asyncio.sleep(0.0)  # each initial member makes its log, and waits
+        self.nemesis.disturb_bootstrap()
+        await self.wait(
+            lambda: all(one.is_up for one in self.machines.values()),
+            BOOTSTRAPPED_S,
+            "all initial members have a cluster",
+        )
         for machine in self.machines.values():
             machine.files.stop_after = None
         await self.wait(lambda: self.leader() is not None, FIRST_LEADER_S, "a first leader")
@@ -355,7 +359,7 @@ class World:
             await self.operator.client.put(b"probe", b"%f" % self.time.now_s, timeout=PROGRESS_S)
         except KvError as error:
             self.violation("liveness", f"no write within {PROGRESS_S:.0f} s though everything is healed: {error!r}")
-        await check_final_hand_over(self, Random(self.chance.getrandbits(64)))
+        await check_final_transfer(self, Random(self.chance.getrandbits(64)))
 
     async def _next_repair(self) -> tuple[str, str] | None:
         """Return the next repair as (operation, name), or None if the members are exactly the present machines."""
@@ -363,7 +367,7 @@ class World:
             status = await self.operator.client.status(timeout=PROGRESS_S)
         except KvError as error:
             self.violation("liveness", f"no status within {PROGRESS_S:.0f} s though everything is healed: {error!r}")
-        # A node that lags may answer, and not know the newest members yet.
+        # A node that lags may respond, and not know the newest members yet.
         leader = self.leader()
         known = status.members if leader is None or leader.node is None else leader.node.raft.members
         members = {member.name: member for member in known}
@@ -461,7 +465,7 @@ class World:
         assert machine.node is not None
         self.cluster_id = self.cluster_id or machine.node.options.cluster_id
         if machine.node.options.cluster_id != self.cluster_id:
-            self.violation("one identity", f"{machine.name} has another cluster id than the first founder")
+            self.violation("one identity", f"{machine.name} has another cluster id than the first initial member")
         self.checks.booted(machine)
         self.nemesis.booted(machine)
 

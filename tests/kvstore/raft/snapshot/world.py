@@ -10,7 +10,7 @@ import msgspec
 
 from kvstore.embedded import LibraryLog
 from kvstore.protocol.errors import KvError
-from kvstore.raft.fsm import Checkpoint, EntryKind
+from kvstore.raft.model.fsm import Checkpoint, EntryKind
 from kvstore.raft.snapshot.snapshots import Snapshots, StateDirectory
 from kvstore.raft.wire.transport import Identity, Transport
 from kvstore.system.env import Environment, Files
@@ -22,7 +22,7 @@ MIB = 1024 * 1024
 
 
 def some_files(size_bytes: int, seed: int = 1) -> dict[str, bytes]:
-    """Return files of different sizes, also an empty one and one that is larger than a piece."""
+    """Return files of different sizes, also an empty one and one that is larger than a block."""
     chance = random.Random(seed)
     return {
         "000001.sst": chance.randbytes(size_bytes // 2 + 1),

@@ -1,0 +1,59 @@
+"""Mutants of a cluster's bootstrap and identity (D30)."""
+
+from __future__ import annotations
+
+from kvstore.raft.membership import bootstrap
+from kvstore.raft.membership.bootstrap import Bootstrap
+from kvstore.raft.membership.roster import Roster
+from kvstore.raft.wire.transport import Transport
+from kvstore.server import node
+from tests.campaigns.simulation.faults.mutants.mutant import Catalogue, Patches
+
+catalogue = Catalogue()
+mutant = catalogue.mutant
+
+
+@mutant("D30a", aim="empty disks")
+def cluster_id_without_a_random_half(patches: Patches) -> None:
+    """The id of a cluster follows from its settings alone."""
+    patches.rewrite(bootstrap, "bootstrapped_id", (", *sorted(node_ids)", ""), also=(node,))
+
+
+@mutant("D30b", aim="empty disks")
+def majority_bootstraps_a_cluster(patches: Patches) -> None:
+    """A cluster is bootstrapped when a majority of its initial members is empty."""
+
+    def decide(self: Bootstrap) -> None:
+        if 2 * len(self._node_ids) > len(self._others) + 1:
+            is_late = self._reminder.runs and self._objections
+            if (self._proposed() or is_late) and not self._bootstrapped.done():
+                self._bootstrapped.set_result(tuple(sorted(self._node_ids.values())))
+
+    patches.replace(Bootstrap, "_decide", decide)
+    patches.rewrite(Bootstrap, "met_other", ("= objection\n", "= objection\n        self._decide()\n"))
+
+
+@mutant("D30c", aim="empty disks")
+def wiped_initial_member_takes_the_id(patches: Patches) -> None:
+    """An initial member that has lost its disk takes the id that the others name."""
+    patches.rewrite(Bootstrap, "met_other", ("self._own.node_id in founders and ", ""))
+
+
+@mutant("D30d", aim="bootstraps")
+def late_initial_member_stays_out(patches: Patches) -> None:
+    """An initial member that has missed the bootstrap never learns the id."""
+    patches.rewrite(Bootstrap, "met_other", ("founders = identity.founders", "founders = ()"))
+
+
+@mutant("D30e", aim="empty disks")
+def other_clusters_are_accepted(patches: Patches) -> None:
+    """A node talks with the nodes of another cluster, if they have the names of its members."""
+    patches.rewrite(
+        Transport,
+        "judge",
+        (
+            "them.cluster_id != us.cluster_id",
+            "them.cluster_id != us.cluster_id and NOT_BOOTSTRAPPED in them.cluster_id + us.cluster_id",
+        ),
+    )
+    patches.replace(Roster, "judge", lambda _self, _identity: None)
