@@ -669,12 +669,13 @@ class Block(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc
 
 AT = b"_AT"
 """If the block of a read begins with the command `_AT revision`, it reads the keys as they were at this revision. This
-command has no reply. If such a block has to go through the log, it gets `answers.CHANGED`: send it as a read again."""
+command has no reply. If such a block has to go through the log, it gets `block_replies.CHANGED`: send it as a read
+again."""
 
 EFFECTS = b"_EFFECTS"
 """If the block of a write begins with the command `_EFFECTS packed`, it first writes the records that scripts have made
 (`kvstore/redis/internal/effects.py`). This command has no reply. If its conditions do not hold, the block gets
-`answers.CHANGED`."""
+`block_replies.CHANGED`."""
 
 
 class RunCommands(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, tag=35):
@@ -954,7 +955,7 @@ class RevokedList(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tr
 
 class CommandsResult(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False, tag=28):
     """The response to RunCommands: for each block, the replies of its commands, one after the other. If a block
-    did not run, its response is one of those in `kvstore/redis/answers.py`."""
+    did not run, its response is one of those in `kvstore/redis/block_replies.py`."""
 
     revision: int
     answers: tuple[bytes, ...]

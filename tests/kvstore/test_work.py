@@ -18,7 +18,7 @@ import kvstore
 from kvstore import work
 from kvstore.protocol import codec, model
 from kvstore.protocol.model import Block, Delete, Put, Range, RunCommands, Txn
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.server.assembly import open_machine
 from kvstore.state.machine import DATA
 from kvstore.work import Slices, TooMuchWork, Work
@@ -26,7 +26,7 @@ from tests.kvstore.redis.test_state import ROOT, Node, block
 from tests.kvstore.state.model import decoded, entry
 from tests.support.patience import PATIENCE_S
 
-TOO_MUCH = answers.REFUSED + b"ERR this needs too much time"
+TOO_MUCH = block_replies.REFUSED + b"ERR this needs too much time"
 
 
 def numbers(count: int, form: str = "{}") -> str:
@@ -136,7 +136,7 @@ def test_a_costly_entry_still_takes_cheap_requests() -> None:
     node.run(block("SADD set " + numbers(500)))
     costly = block("SINTERCARD 300" + " set" * 300)
     first, second, cheap = node.run(costly, costly, block("SET a 1"))
-    assert (first[: len(TOO_MUCH)], second, cheap) == (TOO_MUCH, answers.AGAIN, b"+OK\r\n")
+    assert (first[: len(TOO_MUCH)], second, cheap) == (TOO_MUCH, block_replies.AGAIN, b"+OK\r\n")
 
 
 @pytest.mark.usefixtures("little_work")
@@ -158,7 +158,7 @@ def test_an_entry_changes_only_as_much_as_the_storage_writes_in_a_short_step() -
     node = Node()
     requests = [Txn(success=tuple(Put(b"%d/%d" % (at, n), b"") for n in range(1000))) for at in range(18)]
     assert [getattr(result, "code", "") for result in node.apply(*requests)] == [""] * 17 + ["overloaded"]
-    assert node.run(*[block("SETRANGE a 1000000 b")] * 10)[-1] == answers.AGAIN
+    assert node.run(*[block("SETRANGE a 1000000 b")] * 10)[-1] == block_replies.AGAIN
 
 
 @pytest.mark.parametrize("decode", [codec.decode_mutation, codec.decode_read])
@@ -251,7 +251,7 @@ def test_many_messages_become_several_records() -> None:
     records = [node.value(ROOT + b"*messages" + end) for end in (b"", b"/1", b"/2")]
     assert all(record and len(record) <= model.VALUE_BYTES_MAX for record in records)
     assert sum(len(msgspec.msgpack.decode(record)) for record in records if record) == 800
-    assert node.run(block("PUBLISH a " + "b" * model.VALUE_BYTES_MAX))[0].startswith(answers.REFUSED)
+    assert node.run(block("PUBLISH a " + "b" * model.VALUE_BYTES_MAX))[0].startswith(block_replies.REFUSED)
 
 
 @pytest.mark.parametrize(

@@ -35,7 +35,7 @@ from msgspec import Struct
 from kvstore.protocol.addresses import is_loopback
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import BLOCK_ARGUMENTS_MAX, BLOCK_BYTES_MAX, BLOCK_COMMANDS_MAX, Block, WatchedKey
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.commands.keys import database_number
 from kvstore.redis.errors import CommandError, wrong_count
 from kvstore.redis.gateway.backend import Backend
@@ -664,9 +664,9 @@ class Connection(asyncio.Protocol):
                 answered(response, revision)
             elif len(commands) > 1:
                 _OneByOne(self, commands, answered).next()
-            elif response == answers.TOO_LARGE and has_pages(commands[0]):
+            elif response == block_replies.TOO_LARGE and has_pages(commands[0]):
                 self.work(self._read_in_pages(commands[0], answered))
-            elif response == answers.TOO_LARGE:
+            elif response == block_replies.TOO_LARGE:
                 keys = COMMANDS[commands[0][0].upper()].keys.of(commands[0])
                 self.run_in_sandbox(ScriptRun(self.database, self.protocol, commands, keys, ran, self.until))
             else:

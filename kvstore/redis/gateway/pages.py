@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 
 from kvstore.protocol.errors import OutcomeUnknown, Unavailable
 from kvstore.protocol.model import AT, Block, RunCommands
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.errors import CommandError
 from kvstore.redis.gateway.replies import split
 from kvstore.redis.gateway.requests import Command
@@ -50,8 +50,8 @@ class Snapshot:
         """
         request = RunCommands(self._store.root, (Block(0, 2, ((b"TIME",),)),))
         until = asyncio.get_running_loop().time() + TIMEOUT_S
-        response = answers.AGAIN
-        while response == answers.AGAIN:
+        response = block_replies.AGAIN
+        while response == block_replies.AGAIN:
             timeout_s = max(0.001, until - asyncio.get_running_loop().time())
             try:
                 result = await self._store.client.run_commands(request, writes=True, timeout=timeout_s)
@@ -64,8 +64,8 @@ class Snapshot:
     async def ask(self, database: int, protocol: int, commands: Sequence[Sequence[bytes]]) -> bytes:
         """Run commands that read, and return what `Store.ask` answers."""
         block = Block(database, protocol, ((AT, b"%d" % self.revision), *map(tuple, commands)), (), self._at_ms)
-        response, until = answers.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
-        while response == answers.CHANGED:
+        response, until = block_replies.CHANGED, asyncio.get_running_loop().time() + TIMEOUT_S
+        while response == block_replies.CHANGED:
             response, _ = await self._store.ask(block, writes=False, until=until)
         return response
 
@@ -126,7 +126,7 @@ class Pages:
     async def _ask(self, *args: bytes) -> bytes | None:
         """Return the reply to a command. Returns None if it is too large: the next page is smaller then."""
         response = await self._snapshot.ask(self._database, self._protocol, [args])
-        if response == answers.TOO_LARGE and self._count > 1:
+        if response == block_replies.TOO_LARGE and self._count > 1:
             self._count //= 2
             return None
         self._count = min(COUNT_MAX, self._count + 1 + self._count // 16)

@@ -34,7 +34,7 @@ from kvstore.client.client import Client
 from kvstore.client.transactions.intents import WriteIntent
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Refused, Unavailable
 from kvstore.protocol.model import RESULT_BYTES_MAX, Block, CommandsResult, RunCommands
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.errors import RequestRefused
 from kvstore.redis.internal import uploads
 from kvstore.redis.registry import UPLOADED
@@ -91,7 +91,7 @@ class GatewayBusy(Unavailable):
 
 
 class Counts(Struct, frozen=True):
-    """The response of the store to `answers.STATISTICS`, at the time `at` of `Backend.now`."""
+    """The response of the store to `block_replies.STATISTICS`, at the time `at` of `Backend.now`."""
 
     size_bytes: int | None
     databases: list[list[int]]
@@ -100,7 +100,7 @@ class Counts(Struct, frozen=True):
 
 class Waiting:
     """A block that waits for its response. `needs_log` is true if it has to go through the log, as all writes have to.
-    If `may_wait` is false, it does not wait for a turn, and gets `answers.DEFERRED` instead."""
+    If `may_wait` is false, it does not wait for a turn, and gets `block_replies.DEFERRED` instead."""
 
     __slots__ = ("answered", "block", "may_wait", "needs_log", "on_late", "size_bytes", "until", "writes")
 
@@ -147,7 +147,8 @@ class Store:
         until: float,
         on_late: Late | None = None,
     ) -> None:
-        """Run a block. `answered` may also get `answers.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has changed.
+        """Run a block. `answered` may also get `block_replies.CHANGED`, `TOO_LARGE` or `REFUSED`. Then nothing has
+        changed.
 
         `until` is the time of the loop at which the response has to be there.
         """
@@ -168,7 +169,8 @@ class Store:
         return (await answered)[0]
 
     async def commit(self, block: Block, turn: WriteIntent, until: float) -> tuple[bytes, int]:
-        """Run the writes of scripts like `ask`, and end their turn. Without one, they may get `answers.DEFERRED`."""
+        """Run the writes of scripts like `ask`, and end their turn. Without one, they may get
+        `block_replies.DEFERRED`."""
         waiting, answered = _awaited(block, True, until)
         waiting.may_wait = False
         (_Lane(self, writes=True, turn=turn) if turn.keys else self._writes).add(waiting)
@@ -178,13 +180,13 @@ class Store:
         """Take the response of the store to a block."""
         if not response[:1].isalpha():
             waiting.answered(response, revision)
-        elif response == answers.AGAIN:
+        elif response == block_replies.AGAIN:
             self._add(waiting)
-        elif response == answers.NEEDS_LOG:
+        elif response == block_replies.NEEDS_LOG:
             waiting.needs_log = True
             self._add(waiting)
-        elif waiting.may_wait and response.startswith(answers.DEFERRED):
-            self._lane_of(response.removeprefix(answers.DEFERRED)).add(waiting)
+        elif waiting.may_wait and response.startswith(block_replies.DEFERRED):
+            self._lane_of(response.removeprefix(block_replies.DEFERRED)).add(waiting)
         else:
             waiting.answered(response, revision)
 
@@ -198,11 +200,11 @@ class Store:
             if waiting.writes or waiting.block.watched:
                 _Upload(self, waiting).go_on()
             else:
-                waiting.answered(answers.TOO_LARGE, 0)
+                waiting.answered(block_replies.TOO_LARGE, 0)
         elif is_alone and failure.code == "range_too_large" and not waiting.needs_log:
-            waiting.answered(answers.TOO_LARGE, 0)  # writes have made the read too slow: it had to search history
+            waiting.answered(block_replies.TOO_LARGE, 0)  # writes have made the read too slow: it had to search history
         elif is_alone:
-            waiting.answered(answers.REFUSED + error_reply(failure)[1:].rstrip(), 0)
+            waiting.answered(block_replies.REFUSED + error_reply(failure)[1:].rstrip(), 0)
         else:  # it may be the fault of another block, and no block has run
             _Lane(self, writes=waiting.needs_log, defers=waiting.needs_log).add(waiting)
 
@@ -263,12 +265,12 @@ class _Upload:
         try:
             command = next(self._commands)
         except RequestRefused as refused:
-            waiting.answered(answers.REFUSED + refused.text.encode(), 0)
+            waiting.answered(block_replies.REFUSED + refused.text.encode(), 0)
             return
         if command[0] == UPLOADED:
             waiting.block = replace(waiting.block, commands=(command,), watched=())
             waiting.size_bytes = _REQUEST_BYTES_MAX  # it has much to do, so it goes alone
-            store.settle(waiting, answers.NEEDS_LOG, 0)
+            store.settle(waiting, block_replies.NEEDS_LOG, 0)
         else:
             block = Block(0, 2, (command,))
             store.run(block, self._stored, writes=True, size_bytes=len(command[-1]), until=waiting.until)
@@ -382,10 +384,10 @@ def _tell_late(sent: list[Waiting], result: CommandsResult) -> None:
 
 
 def refusal(response: bytes) -> bytes:
-    """Return the reply to a client whose block got `answers.REFUSED` or `TOO_LARGE`."""
-    if response == answers.TOO_LARGE:
+    """Return the reply to a client whose block got `block_replies.REFUSED` or `TOO_LARGE`."""
+    if response == block_replies.TOO_LARGE:
         return error(f"ERR the reply is over the limit of {RESULT_BYTES_MAX} bytes; ask for less at a time")
-    return error(response.removeprefix(answers.REFUSED).decode())
+    return error(response.removeprefix(block_replies.REFUSED).decode())
 
 
 def loading(why: str) -> bytes:

@@ -3,7 +3,7 @@
 The revisions of the keys that a script has read do not show a key that somebody has added meanwhile (a phantom). So for
 each range that was listed, the block begins with the command `_LISTED database start end pattern digest`, which has no
 reply. The block runs only if the names in `[start, end)` that fit the pattern still have this digest. Otherwise it gets
-`answers.CHANGED`. An empty `end` means: no upper bound.
+`block_replies.CHANGED`. An empty `end` means: no upper bound.
 
 For example, `KEYS p*` gives `_LISTED 0 p q p* …`. It conflicts if `p7` is added, is deleted or expires. It does not
 conflict if `p7` gets another value, or if `x` is added.

@@ -23,7 +23,7 @@ from kvstore.protocol import codec, model
 from kvstore.protocol.errors import KvError, Refused, Unavailable
 from kvstore.protocol.keys import KEY_BYTES_MAX
 from kvstore.protocol.model import Block, CommandsResult, RunCommands, WatchedKey
-from kvstore.redis import answers, registry
+from kvstore.redis import block_replies, registry
 from kvstore.redis.errors import DAMAGED, RequestRefused
 from kvstore.redis.internal import effects, listings, uploads
 from kvstore.redis.node import counts
@@ -53,9 +53,9 @@ _LOOKED_AT_MAX = 20_000
 _REPLY_BYTES_PER_US, _UNPACKED_BYTES_PER_US, _STORED_BYTES_PER_US = 32, 128, 1024
 # When the blocks of an entry have written this much, further ones are sent back.
 _ENTRY_BYTES_MAX = 8 * 1024 * 1024
-_DAMAGED = answers.REFUSED + DAMAGED.encode()
+_DAMAGED = block_replies.REFUSED + DAMAGED.encode()
 _OVER_WORK_LIMIT = (
-    answers.REFUSED
+    block_replies.REFUSED
     + (
         f"ERR {TooMuchWork.message}. The limits are {WORK_US_MAX / 1e6:g} s of counted work, and about 50 MiB of "
         "records that are made and replaced [range_too_large]"
@@ -127,12 +127,12 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
     size_bytes = 0
     for block in paced(request.blocks, 1):
         if block.protocol == model.DEFERRED_BLOCK:
-            results.append(answers.DEFERRED + block.commands[0][0])
+            results.append(block_replies.DEFERRED + block.commands[0][0])
             continue
         if size_bytes > model.RESULT_BYTES_MAX or _is_full(view):
-            results.append(answers.AGAIN)
+            results.append(block_replies.AGAIN)
             continue
-        if not moment.writes and block.commands == answers.STATISTICS:
+        if not moment.writes and block.commands == block_replies.STATISTICS:
             results.append(counts.shown(moment.counted, rights))
             pace(_STATISTICS_US)
             continue
@@ -145,25 +145,25 @@ def _run_blocks(view: Overlay, request: RunCommands, rights: Rights, moment: Mom
             else:
                 response = _run_block(view, records, request.root, block, rights, moment)
         except TimeNotCommitted:
-            response = answers.NEEDS_LOG
+            response = block_replies.NEEDS_LOG
         except ReplyTooLarge:
-            response = answers.TOO_LARGE
+            response = block_replies.TOO_LARGE
             size_bytes += _RESPONSE_BYTES_MAX  # the work was done
         except TooMuchWork:
             response = _OVER_WORK_LIMIT
             if not isinstance(view.budget.too_much_work(), Refused):
-                response = answers.AGAIN
+                response = block_replies.AGAIN
             elif not moment.writes:  # the gateway can read it in parts
-                response = answers.TOO_LARGE
+                response = block_replies.TOO_LARGE
         except RequestRefused as error:
-            response = answers.REFUSED + error.text.encode()
+            response = block_replies.REFUSED + error.text.encode()
         except Refused as refusal:
             if refusal.code == "range_too_large" and not moment.writes:
-                response = answers.TOO_LARGE
+                response = block_replies.TOO_LARGE
             else:
-                response = answers.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
+                response = block_replies.REFUSED + f"ERR {refusal.message} [{refusal.code}]".encode()
         except Unavailable:  # the entry has no budget left
-            response = answers.AGAIN
+            response = block_replies.AGAIN
         except (OSError, MemoryError, KvError):
             raise  # the machine or its disk fails, and another replica may do better
         except Exception:
@@ -195,7 +195,7 @@ def _run_large(view: Overlay, records: _Records, root: bytes, block: Block, righ
             finally:
                 view.go_to(present)
         case (model.AT, _) if moment.writes:
-            return answers.CHANGED
+            return block_replies.CHANGED
         case (registry.UPLOAD, name, number, piece) if moment.writes and number[:9].isdigit():
             shared = _for_uploads(records, root, rights, moment)
             is_added = uploads.add(shared, rights.number, name, int(number[:9]), piece)
@@ -255,27 +255,27 @@ def _run_block(view: Overlay, records: _Records, root: bytes, block: Block, righ
     if watched:
         watched = records.doubtful(root, watched, max(now_ms, block.at_ms))
     if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
-        return answers.CHANGED
+        return block_replies.CHANGED
     commands = block.commands
     if commands and commands[0][0] == listings.LISTED:
         checks = list(takewhile(lambda args: args[0] == listings.LISTED, paced(commands, 1)))
         present = records.shared(root, now_ms, committed_ms, 0, writes=False)
         present.leapt_ms = time.leapt_ms
         if not all(_is_listed(present, args, rights) for args in checks):
-            return answers.CHANGED
+            return block_replies.CHANGED
         commands = commands[len(checks) :]
     if block.at_ms:
         # The script has got its time from other clocks than this entry. Its keys would live longer by the difference.
         if moment.writes and block.at_ms > present_ms + DOUBT_MS_MAX:
-            return answers.CHANGED
+            return block_replies.CHANGED
         now_ms = committed_ms = block.at_ms
         seed = block.seed
         # A key that expired after this time was gone for the script, if it read the key later. Here, it would be there.
         if not _are_unchanged(records, root, watched, now_ms, committed_ms, time.leapt_ms):
-            return answers.CHANGED
+            return block_replies.CHANGED
     if commands and commands[0][0] == model.EFFECTS:
         if not _write_effects(records, root, commands[0], rights, moment):
-            return answers.CHANGED
+            return block_replies.CHANGED
         commands = commands[1:]
     shared = records.shared(root, now_ms, committed_ms, seed, writes=moment.writes)
     shared.leapt_ms, shared.is_time_sure = time.leapt_ms, time.is_sure

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from kvstore.protocol.codec import ClockStamp
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import EFFECTS, Block, RunCommands
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.node import counts, time
 from kvstore.redis.node.clock import RedisClock
 from kvstore.redis.node.commands import NO_PERMISSION, Moment, is_forbidden, run_reads, run_writes
@@ -34,7 +34,7 @@ _FORBIDDEN = refused(Refused(NO_PERMISSION.removeprefix("NOPERM "), code="access
 
 class RedisExtension:
     prefix = REDIS_ROOT
-    needs_log = answers.NEEDS_LOG
+    needs_log = block_replies.NEEDS_LOG
     written_keys = staticmethod(written_records)
     clock = staticmethod(RedisClock)
     leapt_ms = staticmethod(time.leapt_at_most)

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore import work
 from kvstore.protocol import model
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.storage.view import STEP_US
 from tests.kvstore.redis.test_state import Node, block
 
@@ -52,7 +52,7 @@ def test_a_large_value_is_not_copied_without_limit(commands: list[str]) -> None:
     ids=lambda commands: commands[1].split()[0],
 )
 def test_work_in_memory_counts(commands: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    refusal = answers.REFUSED + b"ERR this needs too much time"
+    refusal = block_replies.REFUSED + b"ERR this needs too much time"
     monkeypatch.setattr(work, "WORK_US_MAX", 1000 * STEP_US)
     assert Node().run(block(*commands))[0].startswith(refusal)
 
@@ -62,10 +62,10 @@ def test_the_blocks_of_a_read_share_a_budget(monkeypatch: pytest.MonkeyPatch) ->
     node = Node()
     node.run(block("SETBIT a 8000000 1"))
     for _ in range(2):
-        assert node.look(*[block("BITCOUNT a")] * 3) == [b":1\r\n", b":1\r\n", answers.AGAIN]
+        assert node.look(*[block("BITCOUNT a")] * 3) == [b":1\r\n", b":1\r\n", block_replies.AGAIN]
 
 
 def test_replies_that_were_too_large_count() -> None:
     node = Node()
     node.run(block(f"SET a {LARGE}"))
-    assert node.run(*[block("MGET a a")] * 2) == [answers.TOO_LARGE, answers.AGAIN]
+    assert node.run(*[block("MGET a a")] * 2) == [block_replies.TOO_LARGE, block_replies.AGAIN]

@@ -11,7 +11,7 @@ from msgspec import Raw, msgpack
 from kvstore.protocol import codec, model, versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANYBODY, EFFECTS, INT64_MAX, Block, Put, RunCommands, SetAccess
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.gateway.scripts.mirror import Mirror
 from kvstore.redis.internal import effects
 from kvstore.redis.internal.copies import decode_changes, decode_raw
@@ -26,7 +26,7 @@ from tests.kvstore.state.model import Call, decoded
 from tests.kvstore.state.test_prefetch import Counted
 
 A, B = ROOT + b"0/a", ROOT + b"0/b"
-DENIED = answers.REFUSED + NO_PERMISSION.encode()
+DENIED = block_replies.REFUSED + NO_PERMISSION.encode()
 
 
 class SureNode(Node):
@@ -67,7 +67,7 @@ def test_effects_are_written_only_if_all_conditions_hold() -> None:
         writing({B: b"2"}, both),  # the storage does not have the record of the block before yet
         writing({A: None, B: b"3"}, {A: 1, B: 0}),
         writing({A: b"4"}, {A: 1}),
-    ) == [answers.CHANGED, answers.CHANGED, b"", answers.CHANGED, b"", answers.CHANGED]
+    ) == [block_replies.CHANGED, block_replies.CHANGED, b"", block_replies.CHANGED, b"", block_replies.CHANGED]
     node.restart()
     assert (node.keys(), node.value(B)) == ([B], b"3")
 
@@ -87,7 +87,7 @@ def test_effects_are_written_only_if_all_conditions_hold() -> None:
 )
 def test_wrong_effects_are_refused(wrong: Block) -> None:
     node = SureNode()
-    assert node.run(wrong)[0].startswith(answers.REFUSED)
+    assert node.run(wrong)[0].startswith(block_replies.REFUSED)
     assert not node.keys()
 
 
@@ -158,5 +158,5 @@ def test_effects_that_fail_cannot_make_a_node_read_without_a_bound(monkeypatch: 
     counted = Counted(node.disk.open("state"))
     node.machine = open_machine(lambda *_: counted, "state")
     blocks = [writing(dict.fromkeys(keys), {B: 1}) for keys in groups] * 10
-    assert node.run(*blocks) == [answers.CHANGED] * 40
+    assert node.run(*blocks) == [block_replies.CHANGED] * 40
     assert sum(map(len, counted.together)) < 64

@@ -9,7 +9,7 @@ import pytest
 from kvstore.protocol import codec, limits, model, versions
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Block, CommandsResult, Put, RunCommands, SetAccess, WatchedKey
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.registry import COMMANDS
 from kvstore.redis.storage.database import STRING_BYTES_MAX
 from kvstore.state.access.keys import NODE
@@ -52,13 +52,13 @@ def test_calls_of_time_in_one_entry_differ_within_their_millisecond() -> None:
     node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
     microseconds = [int(reply.split()[4]) for reply in node.run(*[block("TIME")] * 1002)]
     assert microseconds == [*range(1000), 999, 999]
-    assert node.look(block("TIME"), now_ms=node.now_ms) == [answers.NEEDS_LOG]  # a read would begin at 0 again
+    assert node.look(block("TIME"), now_ms=node.now_ms) == [block_replies.NEEDS_LOG]  # a read would begin at 0 again
 
 
 def test_a_script_whose_time_the_log_has_never_had_runs_again() -> None:
     node = Node()
     node.do(Call(model.RaiseVersion(versions.VERSION), actor=NODE))
-    assert node.run(block("SET lock 1 PX 200", at_ms=node.now_ms + 3_600_000)) == [answers.CHANGED]
+    assert node.run(block("SET lock 1 PX 200", at_ms=node.now_ms + 3_600_000)) == [block_replies.CHANGED]
     assert node.run(block("SET lock 1 NX PX 200", at_ms=node.now_ms + 100), block("EXISTS lock")) == [b"", b":1\r\n"]
 
 
@@ -86,8 +86,8 @@ def test_a_block_runs_only_if_its_watched_keys_are_unchanged() -> None:
     watched = (WatchedKey(0, b"a", revision_of(node, b"a")), WatchedKey(0, b"b", 0))
     assert node.run(block("SET c 1", watched=watched)) == [b"+OK\r\n"]
     node.run(block("SET b 1"))
-    assert node.run(block("SET c 2", watched=watched)) == [answers.CHANGED]
-    assert node.look(block("GET c", watched=watched)) == [answers.CHANGED]
+    assert node.run(block("SET c 2", watched=watched)) == [block_replies.CHANGED]
+    assert node.look(block("GET c", watched=watched)) == [block_replies.CHANGED]
     assert node.look(block("GET c")) == [b"$1\r\n1\r\n"]
 
 
@@ -96,7 +96,7 @@ def test_a_watched_key_that_expires_has_changed() -> None:
     node.run(block("SET a 1 PX 10"))
     watched = (WatchedKey(0, b"a", revision_of(node, b"a")),)
     node.now_ms += 10
-    assert node.run(block("SET b 1", watched=watched)) == [answers.CHANGED]
+    assert node.run(block("SET b 1", watched=watched)) == [block_replies.CHANGED]
     assert node.run(block("SET b 1", watched=(WatchedKey(0, b"a", 0),))) == [b"+OK\r\n"]
 
 
@@ -108,15 +108,15 @@ def test_a_watched_key_may_not_come_and_go() -> None:
     assert node.run(block("SET b 1", watched=watched)) == [b"+OK\r\n"]
     assert node.run(block("SET a 1"), block("SET b 2", watched=watched), block("DEL a")) == [
         b"+OK\r\n",
-        answers.CHANGED,
+        block_replies.CHANGED,
         b":1\r\n",
     ]
-    assert node.look(block("GET b", watched=watched)) == [answers.CHANGED]
+    assert node.look(block("GET b", watched=watched)) == [block_replies.CHANGED]
     watched = (WatchedKey(0, b"a", -node.machine.revision),)
     assert node.look(block("GET b", watched=watched)) == [b"$1\r\n1\r\n"]
-    assert node.run(block("SET a 1"), block("DEL a"), block("SET b 2", watched=watched))[2] == answers.CHANGED
+    assert node.run(block("SET a 1"), block("DEL a"), block("SET b 2", watched=watched))[2] == block_replies.CHANGED
     node.restart()
-    assert node.look(block("GET b", watched=watched)) == [answers.CHANGED]
+    assert node.look(block("GET b", watched=watched)) == [block_replies.CHANGED]
 
 
 def test_a_script_runs_again_if_a_key_expired_while_it_read() -> None:
@@ -126,7 +126,7 @@ def test_a_script_runs_again_if_a_key_expired_while_it_read() -> None:
     node.run(block("SET a 5 PX 10"))
     node.now_ms += 20
     watched = (WatchedKey(0, b"a", 0),)
-    assert node.run(block("INCR a", watched=watched, at_ms=began_ms)) == [answers.CHANGED]
+    assert node.run(block("INCR a", watched=watched, at_ms=began_ms)) == [block_replies.CHANGED]
     assert node.run(block("INCR a", watched=watched, at_ms=node.now_ms), block("GET a")) == [b"", b"$1\r\n1\r\n"]
 
 
@@ -156,7 +156,7 @@ def test_a_watched_key_is_hidden_only_when_the_log_has_its_time() -> None:
     node = Node()
     node.run(block("SET a 1 PX 10"))
     look = block("GET b", watched=(WatchedKey(0, b"a", 0),))
-    assert node.look(look, now_ms=node.now_ms + 10) == [answers.NEEDS_LOG]
+    assert node.look(look, now_ms=node.now_ms + 10) == [block_replies.NEEDS_LOG]
 
 
 def test_a_read_hides_a_key_only_when_the_log_has_its_time() -> None:
@@ -164,7 +164,7 @@ def test_a_read_hides_a_key_only_when_the_log_has_its_time() -> None:
     node.run(block("SET a 1 PX 10"))
     late = node.now_ms + 10
     assert node.look(block("GET a"), now_ms=late - 1) == [b"$1\r\n1\r\n"]
-    assert node.look(block("GET a"), block("GET b"), now_ms=late) == [answers.NEEDS_LOG, b"_\r\n"]
+    assert node.look(block("GET a"), block("GET b"), now_ms=late) == [block_replies.NEEDS_LOG, b"_\r\n"]
     node.now_ms = late
     assert node.run(block("GET a")) == [b"_\r\n"]
     assert node.look(block("GET a"), now_ms=late - 5) == [b"_\r\n"]  # this node's clock is behind
@@ -173,7 +173,7 @@ def test_a_read_hides_a_key_only_when_the_log_has_its_time() -> None:
 def test_a_read_cannot_write() -> None:
     node = Node()
     (response,) = node.look(block("GET a", "SET a 1"))
-    assert response == answers.REFUSED + b"ERR SET writes, and this is a read"
+    assert response == block_replies.REFUSED + b"ERR SET writes, and this is a read"
     assert node.look(block("EXISTS a")) == [b":0\r\n"]
     assert node.machine.revision == 0
 
@@ -196,9 +196,9 @@ def test_replies_that_are_too_large_change_nothing() -> None:
     value = "x" * 600_000
     node.run(block(f"SET a {value}"), block(f"RPUSH l {value}"))
     node.run(block(f"RPUSH l {value}"))
-    assert node.run(block("LPOP l 2")) == [answers.TOO_LARGE]
-    assert node.run(block("INCR n", "GET a", "GET a")) == [answers.TOO_LARGE]
-    assert node.look(block("MGET" + " a" * 1000)) == [answers.TOO_LARGE]
+    assert node.run(block("LPOP l 2")) == [block_replies.TOO_LARGE]
+    assert node.run(block("INCR n", "GET a", "GET a")) == [block_replies.TOO_LARGE]
+    assert node.look(block("MGET" + " a" * 1000)) == [block_replies.TOO_LARGE]
     assert node.look(block("LLEN l"), block("EXISTS n")) == [b":2\r\n", b":0\r\n"]
 
 
@@ -206,7 +206,7 @@ def test_blocks_that_find_no_room_in_the_result_are_sent_again() -> None:
     node = Node()
     node.run(block("SET a " + "x" * 600_000))
     replies = node.run(block("GET a"), block("GET a"), block("INCR n"))
-    assert replies[2] == answers.AGAIN
+    assert replies[2] == block_replies.AGAIN
     assert node.look(block("EXISTS n")) == [b":0\r\n"]
 
 
@@ -224,7 +224,7 @@ def test_access_keys_count_for_each_block() -> None:
     node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     anybody = SetAccess(model.ANYBODY, is_new=True, read=(b"redis/0/user:",), write=(b"redis/0/user:1",))
     node.apply(Call(anybody, actor=NODE))
-    denied = answers.REFUSED + b"NOPERM this user has no permissions to access one of the keys used as arguments"
+    denied = block_replies.REFUSED + b"NOPERM this user has no permissions to access one of the keys used as arguments"
     replies = node.run(
         block("SET user:1 c"),
         block("SET user:2 c"),
@@ -273,7 +273,7 @@ def test_records_of_others_do_not_stop_a_node(junk: bytes) -> None:
     node = Node()
     node.apply(Put(ROOT + b"0/a", junk), Put(ROOT + b"*settings", junk))
     for reply in (*node.look(block("GET a")), *node.run(block("SET b 1", "INCR a"), block("DEL a"))):
-        assert reply.startswith(answers.REFUSED + b"ERR the records of a key are damaged"), reply
+        assert reply.startswith(block_replies.REFUSED + b"ERR the records of a key are damaged"), reply
     node.apply(model.Delete(ROOT, model.prefix_end(ROOT)))
     assert node.run(block("INCR a")) == [b":1\r\n"]
 
@@ -304,7 +304,7 @@ def test_scripts_without_keys_need_no_right() -> None:
     node.apply(Call(SetAccess(model.ANYBODY, is_new=True, read=(b"redis/0/user:",)), actor=NODE))
     assert node.look(block("_RECORDS"))[0].startswith(b"*1\r\n:")
     (reply,) = node.look(block("PING", watched=(WatchedKey(0, b"order:1", 0),)))
-    assert reply.startswith(answers.REFUSED + b"NOPERM")
+    assert reply.startswith(block_replies.REFUSED + b"NOPERM")
 
 
 def test_each_new_command_has_a_version() -> None:
@@ -326,7 +326,7 @@ def test_short_commands_cannot_take_the_memory_or_the_time_of_all_nodes(command:
     node = Node()
     node.run(block("SETRANGE large 1000000 x"))
     (response,) = node.run(block(*[command.format(number) for number in range(300)]))
-    assert response.startswith(answers.REFUSED + b"ERR this needs too much time or memory")
+    assert response.startswith(block_replies.REFUSED + b"ERR this needs too much time or memory")
     assert node.machine.revision == 1
 
 

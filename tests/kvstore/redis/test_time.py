@@ -10,7 +10,7 @@ from msgspec import Raw
 from kvstore.protocol import codec, versions
 from kvstore.protocol.model import Block, RunCommands
 from kvstore.raft.clocks import Bounds, Clocks
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.node.clock import RedisClock
 from kvstore.redis.storage.database import REDIS_ROOT, decode_record
 from kvstore.state.machine import DATA
@@ -68,7 +68,7 @@ class Cluster:
     def read(self, command: str) -> bytes:
         """Return the response to a read, as a gateway gets it."""
         result: Any = codec.decode_result(self.node.machine.run_commands(request(command), 0, self.clock.now_ms()))
-        return bytes((self.write(command) if result.answers == (answers.NEEDS_LOG,) else result).answers[0])
+        return bytes((self.write(command) if result.answers == (block_replies.NEEDS_LOG,) else result).answers[0])
 
     def ttl(self, key: str) -> int:
         return int(self.read(f"TTL {key}")[1:])

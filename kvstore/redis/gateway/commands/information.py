@@ -5,7 +5,7 @@ from __future__ import annotations
 import hiredis
 
 from kvstore.protocol.model import Block
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.errors import CommandError, syntax_error, wrong_count
 from kvstore.redis.gateway.commands.client import VERSION
 from kvstore.redis.gateway.connection import HANDLERS, Connection, handler
@@ -42,7 +42,7 @@ def info(connection: Connection, args: Command) -> bytes | None:
 async def read_counts(connection: Connection) -> None:
     """Ask the store for `Store.counts`. If it cannot answer, the last ones stay, and INFO shows their age."""
     store = connection.store
-    response, revision = await store.ask(Block(0, 2, answers.STATISTICS), writes=False, until=connection.until)
+    response, revision = await store.ask(Block(0, 2, block_replies.STATISTICS), writes=False, until=connection.until)
     if response[:1] == b"*":
         reader = hiredis.Reader()
         reader.feed(response)

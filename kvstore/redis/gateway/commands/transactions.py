@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from kvstore.protocol.model import Block, WatchedKey
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.errors import CommandError
 from kvstore.redis.gateway.commands.information import info_text, read_counts
 from kvstore.redis.gateway.connection import HANDLERS, Connection, Transaction, handler
@@ -147,9 +147,9 @@ class _Execution:
 
     def _finish(self, response: bytes, revision: int) -> None:
         connection = self._connection
-        if response == answers.CHANGED:
+        if response == block_replies.CHANGED:
             reply = connection.encode(NO_LIST)
-        elif response == answers.TOO_LARGE:
+        elif response == block_replies.TOO_LARGE:
             self._run_in_sandbox()
             return
         elif response[:1].isalpha():

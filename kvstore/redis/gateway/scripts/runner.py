@@ -41,7 +41,7 @@ from msgspec import msgpack
 from kvstore.client.transactions.intents import WriteIntent
 from kvstore.protocol.errors import KvError
 from kvstore.protocol.model import EFFECTS, Block, WatchedKey
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.errors import CommandError
 from kvstore.redis.gateway.cursors import Cursors
 from kvstore.redis.gateway.pages import Snapshot
@@ -222,19 +222,19 @@ class Runner:
                 break
             if isinstance(done, Done) and not await self._changed(done.watched, until):
                 break
-        response, revision = answers.CHANGED, 0
+        response, revision = block_replies.CHANGED, 0
         if isinstance(done, Done):
             done.replies = batch.by_run(done.replies)
             response, revision = await self._commit(done, task.seed, runs, turn)
-            is_refused = bool(done.effects) and response.startswith(answers.REFUSED)
+            is_refused = bool(done.effects) and response.startswith(block_replies.REFUSED)
             if is_refused or (may_follow and not done.has_followed):
                 self._follows_from = loop.time() + _NOT_FOLLOWING_S
             if is_refused:  # a full store still takes some commands
                 self._again(runs)
                 return
         turn.end()
-        is_unchecked = response == answers.TOO_LARGE or response.startswith(answers.REFUSED)
-        is_stuck = is_unchecked or (response == answers.CHANGED and lost_s is not None)
+        is_unchecked = response == block_replies.TOO_LARGE or response.startswith(block_replies.REFUSED)
+        is_stuck = is_unchecked or (response == block_replies.CHANGED and lost_s is not None)
         only_reads = not (isinstance(done, Done) and done.writes)
         if is_stuck and only_reads and not any(run.watched for run in runs):
             parts = [part for run in runs for part in run.parts]
@@ -242,12 +242,14 @@ class Runner:
             read, read_at = await self._on_snapshot(Run(task.root, task.seed, parts, is_snapshot=True), until, limit_s)
             if isinstance(read, Done) and not read.writes:
                 done, response, revision = read, b"", read_at
-        if response == answers.CHANGED or response.startswith(answers.DEFERRED):
+        if response == block_replies.CHANGED or response.startswith(block_replies.DEFERRED):
             for run in runs:
                 run.lost_s = loop.time() - began
-            is_changed = response == answers.CHANGED
+            is_changed = response == block_replies.CHANGED
             watched = self._read_by(done.effects) if isinstance(done, Done) and done.effects else done.watched
-            keys = await self._changed(watched, until) if is_changed else [response.removeprefix(answers.DEFERRED)]
+            keys = (
+                await self._changed(watched, until) if is_changed else [response.removeprefix(block_replies.DEFERRED)]
+            )
             self._lines.note_loss(line, runs, keys)
             # A listed range may change during each attempt. The scripts beside and behind its script must not lose too.
             is_listing = is_stuck and isinstance(done, Done) and bool(done.listed)
@@ -319,12 +321,12 @@ class Runner:
             if is_unchanged:
                 left.append(run)
             else:
-                run.answered(answers.CHANGED, 0)
+                run.answered(block_replies.CHANGED, 0)
         return left
 
     async def _is_unchanged(self, watched: tuple[WatchedKey, ...], until: float) -> bool:
         response, _ = await self._store.ask(Block(0, 3, (), watched), writes=False, until=until)
-        return response != answers.CHANGED
+        return response != block_replies.CHANGED
 
     async def _carry_out(
         self, task: Task, until: float, limit_s: float, source: _Source = None, batch: Batch | None = None

@@ -17,7 +17,7 @@ from msgspec import DecodeError, Struct
 from msgspec.structs import replace
 
 from kvstore.protocol.model import AT, WatchedKey
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.errors import DAMAGED, CommandError, RequestRefused, wrong_count
 from kvstore.redis.gateway.cursors import COMMANDS as WITH_CURSOR
 from kvstore.redis.gateway.cursors import UNKNOWN_CURSOR
@@ -462,7 +462,7 @@ def _calls_functions(parts: list[Part]) -> bool:
 
 def _replies(response: bytes, count: int) -> list[Any]:
     """Return the replies in a response of the store. Raises `TooLarge`, `Denied` and `RequestRefused`."""
-    if response == answers.TOO_LARGE:
+    if response == block_replies.TOO_LARGE:
         raise TooLarge
     if response[:1].isalpha():
         raise Denied(decoded(refusal(response)[1:].rstrip()))

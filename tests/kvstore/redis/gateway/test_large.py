@@ -12,7 +12,7 @@ import pytest
 from kvstore.protocol import codec, model
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import Block, RunCommands, SetAccess, WatchedKey
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.gateway import pages
 from kvstore.redis.internal import uploads
 from kvstore.redis.node import commands
@@ -125,7 +125,7 @@ def _upload(node: Node, whole: Block) -> Block:
 def test_an_upload_runs_once_and_leaves_nothing_behind() -> None:
     node = Node()
     runs = _upload(node, Block(0, 2, ((b"APPEND", b"a", b"x" * 700_000),), (WatchedKey(0, b"a", 0),)))
-    assert node.run(runs, runs) == [b":700000\r\n", answers.REFUSED + uploads.GONE.encode()]
+    assert node.run(runs, runs) == [b":700000\r\n", block_replies.REFUSED + uploads.GONE.encode()]
     _upload(node, block("SET b " + "x" * 5000))
     node.now_ms += 60_000
     for _ in range(4):
@@ -151,7 +151,7 @@ def test_an_upload_does_not_run_if_somebody_has_changed_its_records() -> None:
     runs = _upload(node, block("SET a " + "x" * 5000))
     (piece,) = filter(lambda key: b"*members/" in key, node.keys())
     node.do(model.Put(piece, _blocks_for(block("SET forged 1"))[0].commands[0][-1]))
-    assert node.run(runs, block("DBSIZE")) == [answers.REFUSED + uploads.GONE.encode(), b":0\r\n"]
+    assert node.run(runs, block("DBSIZE")) == [block_replies.REFUSED + uploads.GONE.encode(), b":0\r\n"]
 
 
 def test_subscribers_hear_nothing_of_an_upload_that_expires() -> None:
@@ -201,7 +201,7 @@ def test_a_page_needs_no_clock() -> None:
     node.run(block("SET a 1 PX 10"), block("DEL a"))
     request = RunCommands(ROOT, (block("_AT 1", "GET a", at_ms=node.now_ms), block("GET a")))
     result = codec.decode_result(node.machine.run_commands(request, 0, None))
-    assert result == model.CommandsResult(2, (b"$1\r\n1\r\n", answers.NEEDS_LOG))
+    assert result == model.CommandsResult(2, (b"$1\r\n1\r\n", block_replies.NEEDS_LOG))
 
 
 def test_a_block_writes_more_records_than_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from kvstore.protocol.errors import Unavailable
 from kvstore.protocol.model import ANYBODY, Block, Delete, Put, SetAccess
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.gateway.statistics import Statistics
 from kvstore.redis.gateway.store import Store
 from kvstore.redis.storage.database import decode_record
@@ -35,7 +35,7 @@ _COMMANDS = (
 
 def counts_of(node: Node) -> Any:
     reader = hiredis.Reader()
-    reader.feed(node.look(Block(0, 2, answers.STATISTICS))[0])
+    reader.feed(node.look(Block(0, 2, block_replies.STATISTICS))[0])
     return reader.gets()
 
 

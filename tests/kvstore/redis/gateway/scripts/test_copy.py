@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from kvstore.protocol.model import ANYBODY, Block, SetAccess
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.gateway.scripts.hints import Hints
 from kvstore.redis.gateway.scripts.lua import Scripts
 from kvstore.redis.gateway.scripts.mirror import Mirror
@@ -111,7 +111,7 @@ def test_workers_of_a_queue_run_once_when_their_script_is_known() -> None:
     for first in (0, 20):
         done = box.done(*[script(text, "jobs", f"w{first + number}") for number in range(20)])
         assert done.replies == [b":%d\r\n" % (first + number) for number in range(20)]
-        assert box.commit(done) != answers.CHANGED
+        assert box.commit(done) != block_replies.CHANGED
     assert box.requests == 2
     assert len(done.watched) == 41  # the declared keys `w…` were not read
 
@@ -174,7 +174,7 @@ def test_a_guess_is_watched_like_a_read() -> None:
     box = Sandbox("PING")
     done = box.done(script("return call('SETNX', 'a', 1)"))
     box.node.run(block("SET a 2"))
-    assert box.commit(done) == answers.CHANGED
+    assert box.commit(done) == block_replies.CHANGED
 
 
 @pytest.mark.usefixtures("tiny_tables")

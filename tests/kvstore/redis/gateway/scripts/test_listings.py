@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.protocol.errors import Refused
 from kvstore.protocol.model import ANYBODY, Block, SetAccess
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.gateway.scripts.runs import Done
 from kvstore.state.access.keys import NODE
 from kvstore.work import TooMuchWork
@@ -71,11 +71,11 @@ def test_a_check_needs_the_right_to_read_its_database() -> None:
     checks = Block(0, 3, tuple(done.listed))
     assert box.look(checks) == [b""]
     for wrong in ("_LISTED", "_LISTED 16 a b * x"):
-        assert box.node.run(block(wrong))[0].startswith(answers.REFUSED)
+        assert box.node.run(block(wrong))[0].startswith(block_replies.REFUSED)
     own = (ROOT + b"0/own",)
     box.node.apply(SetAccess("root", is_new=True, admin=True, secret=bytes(32)))
     box.node.apply(Call(SetAccess(ANYBODY, is_new=True, read=own, write=own), actor=NODE))
-    assert box.look(checks)[0].startswith(answers.REFUSED + b"NOPERM")
+    assert box.look(checks)[0].startswith(block_replies.REFUSED + b"NOPERM")
     box.node.apply(Call(SetAccess(ANYBODY, is_new=False, read=(ROOT + b"0/",), write=own), actor=NODE))
     assert box.commit(done) == b""
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.protocol import codec, versions
 from kvstore.protocol.model import EFFECTS, Block, Compact, Put, RaiseVersion, Range, RunCommands
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.errors import DAMAGED
 from kvstore.redis.gateway.requests import Command
 from kvstore.redis.gateway.scripts.hints import Hints
@@ -63,7 +63,7 @@ class Store(Node):
             return True
         commands = ((EFFECTS, done.effects),) if done.effects else (*done.listed, *done.commands)
         (response,) = self.run(Block(0, 3, commands, done.watched, done.now_ms, 1))
-        assert response in (b"", answers.CHANGED)
+        assert response in (b"", block_replies.CHANGED)
         return not response
 
     def records(self) -> list[tuple[bytes, bytes, int]]:
@@ -78,7 +78,7 @@ class Store(Node):
             self.between()
         self.requests += 1
         asked = Block(question.database, 3, tuple(map(tuple, question.commands)), (), question.at_ms)
-        if (response := self._answer(asked)) != answers.NEEDS_LOG:
+        if (response := self._answer(asked)) != block_replies.NEEDS_LOG:
             return response
         self.run(block("PING"))  # now the log has this time
         return self._answer(asked)
@@ -185,7 +185,7 @@ def test_a_damaged_record_gives_the_error_of_a_node(damaged: bytes) -> None:
     store = Store("SET a 1")
     store.done("return call('GET', 'a')")
     store.do(Put(ROOT + damaged, b"damaged"))
-    assert store.run(block("INCR a")) == [answers.REFUSED + DAMAGED.encode()]
+    assert store.run(block("INCR a")) == [block_replies.REFUSED + DAMAGED.encode()]
     outcome = store.batch(script("return call('INCR', 'a')"))
     assert outcome == Failed(error(DAMAGED))
 

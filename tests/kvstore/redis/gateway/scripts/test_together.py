@@ -13,7 +13,7 @@ import pytest
 from kvstore.client.client import Client
 from kvstore.protocol.errors import KvError, OutcomeUnknown, Unavailable
 from kvstore.protocol.model import CommandsResult
-from kvstore.redis import answers
+from kvstore.redis import block_replies
 from kvstore.redis.gateway.scripts.texts import Texts
 from tests.kvstore.redis.gateway.test_store import SilentClient
 from tests.kvstore.redis.test_state import ROOT
@@ -48,7 +48,7 @@ async def test_a_read_may_always_be_sent_again(command: tuple[bytes, ...], failu
     gateway = OwnGateway(cast(Client, cast(Any, client)), Random(1))
     with gateway.connected() as redis:
         running = asyncio.create_task(redis.run(command))
-        for outcome in (CommandsResult(1, (answers.NEEDS_LOG,)), failure):
+        for outcome in (CommandsResult(1, (block_replies.NEEDS_LOG,)), failure):
             while not client.sent:
                 await asyncio.sleep(0.001)
             *_, future = client.sent.pop()
